@@ -5,7 +5,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, key, value};
-use skerry_kv::mvcc::{Changes, ForwardScan, Key, Mvcc, ReadRules, Reader, Record, RecordKind};
+use skerry_kv::mvcc::{Changes, Key, Mvcc, ReadRules, Reader, Record, RecordKind, Scanner};
 use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
@@ -74,7 +74,7 @@ fn gets(criterion: &mut Criterion, history: &History) {
             &mut next,
             |key| {
                 let view = history.engine.view();
-                let found = Mvcc::new(Reader::of_key(view.as_ref(), &key)).get_by(&key, &rules);
+                let found = Mvcc::new(Reader::new(view.as_ref())).get_by(&key, &rules);
                 assert!(found.expect("it is not locked").is_some());
             },
             BatchSize::SmallInput,
@@ -104,10 +104,9 @@ fn scans(criterion: &mut Criterion, history: &History) {
         bencher.iter(|| {
             let view = history.engine.view();
             let rules = ReadRules::at(history.now());
-            let mut scan =
-                ForwardScan::new(view.as_ref(), &range, rules, false).expect("it begins");
+            let mut scan = Scanner::new(view.as_ref(), &range, rules, false, false);
             for _ in 0..SCANNED {
-                black_box(scan.find_next().expect("it reads").expect("more keys follow"));
+                black_box(scan.find_next(100).expect("it reads").expect("more keys follow"));
             }
         });
     });

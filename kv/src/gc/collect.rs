@@ -20,16 +20,16 @@ use crate::txn::planted::planted;
 /// Permit size for one command.
 const STEP_BYTES: usize = 64 << 10;
 
-/// Removes the versions that no read at or above `safe_point` can see. Returns the number of records removed. Awaits
-/// `pace` with the bytes read or written by each step.
+/// Removes the versions that no read at or above `safe_point` can see. Returns the lowest safe point at which the
+/// remaining ones will have garbage. Awaits `pace` with the bytes and the removed records of each step.
 pub async fn collect_region<P, F>(
     store: &TxnStore,
     context: &RequestContext,
     safe_point: Ts,
     pace: P,
-) -> Result<u64>
+) -> Result<Ts>
 where
-    P: Fn(u64) -> F,
+    P: Fn(u64, u64) -> F,
     F: Future<Output = ()>,
 {
     let enforced = store.safe_points().enforced();
@@ -38,20 +38,19 @@ where
         "collecting up to {safe_point} would break reads at {enforced}"
     );
     planted!(CollectAboveSafePoint, let safe_point = safe_point.max(store.max_ts()));
-    let (mut steps, mut dropped) = (CollectRegion::new(safe_point), 0);
+    let mut steps = CollectRegion::new(safe_point);
     loop {
         let (advanced, command) = store.next_step(context, steps).await?;
         steps = advanced;
-        pace(steps.take_bytes()).await;
-        let Some(mut command) = command else { return Ok(dropped) };
+        pace(steps.take_bytes(), 0).await;
+        let Some(mut command) = command else { return Ok(steps.next_garbage) };
         if command.keys.is_empty() {
             continue;
         }
         loop {
             let permit = store.permits().acquire(STEP_BYTES).await;
             let collected = store.write(context, &command, permit).await?;
-            dropped += collected.records as u64;
-            pace(collected.bytes as u64).await;
+            pace(collected.bytes as u64, collected.records as u64).await;
             if collected.resume_at.is_none() {
                 break;
             }

@@ -8,13 +8,16 @@
 //!    treated as timed out, and ended now.
 //! 3. If the status cannot be fetched, the lock stays and the error is returned. The worker tries again later.
 
+use bytes::Bytes;
 use skerry_client::locks::TxnStatusClient;
 use skerry_proto::types::Ts;
 
 use crate::error::{Error, Refusal};
+use crate::mvcc::Lock;
 use crate::storage::RequestContext;
 use crate::txn::resolver::Resolver;
-use crate::txn::{Result, TxnStore};
+use crate::txn::scan_lock::ScanLock;
+use crate::txn::{ReadCommand, Result, TxnStore};
 
 /// Resolves all locks of transactions that began at or below `up_to`, in the region of `context`.
 pub async fn resolve_region(
@@ -24,8 +27,26 @@ pub async fn resolve_region(
     client: &dyn TxnStatusClient,
 ) -> Result<()> {
     assert!(up_to <= store.safe_points().enforced(), "locks could still be added below {up_to}");
+    if has_no_locks(store, context, up_to).await? {
+        return Ok(());
+    }
     let mut resolver = Resolver::new(store, client).expiring_all();
-    resolver.resolve_region(context, |lock| lock.start_ts <= up_to).await?;
+    resolver.resolve_region(context, move |lock: &Lock| lock.start_ts <= up_to).await?;
     let Some(reason) = resolver.failure() else { return Ok(()) };
     Err(Error::Refused(Refusal::Admin(format!("locks cannot be resolved: {reason}"))).into())
+}
+
+/// Whether the local replica shows that there is nothing to resolve. This does not wake a sleeping region.
+///
+/// It may have lost its leadership, and lack a lock. But if its resolved timestamp has reached `up_to`, that lock
+/// commits above it, where no record is collected.
+async fn has_no_locks(store: &TxnStore, context: &RequestContext, up_to: Ts) -> Result<bool> {
+    let (Some(resolved), context) = (store.resolved().cloned(), *context) else { return Ok(false) };
+    let search = move || match resolved.view_at(&context, up_to)? {
+        Some(view) => {
+            Ok(ScanLock::new(up_to, Bytes::new(), Bytes::new(), 1).run(&view)?.is_empty())
+        }
+        None => Ok(false),
+    };
+    store.on_read_pool(search).await
 }

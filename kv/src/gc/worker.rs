@@ -2,9 +2,11 @@
 //!
 //! 1. [`GcWorker::report`] builds the report for the scheduler, and [`GcWorker::on_response`] takes its orders. If a
 //!    report may have been lost, the regions are checked for locks again ([`GcWorker::on_report_lost`]).
-//! 2. [`GcWorker::pass`] visits the regions that the store leads, one by one and at the caller's pace: first for locks
+//! 2. [`GcWorker::pass`] visits the regions that the store leads, at the caller's pace: first for locks
 //!    ([`super::resolve`]), then for old versions ([`super::collect`]). A region that fails (a split, an election, an
 //!    unreachable store) is retried in the next pass, and the error is reported.
+//! 3. Regions take turns across rounds, so each is collected however slow a round is. One that has applied nothing
+//!    since its last search is neither read nor woken, until the safe point reaches a version that the search has seen.
 //!
 //! What it does not do: it has no clock and no connection. It is driven by a task ([`crate::net::collector`]), or by
 //! the simulator.
@@ -14,19 +16,27 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::metapb;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::time::splitmix64;
 
 use super::collect::collect_region;
 use super::resolve::resolve_region;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
+use crate::txn::planted::planted;
 
 /// After this long, regions are checked and reported as free of locks again: a new scheduler leader may have missed the
 /// first reports.
 const REPORT_AGAIN: Duration = Duration::from_secs(60);
+
+/// The regions that are collected at once, so that their writes share syncs.
+const REGIONS_AT_ONCE: usize = 4;
+/// Regions that are no longer led here keep their turns, in case they return, up to this many.
+const FORMER_REGIONS_MAX: usize = 65_536;
 
 /// The parts of the store that a [`GcWorker`] uses.
 pub struct GcDeps {
@@ -50,8 +60,20 @@ pub struct GcWorker {
 /// The safe point reached, by region id and version. After a split, a region counts as new.
 type ByRegion = BTreeMap<(u64, u64), u64>;
 
+/// What a store remembers about a region from round to round.
+#[derive(Clone, Copy, Default)]
+struct Visit {
+    /// The lowest goes first.
+    turn: u64,
+    /// The applied index before its last complete search, and the safe point below which that has left no garbage.
+    clean: Option<(u64, Ts)>,
+}
+
 #[derive(Default)]
 struct Progress {
+    /// By region id.
+    visits: BTreeMap<u64, Visit>,
+    turns: u64,
     /// The scheduler's latest response.
     order: ReportResponse,
     /// When `resolved` was last cleared.
@@ -186,31 +208,75 @@ impl GcWorker {
         P: Fn(u64) -> F,
         F: Future<Output = ()>,
     {
-        let mut total = 0;
-        for region in self.uncollected(up_to) {
-            let resolve_to = self.progress().order.resolve_to;
-            if resolve_to > self.progress().tried {
-                break;
-            }
-            let context = self.context(&region);
-            match collect_region(&self.deps.txn, &context, Ts::from(up_to), &pace).await {
-                Ok(dropped) => {
-                    total += dropped;
-                    let mut progress = self.progress();
-                    progress.collected.insert(id_and_version(&region), up_to);
-                    progress.records_dropped += dropped;
-                    progress.regions_left -= 1;
-                    if progress.regions_left == 0 {
-                        (self.deps.on_progress)();
+        let before = self.progress().records_dropped;
+        let queue = Mutex::new(self.uncollected(up_to).into_iter());
+        let next = || queue.lock().expect("nothing panics while it holds this lock").next();
+        let work = |_| async {
+            let mut failure = None;
+            while let Some(region) = next() {
+                let result = self.visit(&region, Ts::from(up_to), &pace).await;
+                let mut progress = self.progress();
+                progress.turns += 1;
+                let visit =
+                    Visit { turn: progress.turns, clean: result.as_ref().ok().copied().flatten() };
+                progress.visits.insert(region.id, visit);
+                match result {
+                    Ok(_) => {
+                        progress.collected.insert(id_and_version(&region), up_to);
+                        progress.regions_left -= 1;
+                        if progress.regions_left == 0 {
+                            (self.deps.on_progress)();
+                        }
+                    }
+                    Err(error) => {
+                        failure = Some(format!("garbage of region {}: {error}", region.id))
                     }
                 }
-                Err(error) => *obstacle = format!("garbage of region {}: {error}", region.id),
+                if progress.order.resolve_to > progress.tried {
+                    break;
+                }
             }
+            failure
+        };
+        if let Some(failure) =
+            join_all((0..REGIONS_AT_ONCE).map(work)).await.into_iter().flatten().next()
+        {
+            *obstacle = failure;
         }
-        total
+        self.progress().records_dropped - before
     }
 
-    /// Returns the regions still to be collected, and updates the progress counters.
+    /// Collects a region, unless it is known to have no garbage. Returns its new [`Visit::clean`].
+    async fn visit<F: Future<Output = ()>>(
+        &self,
+        region: &metapb::Region,
+        up_to: Ts,
+        pace: impl Fn(u64) -> F,
+    ) -> crate::txn::Result<Option<(u64, Ts)>> {
+        let (txn, id) = (&self.deps.txn, region.region_id());
+        let applied = match txn.resolved().map(|it| it.replicas().clone()) {
+            Some(stored) => {
+                txn.on_read_pool(move || Ok(stored.replica(id)?.map(|it| it.applied_index))).await?
+            }
+            None => None,
+        };
+        let clean = self.progress().visits[&region.id].clean;
+        if let Some((index, next_garbage)) = clean {
+            planted!(LaterGarbageOverlooked, let next_garbage = Ts::MAX);
+            planted!(WriteAfterSearchOverlooked, let applied = Some(index));
+            if applied == Some(index) && up_to < next_garbage {
+                return Ok(clean);
+            }
+        }
+        let pace = |bytes, records: u64| {
+            self.progress().records_dropped += records;
+            pace(bytes)
+        };
+        let next_garbage = collect_region(txn, &self.context(region), up_to, pace).await?;
+        Ok(applied.map(|index| (index, next_garbage)))
+    }
+
+    /// Returns the regions still to be collected in the order of their turns, and updates the progress counters.
     fn uncollected(&self, up_to: u64) -> Vec<Arc<metapb::Region>> {
         let mut led = (self.deps.led_regions)();
         let present: BTreeSet<(u64, u64)> =
@@ -220,6 +286,17 @@ impl GcWorker {
         progress.collected.retain(|region_key, _| present.contains(region_key));
         progress.resolved.retain(|region_key, _| present.contains(region_key));
         led.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
+        if progress.visits.len() > present.len() + FORMER_REGIONS_MAX {
+            progress
+                .visits
+                .retain(|id, _| present.range((*id, 0)..=(*id, u64::MAX)).next().is_some());
+        }
+        // A new region goes last. After a start all are new, and their order must not be the same each time.
+        let new = Visit { turn: progress.turns, clean: None };
+        led.iter().for_each(|region| {
+            progress.visits.entry(region.id).or_insert(new);
+        });
+        led.sort_by_key(|region| (progress.visits[&region.id].turn, splitmix64(region.id ^ up_to)));
         let before = (progress.collecting_to, progress.regions_left);
         progress.regions = present.len() as u64;
         (progress.collecting_to, progress.regions_left) = (up_to, led.len() as u64);

@@ -7,6 +7,9 @@
 //! **Invariant.** The position after a move depends only on the target. The cursor decides from its actual key whether
 //! to step, so it may be moved in any direction and in any order.
 
+use std::marker::PhantomData;
+use std::ops::DerefMut;
+
 use skerry_raftstore::engine::Cursor;
 use skerry_raftstore::extent::FlowTally;
 
@@ -43,17 +46,18 @@ impl Statistics {
 }
 
 /// An engine cursor that tries a few steps before it seeks.
-pub struct SteppingCursor<'view> {
-    inner: Box<dyn Cursor + 'view>,
+pub struct SteppingCursor<'view, C = Box<dyn Cursor + 'view>> {
+    pub(super) inner: C,
+    view: PhantomData<&'view ()>,
     valid: bool,
     /// The cost so far. The cursor does not count `processed_*`.
     pub statistics: Statistics,
 }
 
-impl<'view> SteppingCursor<'view> {
+impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
     /// Creates an unpositioned cursor.
-    pub fn new(inner: Box<dyn Cursor + 'view>) -> SteppingCursor<'view> {
-        SteppingCursor { inner, valid: false, statistics: Statistics::default() }
+    pub fn new(inner: C) -> Self {
+        SteppingCursor { inner, view: PhantomData, valid: false, statistics: Statistics::default() }
     }
 
     /// Returns the current key and value.

@@ -19,7 +19,7 @@
 //!
 //! // T8 prewrites. Each request reads one view of the engine, and writes one atomic batch.
 //! let view = engine.view();
-//! let mut mvcc = Mvcc::new(Reader::of_key(&*view, &key));
+//! let mut mvcc = Mvcc::new(Reader::new(&*view));
 //! let lock = Lock::new(LockKind::Put, "a".into(), 8.into(), 3_000);
 //! mvcc.check_lock(&key, &lock)?;
 //! mvcc.lock(&key, lock, Some("a1".into()))?;
@@ -27,13 +27,13 @@
 //!
 //! // A read at 12 cannot know yet whether T8 will commit below it. Then T8 commits, at 10.
 //! let view = engine.view();
-//! let mut mvcc = Mvcc::new(Reader::of_key(&*view, &key));
+//! let mut mvcc = Mvcc::new(Reader::new(&*view));
 //! assert!(matches!(mvcc.get(&key, 12.into()), Err(Error::Locked { .. })));
 //! mvcc.commit(&key, 8.into(), 10.into())?;
 //! engine.write(mvcc.finish()?.0, Durability::Synced)?;
 //!
 //! let view = engine.view();
-//! let mut mvcc = Mvcc::new(Reader::of_key(&*view, &key));
+//! let mut mvcc = Mvcc::new(Reader::new(&*view));
 //! assert_eq!(mvcc.get(&key, 9.into())?, None);
 //! assert_eq!(mvcc.get(&key, 12.into())?.unwrap().value, "a1");
 //! # Ok::<(), Error>(())
@@ -188,7 +188,7 @@ pub use self::key::Key;
 pub use self::reader::Reader;
 pub use self::record::RecordRef;
 pub use self::rules::{Isolation, LockCheck, ReadRules};
-pub use self::scan::{ForwardScan, Found, ReverseScan};
+pub use self::scan::{Found, Scanner};
 
 /// A transaction's claim on a key, from its reservation or prewrite until its commit or rollback.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -311,7 +311,7 @@ impl<'view> Mvcc<'view> {
 
     /// Like [`Mvcc::get`], but ignores locks.
     fn get_committed(&mut self, key: &Key, ts: Ts) -> Result<Option<Version>> {
-        match self.reader.newest_record_where(key, ts, |_, record| record.kind.changes_data())? {
+        match self.reader.newest_change(key, ts)? {
             Some((commit_ts, record)) if record.kind == RecordKind::Put => {
                 Ok(Some(Version { value: self.reader.load_value(key, record)?, commit_ts }))
             }

@@ -1,13 +1,17 @@
 //! Fetches locks, records and values of single keys. [The parent module](super) decides what they mean.
 //!
-//! A reader serves one request on one view. It moves a single cursor over the records of its keys, and fetches locks
-//! and long values by point lookup. It tracks its cost ([`Reader::statistics`]).
+//! A reader serves one request on one view. Its cursor covers the records of one key at a time, so that it never
+//! passes the tombstones of others. Locks and long values are point lookups. It tracks its cost.
+
+use std::ops::DerefMut;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
+use skerry_raftstore::engine::empty_ranges::{SkippingCursor, Subject};
+use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 
-use super::cursor::{Statistics, SteppingCursor};
+use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
+use super::key::split_version;
 use super::{Key, Lock, LockKind, Record, RecordKind, RecordRef};
 use crate::error::Result;
 use crate::storage::account;
@@ -18,43 +22,20 @@ const UNCHARGED_BYTES_MAX: usize = 512;
 /// Point reads on one view.
 pub struct Reader<'view> {
     view: &'view dyn View,
-    range: KeyRange,
-    /// Whether `range` covers the versions of a single key.
-    is_of_one_key: bool,
-    /// Created on first use.
-    writes: Option<SteppingCursor<'view>>,
+    /// The cursor over the records of the key that was read last.
+    writes: Option<(Key, SteppingCursor<'view>)>,
     processed: Statistics,
 }
 
 impl<'view> Reader<'view> {
-    /// Creates a reader that can read only `key`.
-    pub fn of_key(view: &'view dyn View, key: &Key) -> Reader<'view> {
-        Reader::of_keys(view, [key])
-    }
-
-    /// Creates a reader that can read any of `keys`.
-    pub fn of_keys<'a>(
-        view: &'view dyn View,
-        keys: impl IntoIterator<Item = &'a Key>,
-    ) -> Reader<'view> {
-        let mut bounds: Option<(&Key, &Key)> = None;
-        for key in keys {
-            let (low, high) = bounds.unwrap_or((key, key));
-            bounds = Some((low.min(key), high.max(key)));
-        }
-        let is_of_one_key = bounds.is_some_and(|(low, high)| low == high);
-        let range = match bounds {
-            Some((low, high)) => KeyRange { start: low.at(Ts::MAX), end: high.versions_end() },
-            // An empty range.
-            None => KeyRange::new(&b"\0"[..], &b"\0"[..]),
-        };
-        Reader { view, range, is_of_one_key, writes: None, processed: Statistics::default() }
+    pub fn new(view: &'view dyn View) -> Reader<'view> {
+        Reader { view, writes: None, processed: Statistics::default() }
     }
 
     /// Returns the cost so far.
     pub fn statistics(&self) -> Statistics {
         let mut total = self.processed;
-        if let Some(writes) = &self.writes {
+        if let Some((_, writes)) = &self.writes {
             total.add(writes.statistics);
         }
         total
@@ -96,7 +77,7 @@ impl<'view> Reader<'view> {
         ts: Ts,
         is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
     ) -> Result<Option<(Ts, Record)>> {
-        let writes = self.writes()?;
+        let writes = self.writes(key)?;
         writes.seek(&key.at(ts))?;
         find_from(writes, key, is_wanted)
     }
@@ -114,7 +95,9 @@ impl<'view> Reader<'view> {
 
     /// Returns the newest put or delete of `key` at or below `ts`.
     pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
-        self.newest_record_where(key, ts, |_, record| record.kind.changes_data())
+        let (view, writes) = (self.view, self.writes(key)?);
+        writes.seek(&key.at(ts))?;
+        change_from(view, writes, key)
     }
 
     /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
@@ -140,21 +123,21 @@ impl<'view> Reader<'view> {
         value_of_lock(self.view, key, lock)
     }
 
-    fn writes(&mut self) -> Result<&mut SteppingCursor<'view>> {
-        if self.writes.is_none() {
-            let cursor = match self.is_of_one_key {
-                true => self.view.cursor_of_versions(ColumnFamily::Write, &self.range)?,
-                false => self.view.cursor(ColumnFamily::Write, &self.range)?,
-            };
-            self.writes = Some(SteppingCursor::new(cursor));
+    fn writes(&mut self, key: &Key) -> Result<&mut SteppingCursor<'view>> {
+        if let Some((_, other)) = self.writes.take_if(|(of, _)| of != key) {
+            self.processed.add(other.statistics);
         }
-        Ok(self.writes.as_mut().expect("it was made above"))
+        if self.writes.is_none() {
+            let cursor = self.view.cursor_of_versions(ColumnFamily::Write, &key.versions())?;
+            self.writes = Some((key.clone(), SteppingCursor::new(cursor)));
+        }
+        Ok(&mut self.writes.as_mut().expect("it was made above").1)
     }
 }
 
 /// Returns the record under the cursor, if it belongs to `key`.
 pub(super) fn record_of<'a>(
-    writes: &'a SteppingCursor<'_>,
+    writes: &'a SteppingCursor<'_, impl DerefMut<Target: Cursor>>,
     key: &Key,
 ) -> Result<Option<(Ts, RecordRef<'a>)>> {
     let Some((version, value)) = writes.pair() else { return Ok(None) };
@@ -168,6 +151,37 @@ pub(crate) fn seek_data_from(
     key: &Key,
 ) -> Result<Option<(Ts, Record)>> {
     find_from(writes, key, |_, record| record.kind.changes_data())
+}
+
+/// Like [`seek_data_from`], but leaves the cursor anywhere in the key. A key that is often locked and seldom changed
+/// has a long row of other records above its value, which is skipped from the third read on.
+pub(super) fn change_from(
+    view: &dyn View,
+    writes: &mut SteppingCursor<'_, impl DerefMut<Target: Cursor>>,
+    key: &Key,
+) -> Result<Option<(Ts, Record)>> {
+    for _ in 0..STEPS_BEFORE_SEEK {
+        match record_of(writes, key)? {
+            Some((_, record)) if !record.kind.changes_data() => writes.forward()?,
+            found => return Ok(found.map(|(ts, record)| (ts, record.to_owned()))),
+        };
+    }
+    let Some((ts, _)) = record_of(writes, key)? else { return Ok(None) };
+    let older = KeyRange { start: key.at(ts), end: key.versions_end() };
+    let mut cursor = SkippingCursor::new(view, Subject::Changes, &older, u64::MAX, false);
+    let mut is_valid = cursor.begin()?;
+    while is_valid {
+        let record = RecordRef::decode(cursor.value())?;
+        if record.kind.changes_data() {
+            let found = (split_version(cursor.key())?.1, record.to_owned());
+            cursor.live();
+            return Ok(Some(found));
+        }
+        cursor.dead(0);
+        writes.statistics.steps += 1;
+        is_valid = cursor.advance()?;
+    }
+    Ok(None)
 }
 
 fn find_from(

@@ -1,24 +1,32 @@
 //! Scans a range, forward or in reverse, and yields the visible version of each key.
 //!
-//! Both directions use one cursor over locks and one over records:
+//! A scan proceeds in batches:
 //!
-//! 1. The next key is the nearer of the two cursors' keys. Both may be on the same key.
-//! 2. If a lock blocks the read, the key is yielded as locked and the scan continues after it.
-//! 3. Otherwise the scan finds the version at the read timestamp. A forward scan moves straight to it. A reverse scan
-//!    steps up from the oldest version, and seeks if there are many.
-//! 4. The record cursor skips the key's remaining versions, with a few steps or a seek.
+//! 1. It reads the records of the next keys, and finds the version of each at the read timestamp. A forward scan moves
+//!    straight to it. A reverse scan steps up from the oldest version, and seeks if there are many.
+//! 2. It reads the locks up to the last of those keys. Without that bound, the search for the first lock would pass
+//!    the tombstones of all locks that the range has had.
+//! 3. It merges the two. If a lock blocks the read, the key is yielded as locked and the scan continues after it.
+//!
+//! Both cursors jump over ranges that earlier scans have found empty ([`skerry_raftstore::engine::empty_ranges`]).
 //!
 //! Keys without a value at the timestamp are skipped. Limits on count and size are up to the caller.
 
+use std::collections::VecDeque;
+
 use bytes::Bytes;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
+use skerry_raftstore::engine::empty_ranges::{SkippingCursor, Subject};
+use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
-use super::reader::{long_value, record_of, seek_data_from, value_of_lock};
+use super::reader::{change_from, long_value, record_of, value_of_lock};
 use super::{Key, Lock, LockCheck, ReadRules, Record, RecordKind, Version};
 use crate::error::Result;
+
+/// The most keys in a batch.
+const BATCH_KEYS: usize = 256;
 
 /// One item of a scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,64 +40,200 @@ pub enum Found {
 /// A key that a scan has passed, and its item.
 pub type Step = (Key, Option<Found>);
 
-fn first_item(mut step: impl FnMut() -> Result<Option<Step>>) -> Result<Option<Found>> {
-    while let Some((_, found)) = step()? {
-        if found.is_some() {
-            return Ok(found);
-        }
-    }
-    Ok(None)
-}
+/// A put or delete, with its commit timestamp.
+type Change = Option<(Ts, Record)>;
 
-/// The state shared by both scan directions.
-struct Walk<'view> {
+/// A scan in either direction.
+pub struct Scanner<'view> {
     view: &'view dyn View,
-    locks: SteppingCursor<'view>,
-    writes: SteppingCursor<'view>,
     rules: ReadRules,
+    reverse: bool,
     key_only: bool,
+    writes: SteppingCursor<'view, Box<SkippingCursor<'view>>>,
+    /// The last key whose records were read. The cursor leaves it only if another key is needed.
+    last: Option<Key>,
+    /// The keys after the current batch; `None` at the end.
+    rest: Option<KeyRange>,
+    batch: VecDeque<(Key, Change)>,
+    /// On the batch's next lock, if it has one.
+    locks: Option<SkippingCursor<'view>>,
     processed: Statistics,
 }
 
-impl<'view> Walk<'view> {
+impl<'view> Scanner<'view> {
     /// `range` is in data keys without timestamps, like region boundaries.
-    fn new(
+    pub fn new(
         view: &'view dyn View,
         range: &KeyRange,
         rules: ReadRules,
+        reverse: bool,
         key_only: bool,
-    ) -> Result<Walk<'view>> {
-        Ok(Walk {
+    ) -> Scanner<'view> {
+        let writes = SkippingCursor::new(
             view,
-            locks: SteppingCursor::new(view.cursor(ColumnFamily::Lock, range)?),
-            writes: SteppingCursor::new(view.cursor(ColumnFamily::Write, range)?),
+            Subject::Keys(ColumnFamily::Write),
+            range,
+            rules.ts.get(),
+            reverse,
+        );
+        Scanner {
+            view,
             rules,
+            reverse,
             key_only,
+            writes: SteppingCursor::new(Box::new(writes)),
+            last: None,
+            rest: Some(range.clone()),
+            batch: VecDeque::new(),
+            locks: None,
             processed: Statistics::default(),
-        })
-    }
-
-    /// Returns whichever of the two cursors' keys comes first.
-    fn next_key(&self, comes_first: fn(&[u8], &[u8]) -> bool) -> Result<Option<Key>> {
-        let written = self.writes.key().map(split_version).transpose()?.map(|(key, _)| key);
-        let nearer = match (written, self.locks.key()) {
-            (Some(written), Some(locked)) if comes_first(written, locked) => written,
-            (_, Some(locked)) => locked,
-            (Some(written), None) => written,
-            (None, None) => return Ok(None),
-        };
-        Ok(Some(Key::from_engine(nearer)))
-    }
-
-    /// Checks the lock of `key`, if the lock cursor is on it.
-    fn check_lock(&self, key: &Key) -> Result<Option<(LockCheck, Lock)>> {
-        match self.locks.pair() {
-            Some((locked, value)) if locked == key.as_bytes() => {
-                let lock = Lock::decode(value)?;
-                Ok(Some((self.rules.check_lock(key, &lock)?, lock)))
-            }
-            _ => Ok(None),
         }
+    }
+
+    /// Returns the next item, or `None` at the end of the range. `wanted` is as for [`Scanner::step`].
+    pub fn find_next(&mut self, wanted: usize) -> Result<Option<Found>> {
+        while let Some((_, found)) = self.step(wanted)? {
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the next key with its item, if it has one, or `None` at the end of the range. Reads ahead by at most
+    /// `wanted` values.
+    pub fn step(&mut self, wanted: usize) -> Result<Option<Step>> {
+        if self.batch.is_empty() && self.locks.is_none() {
+            self.read_batch(wanted)?;
+        }
+        let (key, change) = match self.next_lock()? {
+            Some((key, lock)) => {
+                let has_records = self.batch.front().is_some_and(|(written, _)| *written == key);
+                let change =
+                    if has_records { self.batch.pop_front().and_then(|it| it.1) } else { None };
+                match self.rules.check_lock(&key, &lock)? {
+                    LockCheck::Pass => (key, change),
+                    check => return Ok(Some((key.clone(), self.item_for_lock(key, check, lock)?))),
+                }
+            }
+            None => match self.batch.pop_front() {
+                Some(next) => next,
+                None => return Ok(None),
+            },
+        };
+        Ok(Some((key.clone(), self.item_for_record(key, change)?)))
+    }
+
+    /// Returns the cost so far.
+    pub fn statistics(&self) -> Statistics {
+        let mut total = self.processed;
+        total.add(self.writes.statistics);
+        total
+    }
+
+    /// Steps 1 and 2.
+    fn read_batch(&mut self, mut wanted: usize) -> Result<()> {
+        let Some(mut covered) = self.rest.take() else { return Ok(()) };
+        while let Some(key) = self.next_key()? {
+            let (change, dead_from) =
+                if self.reverse { self.read_upward(&key)? } else { self.read_downward(&key)? };
+            let has_value = change.as_ref().is_some_and(|(_, it)| it.kind == RecordKind::Put);
+            wanted = wanted.saturating_sub(has_value.into());
+            match dead_from.filter(|_| !has_value) {
+                Some(ts) => self.writes.inner.dead(ts.get()),
+                None => self.writes.inner.live_at(key.as_bytes()),
+            }
+            self.batch.push_back((key.clone(), change));
+            let key = self.last.insert(key);
+            if wanted == 0 || self.batch.len() == BATCH_KEYS {
+                // The scan may end here.
+                self.writes.inner.pause_after(key.as_bytes());
+                let rest = self.rest.insert(covered.clone());
+                match self.reverse {
+                    false => (covered.end, rest.start) = (key.versions_end(), key.versions_end()),
+                    true => (covered.start, rest.end) = (key.to_bytes(), key.to_bytes()),
+                }
+                break;
+            }
+        }
+        let mut locks = SkippingCursor::new(
+            self.view,
+            Subject::Keys(ColumnFamily::Lock),
+            &covered,
+            0,
+            self.reverse,
+        );
+        self.processed.seeks += 1;
+        self.locks = locks.begin()?.then_some(locks);
+        Ok(())
+    }
+
+    /// Moves the record cursor to the next key, past the remaining versions of the last one.
+    fn next_key(&mut self) -> Result<Option<Key>> {
+        match (&self.last, self.reverse) {
+            (None, false) => self.writes.seek_to_first()?,
+            (None, true) => self.writes.seek_to_last()?,
+            (Some(last), false) => self.writes.seek(&last.versions_end())?,
+            // The bare key sorts before all its versions, so this lands on the previous key's oldest version.
+            (Some(last), true) => self.writes.seek_for_previous(last.as_bytes())?,
+        };
+        let Some(version) = self.writes.key() else {
+            self.writes.inner.exhausted();
+            return Ok(None);
+        };
+        Ok(Some(Key::from_engine(split_version(version)?.0)))
+    }
+
+    /// Returns the visible change of `key`, starting on its newest version. Also returns a timestamp from which on all
+    /// reads see the same, unless the key has records above the read.
+    fn read_downward(&mut self, key: &Key) -> Result<(Change, Option<Ts>)> {
+        let newest = self
+            .writes
+            .key()
+            .and_then(|version| key.ts_of(version))
+            .filter(|ts| *ts <= self.rules.ts);
+        if newest.is_none() {
+            self.writes.seek(&key.at(self.rules.ts))?;
+        }
+        Ok((change_from(self.view, &mut self.writes, key)?, newest))
+    }
+
+    /// Like `read_downward`, starting on the oldest version.
+    fn read_upward(&mut self, key: &Key) -> Result<(Change, Option<Ts>)> {
+        let (mut change, mut newest) = (None, None);
+        for _ in 0..STEPS_BEFORE_SEEK {
+            let Some((ts, record)) = record_of(&self.writes, key)? else {
+                return Ok((change, newest));
+            };
+            if ts > self.rules.ts {
+                return Ok((change, None));
+            }
+            if record.kind.changes_data() {
+                change = Some((ts, record.to_owned()));
+            }
+            newest = Some(ts);
+            self.writes.back()?;
+        }
+        self.writes.seek(&key.at(Ts::MAX))?;
+        self.read_downward(key)
+    }
+
+    /// Takes the next lock, unless a key of the batch comes before it.
+    fn next_lock(&mut self) -> Result<Option<(Key, Lock)>> {
+        let Some(locks) = &mut self.locks else { return Ok(None) };
+        let comes_first = |written: &[u8]| {
+            if self.reverse { written > locks.key() } else { written < locks.key() }
+        };
+        if self.batch.front().is_some_and(|(written, _)| comes_first(written.as_bytes())) {
+            return Ok(None);
+        }
+        let found = (Key::from_engine(locks.key()), Lock::decode(locks.value())?);
+        locks.live();
+        self.processed.steps += 1;
+        if !locks.advance()? {
+            self.locks = None;
+        }
+        Ok(Some(found))
     }
 
     /// Returns the item for a lock that cannot be ignored, or `None` for a committed delete.
@@ -117,134 +261,5 @@ impl<'view> Walk<'view> {
         };
         self.processed.processed_bytes += (key.as_bytes().len() + value.len()) as u64;
         Ok(Some(Found::Value(key, Version { value, commit_ts })))
-    }
-
-    fn statistics(&self) -> Statistics {
-        let mut total = self.processed;
-        total.add(self.locks.statistics);
-        total.add(self.writes.statistics);
-        total
-    }
-}
-
-/// A scan in ascending key order.
-pub struct ForwardScan<'view> {
-    walk: Walk<'view>,
-}
-
-impl<'view> ForwardScan<'view> {
-    /// Starts at the lower end of `range`, given in data keys without timestamps.
-    pub fn new(
-        view: &'view dyn View,
-        range: &KeyRange,
-        rules: ReadRules,
-        key_only: bool,
-    ) -> Result<ForwardScan<'view>> {
-        let mut walk = Walk::new(view, range, rules, key_only)?;
-        walk.locks.seek_to_first()?;
-        walk.writes.seek_to_first()?;
-        Ok(ForwardScan { walk })
-    }
-
-    /// Returns the next item, or `None` at the end of the range.
-    pub fn find_next(&mut self) -> Result<Option<Found>> {
-        first_item(|| self.step())
-    }
-
-    /// Returns the next key with its item, if it has one, or `None` at the end of the range.
-    pub fn step(&mut self) -> Result<Option<Step>> {
-        let walk = &mut self.walk;
-        let Some(key) = walk.next_key(|one, other| one < other)? else { return Ok(None) };
-        let lock = walk.check_lock(&key)?;
-        if lock.is_some() {
-            walk.locks.forward()?;
-        }
-        let found = match lock {
-            Some((check, lock)) if check != LockCheck::Pass => {
-                walk.item_for_lock(key.clone(), check, lock)?
-            }
-            _ => {
-                walk.writes.seek(&key.at(walk.rules.ts))?;
-                let record = seek_data_from(&mut walk.writes, &key)?;
-                walk.item_for_record(key.clone(), record)?
-            }
-        };
-        walk.writes.seek(&key.versions_end())?;
-        Ok(Some((key, found)))
-    }
-
-    /// Returns the cost so far.
-    pub fn statistics(&self) -> Statistics {
-        self.walk.statistics()
-    }
-}
-
-/// A scan in descending key order.
-pub struct ReverseScan<'view> {
-    walk: Walk<'view>,
-}
-
-impl<'view> ReverseScan<'view> {
-    /// Starts at the upper end of `range`, given in data keys without timestamps.
-    pub fn new(
-        view: &'view dyn View,
-        range: &KeyRange,
-        rules: ReadRules,
-        key_only: bool,
-    ) -> Result<ReverseScan<'view>> {
-        let mut walk = Walk::new(view, range, rules, key_only)?;
-        walk.locks.seek_to_last()?;
-        walk.writes.seek_to_last()?;
-        Ok(ReverseScan { walk })
-    }
-
-    /// Returns the next item, or `None` at the end of the range.
-    pub fn find_next(&mut self) -> Result<Option<Found>> {
-        first_item(|| self.step())
-    }
-
-    /// Returns the next key with its item, if it has one, or `None` at the end of the range.
-    pub fn step(&mut self) -> Result<Option<Step>> {
-        let Some(key) = self.walk.next_key(|one, other| one > other)? else { return Ok(None) };
-        let lock = self.walk.check_lock(&key)?;
-        if lock.is_some() {
-            self.walk.locks.back()?;
-        }
-        let found = match lock {
-            Some((check, lock)) if check != LockCheck::Pass => {
-                self.walk.item_for_lock(key.clone(), check, lock)?
-            }
-            _ => {
-                let record = self.visible(&key)?;
-                self.walk.item_for_record(key.clone(), record)?
-            }
-        };
-        // The bare key sorts before all its versions, so this lands on the previous key's oldest version.
-        self.walk.writes.seek_for_previous(key.as_bytes())?;
-        Ok(Some((key, found)))
-    }
-
-    /// Returns the cost so far.
-    pub fn statistics(&self) -> Statistics {
-        self.walk.statistics()
-    }
-
-    /// Returns the newest put or delete at or below the read timestamp. The cursor starts on the oldest version.
-    fn visible(&mut self, key: &Key) -> Result<Option<(Ts, Record)>> {
-        let (ts, writes) = (self.walk.rules.ts, &mut self.walk.writes);
-        let mut newest = None;
-        for _ in 0..STEPS_BEFORE_SEEK {
-            match record_of(writes, key)? {
-                Some((commit_ts, write)) if commit_ts <= ts => {
-                    if write.kind.changes_data() {
-                        newest = Some((commit_ts, write.to_owned()));
-                    }
-                }
-                _ => return Ok(newest),
-            }
-            writes.back()?;
-        }
-        writes.seek(&key.at(ts))?;
-        seek_data_from(writes, key)
     }
 }

@@ -17,6 +17,7 @@ pub(crate) mod drawing;
 mod example;
 mod model;
 mod rules;
+mod skipping;
 
 use drawing::{cell, draw, show_lock, text};
 
@@ -140,7 +141,7 @@ impl Runner {
     fn get(&self, keys: &[String], rules: &ReadRules, cost: bool) -> Result<String> {
         let view = self.engine.view();
         let keys: Vec<Key> = keys.iter().map(|key| Key::of(key.as_bytes())).collect();
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view, &keys));
+        let mut mvcc = Mvcc::new(Reader::new(&*view));
         let mut output = String::new();
         for key in &keys {
             let answer = match mvcc.get_by(key, rules) {
@@ -199,7 +200,7 @@ impl goldenscript::Runner for Runner {
                 let (key, start, mut changes) =
                     (Key::of(key.as_bytes()), Ts::from(*start), Changes::new());
                 let view = self.engine.view();
-                let write = match Reader::of_key(&*view, &key).record_at(&key, start)? {
+                let write = match Reader::new(&*view).record_at(&key, start)? {
                     Some(write) => Record { overlapped_rollback: true, ..write },
                     None => Record::rollback(start, *protected),
                 };
@@ -269,11 +270,8 @@ impl Runner {
             }
             Command::Record { key, start } => {
                 let (view, key) = (self.engine.view(), Key::of(key.as_bytes()));
-                let (reader, start_ts) = (Reader::of_key(&*view, &key), Ts::from(*start));
-                match Mvcc::new(Reader::of_key(&*view, &key))
-                    .recorded_state(&key, start_ts)
-                    .unwrap()
-                {
+                let (reader, start_ts) = (Reader::new(&*view), Ts::from(*start));
+                match Mvcc::new(Reader::new(&*view)).recorded_state(&key, start_ts).unwrap() {
                     State::Committed(commit_ts) => {
                         let kind = reader.record_at(&key, commit_ts)?.expect("it was found").kind;
                         format!("committed at {} ({kind:?})", commit_ts.get())
@@ -300,24 +298,13 @@ fn scan(
     limit: usize,
 ) -> Result<(Vec<Found>, Statistics)> {
     let mut found = Vec::new();
-    let statistics = if reverse {
-        let mut scan = ReverseScan::new(view, range, rules, key_only)?;
-        while found.len() < limit
-            && let Some(next) = scan.find_next()?
-        {
-            found.push(next);
-        }
-        scan.statistics()
-    } else {
-        let mut scan = ForwardScan::new(view, range, rules, key_only)?;
-        while found.len() < limit
-            && let Some(next) = scan.find_next()?
-        {
-            found.push(next);
-        }
-        scan.statistics()
-    };
-    Ok((found, statistics))
+    let mut scan = Scanner::new(view, range, rules, reverse, key_only);
+    while found.len() < limit
+        && let Some(next) = scan.find_next(limit - found.len())?
+    {
+        found.push(next);
+    }
+    Ok((found, scan.statistics()))
 }
 
 /// An engine's view whose filters leave out as much as they may.
@@ -356,7 +343,7 @@ fn a_reader_of_several_keys_sees_the_versions_of_all() {
     let view = Filtered(runner.engine.view());
     let keys = ["c", "a", "b"].map(|key| Key::of(key.as_bytes()));
     for read_together in [&keys[..], &keys[1..2]] {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&view, read_together));
+        let mut mvcc = Mvcc::new(Reader::new(&view));
         for key in read_together {
             let found = mvcc.get(key, Ts::from(20)).expect("memory can be read");
             assert!(found.is_some(), "{key:?} of {read_together:?}");
@@ -375,8 +362,7 @@ fn a_reader_that_knows_of_a_commit_sees_a_long_value_through_its_lock() {
     runner.write(changes);
     let rules = ReadRules { committed: [start_ts].into(), ..ReadRules::at(Ts::from(20)) };
     let (view, version) = (runner.engine.view(), Version { value, commit_ts: Ts::ZERO });
-    let read =
-        Mvcc::new(Reader::of_key(&*view, &key)).get_by(&key, &rules).expect("memory can be read");
+    let read = Mvcc::new(Reader::new(&*view)).get_by(&key, &rules).expect("memory can be read");
     assert_eq!(read, Some(version.clone()));
     for reverse in [false, true] {
         let (found, _) = scan(&*view, &range_of("", ""), rules.clone(), reverse, false, 9)

@@ -146,7 +146,15 @@ impl Collector {
 
     async fn work(&self) {
         loop {
-            let pace = |bytes| tokio::time::sleep(self.rate.take(bytes));
+            let pace = |bytes| {
+                let pause = self.rate.take(bytes);
+                // Even a sleep of no time lasts until the timer's next millisecond.
+                async move {
+                    if !pause.is_zero() {
+                        tokio::time::sleep(pause).await;
+                    }
+                }
+            };
             let dropped = self.part.pass(pace).await;
             if dropped > 0 {
                 self.dropped.inc_by(dropped);

@@ -14,7 +14,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use super::RawStore;
 use super::value::{StoredValue, check_time};
 use crate::error::Result;
-use crate::storage::{Permit, RequestContext, account, check_key};
+use crate::storage::{Permit, RequestContext};
 
 /// A compare-and-swap request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -60,13 +60,12 @@ impl RawStore {
         let key = self.admit(context, family)?.point(&request.key)?;
         let latch = self.latches.acquire([key.clone()]).await;
         let view = self.storage.async_snapshot(context).await?;
-        check_key(&view.region, &key)?;
+        let term = Some(view.term);
         let now_seconds = self.now_seconds();
-        let stored = view.view.get(ColumnFamily::Raw, &key)?;
+        let stored = self.read_stored(view, key.clone()).await?;
         let value = stored.map(StoredValue::decode).transpose()?;
         let previous =
             value.map_or(Ok(None), |value| value.live_at(now_seconds))?.map(|value| value.user);
-        account::charge(previous.as_ref().map_or(0, Bytes::len))?;
         if previous != request.expected {
             return Ok(Swapped { succeeded: false, previous });
         }
@@ -81,9 +80,7 @@ impl RawStore {
             }
             Swap::Delete => batch.delete(ColumnFamily::Raw, key),
         }
-        let context = RequestContext { term: Some(view.term), ..*context };
-        // A view pins old data, so do not hold it while waiting for the disk.
-        drop(view);
+        let context = RequestContext { term, ..*context };
         self.storage.async_write(&context, batch, permit.holding(latch)).await?;
         Ok(Swapped { succeeded: true, previous })
     }

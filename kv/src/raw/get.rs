@@ -8,7 +8,7 @@ use super::value::StoredValue;
 use super::{INLINE_KEYS_MAX, RawStore};
 use crate::error::Result;
 use crate::storage::account::{self, ReplySize};
-use crate::storage::read_pool::{ReadJob, SLICE_BYTES, SLICE_KEYS};
+use crate::storage::read_pool::{ReadJob, SLICE_BYTES, SLICE_KEYS, cached};
 use crate::storage::{RegionView, RequestContext, check_key, read_key};
 
 /// The size of a reply pair in addition to its key and value.
@@ -22,9 +22,7 @@ impl RawStore {
         family: &str,
         key: &[u8],
     ) -> Result<Option<Bytes>> {
-        let value = self.get_live(context, family, key).await?.map(|(value, _)| value.user);
-        account::charge(value.as_ref().map_or(0, Bytes::len))?;
-        Ok(value)
+        Ok(self.get_live(context, family, key).await?.map(|(value, _)| value.user))
     }
 
     /// Returns the pairs that exist, all from one view. They are in request order, which clients rely on.
@@ -47,12 +45,17 @@ impl RawStore {
         let pairs = Vec::with_capacity(keys.len());
         let keys = keys.into_iter().zip(data_keys).collect::<Vec<_>>().into_iter();
         let reply = BoundedPairs { pairs, size: ReplySize::new(self.limits.reply_bytes_max) };
-        let mut job = BatchGet { view, keys, now_seconds, reply };
-        // A few keys can still have large values.
-        if !large && let Some(pairs) = job.slice()? {
-            return Ok(pairs);
+        let job = BatchGet { view, keys, now_seconds, reply };
+        match large {
+            true => self.reads.run(job).await,
+            // A few keys can still have large values.
+            false => self.reads.run_short_first(move || job.clone()).await,
         }
-        self.reads.run(job).await
+    }
+
+    /// Reads one data key, and charges its value.
+    pub(super) async fn read_stored(&self, view: RegionView, key: Bytes) -> Result<Option<Bytes>> {
+        self.reads.run_short(move || charged(read_key(&view, ColumnFamily::Raw, &key)?)).await?
     }
 
     /// Returns the unexpired value of `key`, and the time in seconds at which its expiry was checked.
@@ -63,12 +66,9 @@ impl RawStore {
         key: &[u8],
     ) -> Result<Option<(StoredValue, u64)>> {
         let key = self.admit(context, family)?.point(key)?;
-        let stored = if context.replica_read {
-            // The region's worker would read the value itself, where it is not charged and holds up raft.
-            let view = self.storage.async_snapshot(context).await?;
-            read_key(&view, ColumnFamily::Raw, &key)?
-        } else {
-            self.storage.async_get(context, ColumnFamily::Raw, &key).await?
+        let stored = match cached(|| self.storage.try_get(context, ColumnFamily::Raw, &key)) {
+            Some(Some(stored)) => charged(stored?)?,
+            _ => self.read_stored(self.storage.async_snapshot(context).await?, key).await?,
         };
         let value = stored.map(StoredValue::decode).transpose()?;
         let now_seconds = self.now_seconds();
@@ -78,7 +78,12 @@ impl RawStore {
     }
 }
 
+fn charged(value: Option<Bytes>) -> Result<Option<Bytes>> {
+    account::charge(value.as_ref().map_or(0, Bytes::len)).map(|()| value)
+}
+
 /// The pairs of a reply, with a size limit.
+#[derive(Clone)]
 pub(super) struct BoundedPairs {
     pub(super) pairs: Vec<KvPair>,
     pub(super) size: ReplySize,
@@ -93,6 +98,7 @@ impl BoundedPairs {
     }
 }
 
+#[derive(Clone)]
 struct BatchGet {
     view: RegionView,
     /// The keys left to read, each as client key and data key.

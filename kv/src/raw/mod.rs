@@ -7,8 +7,8 @@
 //! 2. [`key`] validates every key and turns it into a data key. The storage then checks region, epoch and leadership
 //!    ([`crate::storage`]).
 //! 3. **Reads** ([`get`], [`scan`], [`ttl`], [`checksum`]) decode values ([`value`]) and skip those that had expired
-//!    when the read began. Reads of up to [`INLINE_KEYS_MAX`] keys run on the caller's thread; larger ones run on the
-//!    read pool, in slices.
+//!    when the read began. Short reads of cached blocks run on the caller's thread, and all others on the
+//!    [read pool](crate::storage::read_pool).
 //! 4. **Writes** ([`put`], [`delete_range`], [`compare_and_swap`]) become one batch, atomic within the region, and
 //!    return once it is durable. Each needs a permit from [`RawStore::permits`].
 //! 5. **Backups** hold writes for a moment to take a [`cut`], and then [`export`] it.

@@ -78,10 +78,14 @@ impl RawStore {
             taken: 0,
             reply: BoundedPairs { pairs: Vec::new(), size },
         };
-        self.reads.run(job).await
+        match job.walks.len() {
+            1 => self.reads.run_short_first(move || job.clone()).await,
+            _ => self.reads.run(job).await,
+        }
     }
 }
 
+#[derive(Clone)]
 struct ScanJob {
     view: RegionView,
     /// The unfinished ranges. The first is in progress.

@@ -3,20 +3,23 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange};
+use skerry_raftstore::engine::empty_ranges::{SkippingCursor, Subject};
+use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange};
 
 use super::key::KeyForm;
 use super::value;
-use crate::error::Refusal;
-use crate::error::{Error, Result};
-use crate::storage::read_pool::{SLICE_BYTES, SLICE_PAIRS};
+use crate::error::{Error, Refusal, Result};
+use crate::storage::read_pool::{FIRST_SLICE_PAIRS, SLICE_BYTES, SLICE_PAIRS};
 use crate::storage::{RegionView, clamp};
 
 /// A walk through one range.
+#[derive(Clone)]
 pub(super) struct Walk {
     /// The data keys not yet visited.
     remaining: KeyRange,
     reverse: bool,
+    /// The length of the next slice.
+    pairs_max: usize,
 }
 
 impl Walk {
@@ -39,7 +42,9 @@ impl Walk {
         }
         let begins_inside = reverse || view.region.contains_key(&range.start);
         match clamp(&view.region, keys.space, &range.bounds()) {
-            Some(remaining) if begins_inside => Ok(Some(Walk { remaining, reverse })),
+            Some(remaining) if begins_inside => {
+                Ok(Some(Walk { remaining, reverse, pairs_max: FIRST_SLICE_PAIRS }))
+            }
             _ => Err(Error::Refused(Refusal::KeyNotInRegion {
                 key: range.start,
                 region: view.region.clone(),
@@ -58,9 +63,14 @@ impl Walk {
         if self.remaining.is_empty() {
             return Ok(true);
         }
-        let mut cursor = view.view.cursor(ColumnFamily::Raw, &self.remaining)?;
-        let mut valid =
-            if self.reverse { cursor.seek_to_last()? } else { cursor.seek_to_first()? };
+        let mut cursor = SkippingCursor::new(
+            &*view.view,
+            Subject::Keys(ColumnFamily::Raw),
+            &self.remaining,
+            now_seconds,
+            self.reverse,
+        );
+        let mut valid = cursor.begin()?;
         let (mut pairs, mut bytes) = (0, 0);
         let is_over = loop {
             if !valid {
@@ -69,10 +79,18 @@ impl Walk {
             let (user, expiry) = value::split(cursor.value())?;
             pairs += 1;
             bytes += cursor.key().len() + cursor.value().len();
-            if value::is_live(expiry, now_seconds)? && visit(cursor.key(), user)?.is_break() {
-                break true;
+            if value::is_live(expiry, now_seconds)? {
+                let flow = visit(cursor.key(), user)?;
+                cursor.live();
+                if flow.is_break() {
+                    break true;
+                }
+            } else {
+                cursor.dead(expiry.expect("it has expired"));
             }
-            if pairs >= SLICE_PAIRS || bytes >= SLICE_BYTES {
+            if pairs >= self.pairs_max || bytes >= SLICE_BYTES {
+                self.pairs_max = SLICE_PAIRS;
+                cursor.pause_after(cursor.key());
                 let last = cursor.key();
                 if self.reverse {
                     self.remaining.end = Bytes::copy_from_slice(last);
@@ -82,7 +100,7 @@ impl Walk {
                 }
                 break false;
             }
-            valid = if self.reverse { cursor.previous()? } else { cursor.next()? };
+            valid = cursor.advance()?;
         };
         view.reads.count(pairs as u64, bytes as u64);
         Ok(is_over)

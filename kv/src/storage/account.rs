@@ -128,13 +128,22 @@ pub(crate) fn charge(bytes: usize) -> Result<()> {
     with_state(add).unwrap_or(Ok(()))
 }
 
+/// Runs `attempt`, and forgets its charges if it returns `None`.
+pub fn unless_discarded<T>(attempt: impl FnOnce() -> Option<T>) -> Option<T> {
+    let before = with_state(|state| state.used);
+    attempt().or_else(|| {
+        with_state(|state| state.used = before.unwrap_or(0));
+        None
+    })
+}
+
 /// Forgets the charges so far, between the steps of a request that keeps nothing from one to the next.
 pub(crate) fn next_step() {
     with_state(|state| state.used = 0);
 }
 
 /// The size of a list of pairs, which `storage.reply-size-max` limits.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ReplySize {
     bytes: usize,
     bytes_max: usize,

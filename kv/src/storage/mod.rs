@@ -41,8 +41,7 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 use skerry_raftstore::keys::{self, DataSpace};
 
-use crate::error::Refusal;
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 
 pub mod account;
 pub mod answer;
@@ -76,13 +75,15 @@ pub trait Storage: Send + Sync {
     /// Every write must first acquire one of these permits.
     fn permits(&self) -> &Arc<Permits>;
 
-    /// The newest value of one key, without the cost of a view.
-    fn async_get(
+    /// Returns the newest value of one key at once, without the cost of a view. On `None`, take a view.
+    fn try_get(
         &self,
-        context: &RequestContext,
-        family: ColumnFamily,
-        key: &[u8],
-    ) -> Answer<Option<Bytes>>;
+        _context: &RequestContext,
+        _family: ColumnFamily,
+        _key: &[u8],
+    ) -> Option<Result<Option<Bytes>>> {
+        None
+    }
 
     /// Fails if a disk that stores the region is nearly full. Call it before a write that adds data, which only the
     /// caller can know. Writes that free space skip it.

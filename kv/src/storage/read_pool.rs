@@ -1,15 +1,22 @@
-//! A thread pool for reads too large for the caller's thread: scans, checksums, large batches.
+//! Threads for the reads that must not run on the caller's thread, which serves the network.
+//!
+//! | a read that is | runs on |
+//! | --- | --- |
+//! | short, with all its blocks in memory | the caller's thread ([`cached`]) |
+//! | short, and needs the disk | one of many threads, which mostly wait |
+//! | long: the rest of a scan, a checksum, a large batch | one of few threads, which mostly compute |
 //!
 //! A read is a [`ReadJob`] that does a bounded *slice* of its work at a time, then queues again. Tenants take turns
 //! ([`FairQueue`]), and so do each tenant's new reads and its long ones. So many scans of a million pairs delay
 //! a scan of ten by only a slice. A read whose caller is gone (deadline, closed connection) stops at its next slice.
 //!
-//! The queue never overflows: callers wait for a [`Permit`], but for the first few of each tenant. A simulator can call
-//! [`ReadPool::turn`] in place of the threads.
+//! No queue overflows: long reads wait for a [`Permit`], but for the first few of each tenant, and admission bounds
+//! the short ones. A simulator can call [`ReadPool::turn`] in place of the threads.
 
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
+use skerry_raftstore::engine::cache_only;
 use skerry_raftstore::time;
 
 use super::account::{self, Account, Tenant};
@@ -24,6 +31,12 @@ use crate::error::{Error, Result};
 pub(crate) const SLICE_KEYS: usize = 256;
 pub(crate) const SLICE_PAIRS: usize = 1_024;
 pub(crate) const SLICE_BYTES: usize = 1 << 20;
+/// The first slice of a scan counts as a short read.
+pub(crate) const FIRST_SLICE_PAIRS: usize = 256;
+
+/// Threads for short reads, for each thread for long ones, and at most. A network disk needs that many reads at once.
+const DISK_THREADS_EACH: usize = 32;
+const DISK_THREADS_MAX: usize = 256;
 
 /// The reads that a tenant may queue without a permit. The long reads of another can hold all permits for minutes.
 const TENANT_JOBS_MIN: usize = 4;
@@ -36,15 +49,37 @@ pub trait ReadJob: Send + 'static {
     fn slice(&mut self) -> Result<Option<Self::Output>>;
 }
 
+/// A read job whose slices are the calls of a function.
+pub struct Slices<F>(pub F);
+
+impl<F, T> ReadJob for Slices<F>
+where
+    F: FnMut() -> Option<T> + Send + 'static,
+    T: Send + 'static,
+{
+    type Output = T;
+
+    fn slice(&mut self) -> Result<Option<T>> {
+        Ok((self.0)())
+    }
+}
+
+/// Runs `read` on this thread. Returns `None`, and takes back its charges, if it needs the disk.
+pub fn cached<T>(read: impl FnOnce() -> T) -> Option<T> {
+    account::unless_discarded(|| cache_only::run(read))
+}
+
 /// The owner must call [`ReadPool::stop`].
 pub struct ReadPool {
     permits: Arc<Permits>,
-    shared: Arc<Shared>,
-    threads: Mutex<Vec<JoinHandle<()>>>,
+    long: Arc<Shared>,
+    short: Arc<Shared>,
 }
 
-/// State shared with the threads.
+/// A queue and its threads, which are started when they are needed.
 struct Shared {
+    name: &'static str,
+    threads_max: usize,
     /// Guards the queue and the flag; no slice runs under it.
     queue: Mutex<Queue>,
     /// Signals one thread per new job, and all threads when the pool stops.
@@ -56,6 +91,9 @@ struct Queue {
     jobs: FairQueue<(Tenant, Box<dyn Task>)>,
     /// Once set, new jobs are rejected and queued ones finish.
     stopping: bool,
+    threads: Vec<JoinHandle<()>>,
+    /// The threads that wait for a job.
+    idle: usize,
 }
 
 /// A type-erased job with its reply.
@@ -89,70 +127,119 @@ impl<J: ReadJob> Task for Running<J> {
 impl ReadPool {
     /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call [`ReadPool::turn`].
     pub fn start(threads: usize, jobs_max: usize) -> Arc<ReadPool> {
-        let shared =
-            Arc::new(Shared { queue: Mutex::new(Queue::default()), arrived: Condvar::new() });
-        let handles = (0..threads)
-            .map(|number| {
-                let shared = shared.clone();
-                time::spawn(&format!("read-{number}"), move || shared.run())
+        let shared = |name, threads_max| {
+            Arc::new(Shared {
+                name,
+                threads_max,
+                queue: Mutex::new(Queue::default()),
+                arrived: Condvar::new(),
             })
-            .collect();
+        };
         Arc::new(ReadPool {
             permits: Permits::new(jobs_max, jobs_max),
-            shared,
-            threads: Mutex::new(handles),
+            long: shared("read", threads),
+            short: shared("read-disk", (threads * DISK_THREADS_EACH).min(DISK_THREADS_MAX)),
         })
     }
 
     /// Whether a client's read waits for a thread.
     pub fn has_waiting_clients(&self) -> bool {
-        let queue = self.shared.lock();
+        let queue = self.long.lock();
         queue.jobs.len() > queue.jobs.len_of(Tenant::Background)
     }
 
-    /// Runs `job` to completion.
+    /// Runs a long read to completion.
     pub async fn run<J: ReadJob>(&self, job: J) -> Result<J::Output> {
-        let (tenant, account) = (account::tenant(), Account::current());
-        let is_free = account.is_some() && self.shared.lock().jobs.len_of(tenant) < TENANT_JOBS_MIN;
+        let is_free = Account::current().is_some()
+            && self.long.lock().jobs.len_of(account::tenant()) < TENANT_JOBS_MIN;
         let permit = if is_free { None } else { Some(self.permits.acquire(1).await) };
-        let (reply, answer) = Answer::channel();
-        {
-            let mut queue = self.shared.lock();
-            if queue.stopping {
-                return Err(Error::Stopping);
-            }
-            let task = Box::new(Running { job, reply, account, _permit: permit });
-            queue.jobs.push((tenant, false), 1, (tenant, task));
-        }
-        self.shared.arrived.notify_one();
-        waiting_in(Stage::Other, answer).await
+        waiting_in(Stage::Other, self.long.submit(job, permit)).await
     }
 
-    /// Runs one slice of the first queued read. Returns `false` if the queue is empty.
-    pub fn turn(&self) -> bool {
-        let task = self.shared.lock().jobs.pop();
-        let some = task.is_some();
-        if let Some(task) = task {
-            self.shared.turn(task);
+    /// Runs a short read: on this thread, and again on another if it needs the disk.
+    pub async fn run_short<T: Send + 'static>(
+        &self,
+        read: impl Fn() -> T + Send + 'static,
+    ) -> Result<T> {
+        match cached(&read) {
+            Some(result) => Ok(result),
+            None => self.run_uncached(read).await,
         }
-        some
+    }
+
+    /// Runs a short read that needs the disk.
+    pub async fn run_uncached<T: Send + 'static>(
+        &self,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T> {
+        let mut read = Some(read);
+        waiting_in(
+            Stage::Other,
+            self.short.submit(Slices(move || read.take().map(|read| read())), None),
+        )
+        .await
+    }
+
+    /// Runs the first slice of a job as a short read, and the rest as a long one. `new` may be called twice.
+    pub async fn run_short_first<J: ReadJob>(
+        &self,
+        new: impl Fn() -> J + Send + 'static,
+    ) -> Result<J::Output> {
+        let first = move || {
+            let mut job = new();
+            (job.slice(), job)
+        };
+        let (output, job) = self.run_short(first).await?;
+        match output? {
+            Some(output) => Ok(output),
+            None => self.run(job).await,
+        }
+    }
+
+    /// Runs one slice of the first queued read. Returns `false` if there is none.
+    pub fn turn(&self) -> bool {
+        [&self.short, &self.long].into_iter().any(|shared| {
+            let task = shared.lock().jobs.pop();
+            task.map(|task| shared.turn(task)).is_some()
+        })
     }
 
     /// Finishes queued jobs, rejects new ones, and joins the threads.
     pub fn stop(&self) {
-        self.shared.lock().stopping = true;
-        self.shared.arrived.notify_all();
-        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
-        for thread in threads.drain(..) {
-            // A panic in the thread would already have terminated the process.
-            let _ = thread.join();
+        for shared in [&self.short, &self.long] {
+            let mut queue = shared.lock();
+            queue.stopping = true;
+            let threads = std::mem::take(&mut queue.threads);
+            drop(queue);
+            shared.arrived.notify_all();
+            for thread in threads {
+                // A panic in the thread would already have terminated the process.
+                let _ = thread.join();
+            }
         }
-        drop(threads);
         while self.turn() {}
     }
 }
 
 impl Shared {
+    fn submit<J: ReadJob>(self: &Arc<Self>, job: J, permit: Option<Permit>) -> Answer<J::Output> {
+        let (tenant, account, (reply, answer)) =
+            (account::tenant(), Account::current(), Answer::channel());
+        let task = Box::new(Running { job, reply, account, _permit: permit });
+        let mut queue = self.lock();
+        if queue.stopping {
+            return Answer::ready(Err(Error::Stopping));
+        }
+        queue.jobs.push((tenant, false), 1, (tenant, task));
+        if queue.jobs.len() > queue.idle && queue.threads.len() < self.threads_max {
+            let (name, shared) = (format!("{}-{}", self.name, queue.threads.len()), self.clone());
+            queue.threads.push(time::spawn(&name, move || shared.run()));
+        }
+        drop(queue);
+        self.arrived.notify_one();
+        answer
+    }
+
     /// A thread's main loop.
     fn run(&self) {
         loop {
@@ -164,7 +251,9 @@ impl Shared {
                 if queue.stopping {
                     return;
                 }
+                queue.idle += 1;
                 queue = self.arrived.wait(queue).unwrap_or_else(PoisonError::into_inner);
+                queue.idle -= 1;
             };
             drop(queue);
             self.turn(task);
@@ -207,6 +296,15 @@ mod tests {
             self.slices -= 1;
             Ok((self.slices == 0).then_some(self.name))
         }
+    }
+
+    #[test]
+    fn an_attempt_that_needs_the_disk_is_not_charged() {
+        account::as_tenant(1, 1_000, || {
+            assert!(cached(|| (account::charge(900), cache_only::miss())).is_none());
+            assert!(cached(|| account::charge(900)).unwrap().is_ok());
+            assert!(account::charge(900).is_err());
+        });
     }
 
     #[test]

@@ -32,7 +32,7 @@ use skerry_raftstore::store::threads::StoreHandle;
 
 use super::permits::{Permit, Permits};
 use super::room::Room;
-use super::{Answer, RegionView, RequestContext, Storage, check_store, read_key};
+use super::{Answer, RegionView, RequestContext, Storage, check_store};
 use crate::error::{Error, Result};
 
 /// The storage of a replicated store.
@@ -62,16 +62,11 @@ impl ReplicatedStorage {
         self.replies.dropped()
     }
 
-    /// Requests a view from the region's worker. `then` computes the result from the view.
-    fn ask<T: Send + 'static>(
-        &self,
-        context: RequestContext,
-        consistency: Consistency,
-        then: impl FnOnce(RegionView) -> Result<T> + Send + 'static,
-    ) -> Answer<T> {
+    /// Requests a view from the region's worker.
+    fn ask(&self, context: RequestContext, consistency: Consistency) -> Answer<RegionView> {
         let (reply, answer) = Answer::channel();
         let reply = self.replies.reply(move |outcome| {
-            let _ = reply.send(result_of(outcome).and_then(then));
+            let _ = reply.send(result_of(outcome));
         });
         self.store.command(Command { context, kind: CommandKind::Read { consistency, reply } });
         answer
@@ -88,23 +83,21 @@ impl Storage for ReplicatedStorage {
         self.room.admit(DiskRoom::Full, || self.reader.region(context.region_id))
     }
 
-    fn async_get(
+    fn try_get(
         &self,
         context: &RequestContext,
         family: ColumnFamily,
         key: &[u8],
-    ) -> Answer<Option<Bytes>> {
-        if let Err(error) = check_store(context, self.store_id) {
-            return Answer::ready(Err(error));
+    ) -> Option<Result<Option<Bytes>>> {
+        if context.replica_read || context.store_id != self.store_id {
+            return None;
         }
-        if !context.replica_read
-            && let Some(read) = self.reader.get(context, family, key)
-        {
-            let read = read.map_err(Error::from).and_then(|value| Ok(value?));
-            return Answer::ready(read);
-        }
-        let key = Bytes::copy_from_slice(key);
-        self.ask(*context, consistency(context), move |view| read_key(&view, family, &key))
+        Some(
+            self.reader
+                .get(context, family, key)?
+                .map_err(Error::from)
+                .and_then(|value| Ok(value?)),
+        )
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
@@ -116,7 +109,7 @@ impl Storage for ReplicatedStorage {
         {
             return Answer::ready(read.map_err(Error::from));
         }
-        self.ask(*context, consistency(context), Ok)
+        self.ask(*context, consistency(context))
     }
 
     fn async_snapshot_at(&self, context: &RequestContext, ts: Ts) -> Answer<RegionView> {
@@ -130,7 +123,7 @@ impl Storage for ReplicatedStorage {
         if let Some(read) = self.reader.read(context) {
             return Answer::ready(read.map_err(Error::from));
         }
-        self.ask(*context, Consistency::ReplicaAt(ts.get()), Ok)
+        self.ask(*context, Consistency::ReplicaAt(ts.get()))
     }
 
     fn async_write(

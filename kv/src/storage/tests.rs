@@ -144,16 +144,6 @@ impl Storage for LocalStorage {
         self.room.admit(DiskRoom::Full, || self.region(context).ok().cloned())
     }
 
-    fn async_get(
-        &self,
-        context: &RequestContext,
-        family: ColumnFamily,
-        key: &[u8],
-    ) -> Answer<Option<Bytes>> {
-        let checked = self.region(context).and_then(|region| check_key(region, key));
-        Answer::ready(checked.and_then(|()| Ok(self.engine.get(family, key)?)))
-    }
-
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
         let (view, reads) = (self.engine.view(), self.reads.clone());
         Answer::ready(self.region(context).cloned().map(|region| RegionView {

@@ -61,7 +61,7 @@ impl WriteCommand for CheckSecondaryLocks {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<SecondaryLocks>> {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         let mut locks = Vec::with_capacity(self.keys.len());
         for key in &self.keys {
             // The record comes first: if a lock stands beside its own commit, the commit counts.

@@ -86,7 +86,7 @@ impl WriteCommand for CheckTxnStatus {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<TxnStatus>> {
-        let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.primary));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         let lock = mvcc.reader.lock_of(&self.primary, self.start_ts)?;
         let answer = match lock {
             Some(lock) => self.decide_locked(&mut mvcc, lock)?,

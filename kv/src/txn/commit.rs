@@ -31,7 +31,7 @@ impl WriteCommand for Commit {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<Ts>> {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         for key in &self.keys {
             mvcc.commit(key, self.start_ts, self.commit_ts)?;
         }

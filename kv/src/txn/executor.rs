@@ -9,8 +9,7 @@
 //! 1. Reject a timestamp that the scheduler cannot have issued ([`Horizon`]). Raise `max_ts` and check the published
 //!    locks, so that no commit slips in below the read.
 //! 2. Take a view, then check that garbage collection cannot have removed the versions it needs ([`SafePoints`]).
-//! 3. Read: single keys and small batches on the caller's thread ([`TxnStore::read`]), everything else on the read pool
-//!    ([`TxnStore::read_long`]).
+//! 3. Read: cached keys on the caller's thread, everything else on the [read pool](crate::storage::read_pool).
 //!
 //! If the client allows it, any replica serves Get, BatchGet and Scan. Async commits are decided at the leader, so the
 //! replica contacts it first. The leader raises `max_ts` and waits for its published locks to reach the log
@@ -54,10 +53,10 @@ use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::stored::StoredReplicas;
 
+use super::contention::Contention;
 use super::delete_range::DeletionLog;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
-use super::history;
 use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn, deadlock};
 use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::planted;
@@ -65,9 +64,9 @@ use super::resolved::ResolvedTs;
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::timestamps::freshness::{Freshness, LeaderTerm};
 use super::timestamps::horizon::{Horizon, Timestamps};
-use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
+use super::{Effect, ReadCommand, Released, Steps, WriteCommand, history};
 use crate::mvcc::{Isolation, Key};
-use crate::storage::read_pool::ReadJob;
+use crate::storage::read_pool::{ReadJob, Slices, cached};
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
     account,
@@ -79,6 +78,9 @@ mod range_deletions;
 
 /// Permit size for one step of a region-wide command: roughly the size of its keys and records.
 pub(super) const STEP_BYTES: usize = 64 << 10;
+
+/// A write with more keys computes for over a millisecond, and leaves the caller's thread.
+const INLINE_KEYS_MAX: usize = 256;
 
 /// Serves transactions over a [`Storage`].
 pub struct TxnStore {
@@ -94,13 +96,14 @@ pub struct TxnStore {
     horizon: Horizon,
     freshness: Freshness,
     waits: Arc<LockWaits>,
+    contention: Arc<Contention>,
     safe_points: Arc<SafePoints>,
     /// Detects deadlocks that span several stores. `None` if there are no other stores.
     watcher: Option<Arc<dyn DeadlockWatcher>>,
     resolved: Option<Arc<ResolvedTs>>,
     /// Reaches the primary keys of locks. Set only in a cluster with limited clients.
     status_client: OnceLock<Arc<dyn TxnStatusClient>>,
-    reads: Arc<ReadPool>,
+    pub(super) reads: Arc<ReadPool>,
 }
 
 /// Per-request limits.
@@ -145,6 +148,7 @@ impl TxnStore {
             deletions: Latches::new(),
             deletion_log: None,
             concurrency: Concurrency::new(),
+            contention: Contention::new(timestamps.clone()),
             horizon: Horizon::new(timestamps),
             freshness: Freshness::default(),
             waits: LockWaits::new(),
@@ -224,6 +228,10 @@ impl TxnStore {
         self.waits.waiting()
     }
 
+    pub fn contention(&self) -> &Contention {
+        &self.contention
+    }
+
     pub fn concurrency(&self) -> &Arc<Concurrency> {
         &self.concurrency
     }
@@ -233,24 +241,34 @@ impl TxnStore {
         self.waits.edges()
     }
 
-    /// Runs a short read on the caller's thread.
+    /// Runs a short read.
     pub async fn read<C: ReadCommand>(
         &self,
         context: &RequestContext,
         mut command: C,
     ) -> Result<C::Answer> {
         let view = self.view_for(context, &mut command).await?;
-        command.run(&view)
+        self.reads.run_short(move || command.run(&view)).await?
+    }
+
+    /// Runs a read whose first slice is short, and often the only one.
+    pub async fn scan<C: ReadCommand + Clone>(
+        &self,
+        context: &RequestContext,
+        mut command: C,
+    ) -> Result<C::Answer> {
+        let view = self.view_for(context, &mut command).await?;
+        self.reads.run_short_first(move || job(command.clone().in_slices(view.clone()))).await?
     }
 
     /// Runs a long read on the read pool.
-    pub async fn read_long<C>(&self, context: &RequestContext, mut command: C) -> Result<C::Answer>
-    where
-        C: ReadCommand + Send + 'static,
-        C::Answer: Send + 'static,
-    {
+    pub async fn read_long<C: ReadCommand>(
+        &self,
+        context: &RequestContext,
+        mut command: C,
+    ) -> Result<C::Answer> {
         let view = self.view_for(context, &mut command).await?;
-        self.reads.run(LongRead(command.in_slices(view))).await?
+        self.reads.run(job(command.in_slices(view))).await?
     }
 
     /// Runs `read` on the read pool, so that it does not block the caller's thread.
@@ -258,7 +276,7 @@ impl TxnStore {
         &self,
         mut read: impl FnMut() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        self.reads.run(LongRead(move || read().map(Some))).await?
+        self.reads.run(job(move || read().map(Some))).await?
     }
 
     /// Returns everything stored about a key.
@@ -314,7 +332,7 @@ impl TxnStore {
             None => command.behind_writers(&self.waits),
         };
         let decided = self.decide(context, &*in_order, permit).await?;
-        let Decided { effect, term, latch, admission, permit } = decided;
+        let Decided { effect, term, keys, latch, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         let (key, locks) = match answer {
             PessimisticLocked::Done(answer) => {
@@ -327,7 +345,7 @@ impl TxnStore {
                     return Err(command.retry_error(key, turn.released_by())?);
                 }
                 let effect = Effect { batch, answer, published, released };
-                let decided = Decided { effect, term, latch, admission, permit };
+                let decided = Decided { effect, term, keys, latch, admission, permit };
                 let results = self.finish(context, decided).await?;
                 // Dropping the turn wakes the next waiter. That is pointless if the key is now locked exclusively.
                 let is_taken = !command.lock_only_if_exists && !command.is_shared();
@@ -366,10 +384,15 @@ impl TxnStore {
     /// Runs a region-wide command in small steps, each with its own permit.
     pub async fn walk<S: Steps>(&self, context: &RequestContext, mut steps: S) -> Result<()> {
         loop {
+            // This view is taken without latches and only selects keys. The command takes its own.
             let view = self.view(context).await?;
-            let Some(command) = steps.next(&view)? else { return Ok(()) };
-            // This view was taken without latches and only selects keys. The command takes its own.
-            drop(view);
+            let search = move || {
+                let mut steps = steps.clone();
+                (steps.next(&view), steps)
+            };
+            let command;
+            (command, steps) = self.reads.run_short(search).await?;
+            let Some(command) = command? else { return Ok(()) };
             if command.keys().is_empty() {
                 // The search reached its limit without finding a relevant key.
                 continue;
@@ -381,15 +404,11 @@ impl TxnStore {
     }
 
     /// Searches for the next step of a region-wide command, on the read pool.
-    pub async fn next_step<S>(
+    pub async fn next_step<S: Steps>(
         &self,
         context: &RequestContext,
         steps: S,
-    ) -> Result<(S, Option<S::Command>)>
-    where
-        S: Steps + Send + 'static,
-        S::Command: Send + 'static,
-    {
+    ) -> Result<(S, Option<S::Command>)> {
         let view = self.view(context).await?;
         let mut steps = Some(steps);
         let look = move || {
@@ -437,14 +456,34 @@ impl TxnStore {
                 (permit, ()) = permit.release_while(self.refresh_max_ts(leader_term)).await;
                 continue;
             }
-            let effect = command.run(&view, &self.concurrency)?;
+            let term = view.term;
+            let (effect, latch) = self.run(command, keys.len(), view, latch).await?;
             // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
             if command.adds_data() && !effect.batch.is_empty() {
                 permit.check_quota()?;
                 self.storage.check_disk_space(context)?;
             }
-            return Ok(Decided { effect, term: view.term, latch, admission, permit });
+            return Ok(Decided { effect, term, keys, latch, admission, permit });
         }
+    }
+
+    /// Computes a command's effect, on another thread if that would block this one.
+    async fn run<C: WriteCommand>(
+        &self,
+        command: &C,
+        keys: usize,
+        view: RegionView,
+        latch: Latch,
+    ) -> Result<(Effect<C::Answer>, Latch)> {
+        if keys <= INLINE_KEYS_MAX
+            && let Some(effect) = cached(|| command.run(&view, &self.concurrency))
+        {
+            return Ok((effect?, latch));
+        }
+        // The latch goes along: it must outlive the published locks, even if the caller is cancelled.
+        let (command, concurrency) = (command.clone(), self.concurrency.clone());
+        Box::pin(self.reads.run_uncached(move || Ok((command.run(&view, &concurrency)?, latch))))
+            .await?
     }
 
     /// Step 1 of a write: the checks that may have to wait for the scheduler.
@@ -469,7 +508,7 @@ impl TxnStore {
 
     /// Step 4 of a write: writes the batch, then releases everything the command holds.
     async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
-        let Decided { effect, term, latch, admission, permit } = decided;
+        let Decided { effect, term, keys, latch, admission, permit } = decided;
         let Effect { batch, answer, published, released } = effect;
         let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
         let latch = Some(latch);
@@ -479,6 +518,7 @@ impl TxnStore {
             _latch: latch,
             _admission: admission,
             _wake: wake,
+            _write: (!batch.is_empty()).then(|| self.contention.begin_write(keys)),
         };
         if !batch.is_empty() {
             // The storage holds the permit until the write ends, even if this future is dropped. So it gets the guards.
@@ -521,7 +561,7 @@ impl TxnStore {
             self.check_issued(command.raises_to()).await?;
         }
         // Nothing can still commit at or below a resolved timestamp, so such a read skips the checks below.
-        if let Some(view) = self.resolved_view(context, command)? {
+        if let Some(view) = self.resolved_view(context, command).await? {
             return Ok(view);
         }
         // A range deletion in flight may have a timestamp below this read.
@@ -556,7 +596,7 @@ impl TxnStore {
     }
 
     /// Returns a local view for a stale read at a resolved timestamp, or `None` if the read must go through the leader.
-    fn resolved_view<C: ReadCommand>(
+    async fn resolved_view<C: ReadCommand>(
         &self,
         context: &RequestContext,
         command: &mut C,
@@ -566,7 +606,8 @@ impl TxnStore {
             return Ok(None);
         };
         self.keys.version.check(context.api_version)?;
-        let view = resolved.view_at(context, rules.ts)?;
+        let (resolved, context, ts) = (resolved.clone(), *context, rules.ts);
+        let view = Box::pin(self.reads.run_short(move || resolved.view_at(&context, ts))).await??;
         if view.is_none() || !self.safe_points.admits_read(rules.ts)? {
             return Ok(None);
         }
@@ -587,6 +628,7 @@ impl TxnStore {
 struct Decided<A> {
     effect: Effect<A>,
     term: Term,
+    keys: Vec<Key>,
     latch: Latch,
     admission: Option<Admission>,
     permit: Permit,
@@ -599,6 +641,7 @@ struct WriteGuards {
     _latch: Option<Latch>,
     _admission: Option<Admission>,
     _wake: WakeOnDrop,
+    _write: Option<super::contention::Write>,
 }
 
 /// On drop, wakes the requests waiting for the released locks. If the write failed, they find the locks again.
@@ -615,19 +658,11 @@ impl Drop for WakeOnDrop {
     }
 }
 
-/// A read job whose slices are the calls of a function.
-struct LongRead<F>(F);
-
-impl<F, T> ReadJob for LongRead<F>
-where
-    F: FnMut() -> Result<Option<T>> + Send + 'static,
-    T: Send + 'static,
-{
-    type Output = Result<T>;
-
-    fn slice(&mut self) -> crate::Result<Option<Result<T>>> {
-        Ok((self.0)().transpose())
-    }
+/// Returns a read job that calls `slice` until it fails or has an answer.
+fn job<T: Send + 'static>(
+    mut slice: impl FnMut() -> Result<Option<T>> + Send + 'static,
+) -> impl ReadJob<Output = Result<T>> {
+    Slices(move || slice().transpose())
 }
 
 #[cfg(test)]

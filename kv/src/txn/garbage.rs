@@ -30,11 +30,11 @@ use crate::mvcc::{Changes, Key, RecordKind, RecordRef};
 use crate::storage::RegionView;
 
 /// The most records that one command drops, to keep its write small.
-const RECORDS_IN_A_COMMAND: usize = 512;
+const RECORDS_IN_A_COMMAND: usize = 4_096;
 /// The batch size at which a command stops early, since keys may be long.
 const BYTES_IN_A_COMMAND: usize = 256 << 10;
 /// Keys that one command latches.
-const KEYS_IN_A_COMMAND: usize = 64;
+const KEYS_IN_A_COMMAND: usize = 512;
 /// The most records that a search examines with one view.
 const RECORDS_IN_A_SEARCH: usize = 16_384;
 
@@ -114,7 +114,7 @@ impl CollectGarbage {
         collected: &mut Collected,
     ) -> Result<Option<ResumePoint>> {
         let key = &self.keys[place.key];
-        let mut cursor = view.view.cursor(ColumnFamily::Write, &key.versions())?;
+        let mut cursor = view.view.cursor_of_versions(ColumnFamily::Write, &key.versions())?;
         let mut valid = cursor.seek(&key.at(place.ts))?;
         let ResumePoint { mut judge, mut hiding, .. } = place;
         while valid {
@@ -180,11 +180,13 @@ pub struct CollectRegion {
     is_done: bool,
     /// Bytes scanned since the last `take_bytes`.
     bytes: u64,
+    /// The lowest safe point at which the records seen so far will have more garbage.
+    pub next_garbage: Ts,
 }
 
 impl CollectRegion {
     pub fn new(safe_point: Ts) -> CollectRegion {
-        CollectRegion { safe_point, from: None, is_done: false, bytes: 0 }
+        CollectRegion { safe_point, from: None, is_done: false, bytes: 0, next_garbage: Ts::MAX }
     }
 
     /// Returns the bytes scanned since the last call.
@@ -195,6 +197,8 @@ impl CollectRegion {
     /// Returns the next keys with garbage, and the key to resume at (`None` at the end of the region).
     fn search(&mut self, cursor: &mut dyn Cursor) -> Result<(Vec<Key>, Option<Key>)> {
         let (mut keys, mut current, mut judge) = (Vec::new(), None::<Key>, Judge::default());
+        // The timestamp of the record above the current one, if that is of the same key and above the safe point.
+        let mut newer = Ts::MAX;
         let (mut valid, mut looked, mut dropped) = (cursor.seek_to_first()?, 0, 0);
         while valid {
             let (bytes, ts) = split_version(cursor.key())?;
@@ -204,13 +208,17 @@ impl CollectRegion {
                 if is_full || looked >= RECORDS_IN_A_SEARCH {
                     return Ok((keys, Some(key)));
                 }
-                (current, judge) = (Some(key), Judge::default());
+                (current, judge, newer) = (Some(key), Judge::default(), Ts::MAX);
             }
             looked += 1;
             self.bytes += (cursor.key().len() + cursor.value().len()) as u64;
-            if ts <= self.safe_point
-                && judge.judge(RecordRef::decode(cursor.value())?.kind) != Verdict::Stays
-            {
+            let kind = RecordRef::decode(cursor.value())?.kind;
+            // A put becomes garbage when the safe point reaches the record above it. Others need no record above.
+            let own = if ts > self.safe_point { ts } else { Ts::MAX };
+            self.next_garbage =
+                self.next_garbage.min(if kind == RecordKind::Put { newer } else { own });
+            newer = own;
+            if ts <= self.safe_point && judge.judge(kind) != Verdict::Stays {
                 dropped += 1;
                 let key = current.as_ref().expect("it was set for the first record of the key");
                 if keys.last() != Some(key) {
@@ -234,7 +242,7 @@ impl Steps for CollectRegion {
         }
         let mut keys = Vec::new();
         if !range.is_empty() {
-            let mut cursor = view.view.cursor(ColumnFamily::Write, &range)?;
+            let mut cursor = view.view.cursor_once(ColumnFamily::Write, &range)?;
             let (found, from) = self.search(&mut *cursor)?;
             (keys, self.from) = (found, from);
         }

@@ -48,7 +48,7 @@ impl ReadCommand for Get {
 
     fn run(&self, view: &RegionView) -> Result<GetResult> {
         check_key(&view.region, self.key.as_bytes())?;
-        let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.key));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         let version = mvcc.get_by(&self.key, &self.rules);
         let statistics = mvcc.reader.statistics();
         statistics.note(&view.reads);
@@ -142,7 +142,7 @@ impl BatchGet {
     /// Reads some of the keys after those that are `done`. Returns whether they were the last.
     fn slice(&self, view: &RegionView, done: &mut usize, pairs: &mut Pairs) -> Result<bool> {
         let (keys, before) = (self.keys[*done..].iter().take(SLICE_KEYS), pairs.size.bytes());
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, keys.clone()));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         for key in keys {
             check_key(&view.region, key.as_bytes())?;
             match mvcc.get_by(key, &self.rules).transpose() {

@@ -37,7 +37,7 @@ impl WriteCommand for HeartBeat {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<u64>> {
-        let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.primary));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         let Some(mut lock) = mvcc.reader.lock_of(&self.primary, self.start_ts)? else {
             let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
             return Err(Error::TxnNotFound { start_ts, primary });

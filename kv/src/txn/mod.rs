@@ -42,7 +42,7 @@
 //! without changing anything, or fails.
 //!
 //! What a command does not do: it never waits, takes latches, proposes, or reads a clock; all timestamps come with the
-//! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`lock_waits`],
+//! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`contention`], [`lock_waits`],
 //! [`lock_retry`], [`resolved`], [`resolver`], [`deadlock_reporter`] and [`deadlock`].
 
 use std::sync::Arc;
@@ -60,6 +60,7 @@ use crate::storage::{RegionView, check_key, clamp};
 pub mod check_secondary_locks;
 pub mod check_txn_status;
 pub mod commit;
+pub mod contention;
 pub mod deadlock;
 pub mod deadlock_reporter;
 pub mod delete_range;
@@ -93,8 +94,8 @@ pub use timestamps::horizon::Timestamps;
 pub use timestamps::safe_points::{Admission, SafePoints};
 
 /// A command that writes nothing.
-pub trait ReadCommand {
-    type Answer;
+pub trait ReadCommand: Send + 'static {
+    type Answer: Send + 'static;
 
     /// The timestamp at which the command reads data, if any. It must not be below the safe point.
     fn reads_at(&self) -> Option<Ts> {
@@ -128,15 +129,15 @@ pub trait ReadCommand {
     /// Like `run`, for the read pool: each call does a slice of the work, and the last one returns the answer.
     fn in_slices(self, view: RegionView) -> impl FnMut() -> Result<Option<Self::Answer>> + Send
     where
-        Self: Sized + Send,
+        Self: Sized,
     {
         move || self.run(&view).map(Some)
     }
 }
 
-/// A command that may write.
-pub trait WriteCommand {
-    type Answer;
+/// A command that may write. A clone goes to the read pool if it needs the disk.
+pub trait WriteCommand: Clone + Send + 'static {
+    type Answer: Send + 'static;
 
     /// For logs and metrics.
     fn name(&self) -> &'static str;
@@ -201,7 +202,7 @@ pub trait WriteCommand {
 
 /// A region-wide command, split into a series of commands for a few keys each. The search runs without latches and only
 /// selects keys; each command rechecks them.
-pub trait Steps {
+pub trait Steps: Clone + Send + 'static {
     type Command: WriteCommand;
 
     /// Returns the next command, or `None` when done.

@@ -132,8 +132,7 @@ impl WriteCommand for PessimisticLock {
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<PessimisticLocked>> {
         self.check_request()?;
-        let mut mvcc =
-            Mvcc::new(Reader::of_keys(&*view.view, self.keys.iter().map(|(key, _)| key)));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         let mut results = Vec::with_capacity(self.keys.len());
         let mut seen = BTreeSet::new();
         for (key, must_not_exist) in &self.keys {

@@ -44,7 +44,7 @@ impl WriteCommand for PessimisticRollback {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         for key in &self.keys {
             let lock = mvcc.reader.lock_of(key, self.start_ts)?;
             if let Some(lock) = lock.filter(|lock| self.releases(lock)) {

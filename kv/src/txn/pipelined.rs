@@ -48,7 +48,7 @@ impl ReadCommand for BufferBatchGet {
     }
 
     fn run(&self, view: &RegionView) -> Result<Self::Answer> {
-        let mut reader = Reader::of_keys(&*view.view, &self.keys);
+        let mut reader = Reader::new(&*view.view);
         let (mut found, mut size) = (Vec::new(), ReplySize::new(self.reply_bytes_max));
         for key in &self.keys {
             check_key(&view.region, key.as_bytes())?;

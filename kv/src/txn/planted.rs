@@ -68,4 +68,8 @@ pub enum Planted {
     OutcomeBelieved,
     /// A limited client may read a little ahead of the scheduler, as other clients may.
     ReadAheadAllowed,
+    /// An unchanged region is never searched again, although its newer versions become garbage.
+    LaterGarbageOverlooked,
+    /// A region that had no garbage is not searched again after a write.
+    WriteAfterSearchOverlooked,
 }

@@ -46,7 +46,7 @@ impl WriteCommand for ResolveLocks {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         for key in BTreeSet::from_iter(&self.keys) {
             for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
                 if let Some(commit_ts) = self.outcomes.get(&start_ts) {
@@ -102,7 +102,7 @@ impl WriteCommand for ResolveLite {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         for key in &self.keys {
             end(&mut mvcc, key, self.start_ts, self.commit_ts)?;
         }
@@ -112,12 +112,12 @@ impl WriteCommand for ResolveLite {
 
 /// Resolves locks whose outcomes were each checked at their own primary key. No state of a key makes it fail.
 #[derive(Clone, Debug)]
-pub struct ResolveChecked<'a> {
+pub struct ResolveChecked {
     /// Each lock with its commit timestamp, or 0 to roll it back.
-    pub locks: &'a [(Key, Lock, Ts)],
+    pub locks: Vec<(Key, Lock, Ts)>,
 }
 
-impl WriteCommand for ResolveChecked<'_> {
+impl WriteCommand for ResolveChecked {
     type Answer = ();
 
     fn name(&self) -> &'static str {
@@ -129,8 +129,8 @@ impl WriteCommand for ResolveChecked<'_> {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, self.locks.iter().map(|it| &it.0)));
-        for (key, checked, commit_ts) in self.locks {
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        for (key, checked, commit_ts) in &self.locks {
             // A later statement may have locked the key again, and the check says nothing about that lock.
             let is_same = |lock: &Lock| {
                 (&lock.primary, lock.is_pessimistic(), lock.for_update_ts)

@@ -32,6 +32,11 @@ use crate::storage::{RegionView, RequestContext, check_key};
 /// Give up after this many failed status checks, because each may last a whole timeout.
 const FAILED_LOOKUPS_MAX: usize = 8;
 
+/// Selects locks, possibly on the read pool.
+pub trait Wanted: Fn(&Lock) -> bool + Clone + Send + 'static {}
+
+impl<F: Fn(&Lock) -> bool + Clone + Send + 'static> Wanted for F {}
+
 /// Serves one request, or the garbage collection of one region.
 pub struct Resolver<'a> {
     store: &'a TxnStore,
@@ -62,14 +67,18 @@ impl<'a> Resolver<'a> {
     pub async fn resolve_region(
         &mut self,
         context: &RequestContext,
-        wanted: impl Fn(&Lock) -> bool,
+        wanted: impl Wanted,
     ) -> Result<()> {
         let mut search = LockSearch::default();
         while self.failures.len() < FAILED_LOOKUPS_MAX {
-            let view = self.store.view(context).await?;
-            let Some(keys) = search.next_keys(&view, &wanted)? else { break };
-            let locks = locks_on(&view, &keys, &wanted)?;
-            drop(view);
+            let (view, wanted) = (self.store.view(context).await?, wanted.clone());
+            let find = move || -> Result<_> {
+                let mut search = search.clone();
+                let Some(keys) = search.next_keys(&view, &wanted)? else { return Ok(None) };
+                Ok(Some((search, locks_on(&view, &keys, &wanted)?)))
+            };
+            let Some((advanced, locks)) = self.store.reads.run_short(find).await?? else { break };
+            search = advanced;
             self.resolve(context, locks).await?;
         }
         Ok(())
@@ -80,10 +89,13 @@ impl<'a> Resolver<'a> {
         &mut self,
         context: &RequestContext,
         keys: &[Key],
-        wanted: impl Fn(&Lock) -> bool,
+        wanted: impl Wanted,
     ) -> Result<()> {
         for keys in keys.chunks(LOCKS_IN_A_COMMAND) {
-            let locks = locks_on(&self.store.view(context).await?, keys, &wanted)?;
+            let (view, keys, wanted) =
+                (self.store.view(context).await?, keys.to_vec(), wanted.clone());
+            let locks =
+                self.store.reads.run_short(move || locks_on(&view, &keys, &wanted)).await??;
             self.resolve(context, locks).await?;
         }
         Ok(())
@@ -169,7 +181,7 @@ impl<'a> Resolver<'a> {
             return Ok(());
         }
         let permit = self.store.permits().acquire(STEP_BYTES).await;
-        self.store.write(context, &ResolveChecked { locks }, permit).await
+        self.store.write(context, &ResolveChecked { locks: locks.to_vec() }, permit).await
     }
 }
 
@@ -182,7 +194,7 @@ fn locks_on(
     let mut found = Vec::new();
     for key in BTreeSet::from_iter(keys) {
         check_key(&view.region, key.as_bytes())?;
-        for lock in Reader::of_key(&*view.view, key).locks(key)?.into_iter().filter(&wanted) {
+        for lock in Reader::new(&*view.view).locks(key)?.into_iter().filter(&wanted) {
             found.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
         }
     }

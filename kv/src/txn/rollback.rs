@@ -36,7 +36,7 @@ impl WriteCommand for Rollback {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, &self.keys));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         for key in &self.keys {
             mvcc.roll_back(key, self.start_ts, Retention::Replaceable)?;
         }
@@ -69,7 +69,7 @@ impl WriteCommand for Cleanup {
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let mut mvcc = Mvcc::new(Reader::of_key(&*view.view, &self.key));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         if let Some(lock) = mvcc.reader.lock_of(&self.key, self.start_ts)?
             && self.current_ts != Ts::ZERO
             && !lock.is_expired(self.current_ts)

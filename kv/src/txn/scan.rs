@@ -14,9 +14,8 @@ use super::get::Pairs;
 use super::timestamps::concurrency::Concurrency;
 use super::{ReadCommand, range_in, range_of};
 use crate::error::Refusal;
-use crate::mvcc::scan::Step;
-use crate::mvcc::{ForwardScan, Found, Key, Lock, LockCheck, ReadRules, ReverseScan, Statistics};
-use crate::storage::read_pool::{SLICE_BYTES, SLICE_PAIRS};
+use crate::mvcc::{Found, Key, Lock, LockCheck, ReadRules, Scanner};
+use crate::storage::read_pool::{FIRST_SLICE_PAIRS, SLICE_BYTES, SLICE_PAIRS};
 use crate::storage::{RegionView, check_key};
 
 /// Reads a range.
@@ -85,6 +84,7 @@ impl Scan {
             return Ok(true);
         }
         let range = self.clamp(view)?;
+        let keys_max = if position.last.is_none() { FIRST_SLICE_PAIRS } else { SLICE_PAIRS };
         let rest = match position.last.take() {
             None => range.clone(),
             Some(last) if self.reverse => KeyRange { end: last.to_bytes(), ..range.clone() },
@@ -93,9 +93,13 @@ impl Scan {
         if rest.is_empty() {
             return self.check_memory(&range, None).map(|()| true);
         }
-        let (mut walk, mut keys) = (Walk::new(self, view, &rest)?, 0);
+        let mut walk =
+            Scanner::new(&*view.view, &rest, self.rules.clone(), self.reverse, self.key_only);
+        let mut keys = 0;
         while pairs.found.len() < self.limit && position.last.is_none() {
-            let Some((key, item)) = walk.step()? else {
+            let Some((key, item)) = walk
+                .step((self.limit - pairs.found.len()).saturating_mul(self.sample_step.max(1)))?
+            else {
                 self.check_memory(&range, None)?;
                 break;
             };
@@ -111,8 +115,7 @@ impl Scan {
             keys += 1;
             if pairs.found.len() == self.limit {
                 self.check_memory(&range, Some(&key))?;
-            } else if keys == SLICE_PAIRS || walk.statistics().processed_bytes >= SLICE_BYTES as u64
-            {
+            } else if keys == keys_max || walk.statistics().processed_bytes >= SLICE_BYTES as u64 {
                 position.last = Some(key);
             }
         }
@@ -170,35 +173,5 @@ impl ReadCommand for Scan {
     fn in_slices(self, view: RegionView) -> impl FnMut() -> Result<Option<Pairs>> + Send {
         let (mut position, mut pairs) = (Position::default(), Pairs::new(self.reply_bytes_max));
         move || Ok(self.slice(&view, &mut position, &mut pairs)?.then(|| pairs.take()))
-    }
-}
-
-/// A walk in the direction of the request.
-enum Walk<'view> {
-    Forward(ForwardScan<'view>),
-    Reverse(ReverseScan<'view>),
-}
-
-impl<'view> Walk<'view> {
-    fn new(scan: &Scan, view: &'view RegionView, range: &KeyRange) -> Result<Walk<'view>> {
-        let (view, rules) = (&*view.view, scan.rules.clone());
-        Ok(match scan.reverse {
-            false => Walk::Forward(ForwardScan::new(view, range, rules, scan.key_only)?),
-            true => Walk::Reverse(ReverseScan::new(view, range, rules, scan.key_only)?),
-        })
-    }
-
-    fn step(&mut self) -> Result<Option<Step>> {
-        Ok(match self {
-            Walk::Forward(walk) => walk.step()?,
-            Walk::Reverse(walk) => walk.step()?,
-        })
-    }
-
-    fn statistics(&self) -> Statistics {
-        match self {
-            Walk::Forward(walk) => walk.statistics(),
-            Walk::Reverse(walk) => walk.statistics(),
-        }
     }
 }

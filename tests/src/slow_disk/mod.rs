@@ -53,6 +53,16 @@ impl SlowDisk {
         self.say("-1");
     }
 
+    /// From now on syncs work, and no read of a table file returns.
+    pub fn hangs_in_reads(&self) {
+        self.say("-2");
+    }
+
+    /// Returns how many reads have begun to hang.
+    pub fn hanging_reads(&self) -> u64 {
+        std::fs::metadata(format!("{}.reads", self.word.display())).map_or(0, |it| it.len())
+    }
+
     fn say(&self, word: &str) {
         // Replaced as a whole: the process may read at any moment.
         let new = self.word.with_extension("new");

@@ -1,12 +1,15 @@
 /* Lets syncs take as long as a test says. Loaded into a process under test with LD_PRELOAD.
  *
  * $SKERRY_SLOW_DISK names a file with a number: the milliseconds that every fsync and fdatasync takes longer, or -1 while
- * none returns. It is read before each, and again and again while they hang.
+ * none returns. It is read before each, and again and again while they hang. With -2, syncs work and reads of
+ * table files hang. Each such read first appends a byte to a file of the same name with the ending ".reads".
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <fcntl.h>
+#include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -29,7 +32,7 @@ static void pause_ms(long milliseconds) {
 
 static void wait_as_told(void) {
     long milliseconds;
-    while ((milliseconds = told()) < 0) pause_ms(20);
+    while ((milliseconds = told()) == -1) pause_ms(20);
     if (milliseconds > 0) pause_ms(milliseconds);
 }
 
@@ -43,4 +46,22 @@ EXPORT int fdatasync(int file) {
     wait_as_told();
     int (*real)(int) = (int (*)(int))dlsym(RTLD_NEXT, "fdatasync");
     return real(file);
+}
+
+static int is_table(int file) {
+    char link[64], path[4096] = {0};
+    snprintf(link, sizeof link, "/proc/self/fd/%d", file);
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, ".sst");
+}
+
+EXPORT ssize_t pread(int file, void *buffer, size_t count, off_t offset) {
+    if (told() == -2 && is_table(file)) {
+        char path[4096];
+        snprintf(path, sizeof path, "%s.reads", getenv("SKERRY_SLOW_DISK"));
+        int reads = open(path, O_WRONLY | O_CREAT | O_APPEND | O_CLOEXEC, 0600);
+        if (write(reads, "r", 1) != 1) abort();
+        close(reads);
+        while (told() == -2) pause_ms(20);
+    }
+    return pread64(file, buffer, count, offset);
 }

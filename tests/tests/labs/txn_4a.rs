@@ -16,7 +16,7 @@ fn operations(changes: Changes) -> Vec<Operation> {
 /// The value that a read at `ts` sees.
 fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
     let (view, key) = (lab.view(), Key::of(user));
-    let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, [&key]));
+    let mut mvcc = Mvcc::new(Reader::new(&*view.view));
     let found = mvcc.get(&key, Ts::from(ts)).expect("memory is read");
     found.map(|Version { value, .. }| value)
 }
@@ -24,21 +24,19 @@ fn value_at(lab: &TxnLab, user: &[u8], ts: u64) -> Option<Bytes> {
 /// Looks up the record of the transaction of `start`.
 fn record_of(lab: &TxnLab, start: u64) -> State {
     let (view, key) = (lab.view(), Key::of(KEY));
-    Mvcc::new(Reader::of_key(&*view.view, &key))
-        .state(&key, Ts::from(start))
-        .expect("memory is read")
+    Mvcc::new(Reader::new(&*view.view)).state(&key, Ts::from(start)).expect("memory is read")
 }
 
 fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, Record)> {
     let (view, key) = (lab.view(), Key::of(user));
-    let mut reader = Reader::of_keys(&*view.view, [&key]);
+    let mut reader = Reader::new(&*view.view);
     let found = reader.newest_record(&key, Ts::MAX).expect("memory is read");
     found.map(|(ts, write)| (ts.get(), write))
 }
 
 fn read_lock(lab: &TxnLab, user: &[u8]) -> Option<Lock> {
     let (view, key) = (lab.view(), Key::of(user));
-    Reader::of_keys(&*view.view, [&key]).locks(&key).expect("memory is read").pop()
+    Reader::new(&*view.view).locks(&key).expect("memory is read").pop()
 }
 
 #[test]

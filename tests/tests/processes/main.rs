@@ -3,6 +3,7 @@
 //! They share one test program, because each separately linked one adds seconds to every build.
 //! `cargo test --workspace --test processes gc::` runs those of one file.
 
+mod age;
 mod backup;
 mod bad_input;
 mod bench_command;

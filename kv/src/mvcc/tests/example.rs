@@ -29,11 +29,10 @@ fn txn_and_key(text: &str) -> (Ts, Key) {
 /// Runs one command on `key`. Returns its result, or what it has done, in the words of the tables.
 fn run(
     engine: &MemoryEngine,
-    key: &Key,
     command: impl FnOnce(&mut Mvcc<'_>) -> error::Result<()>,
 ) -> &'static str {
     let view = engine.view();
-    let mut mvcc = Mvcc::new(Reader::of_key(&*view, key));
+    let mut mvcc = Mvcc::new(Reader::new(&*view));
     match command(&mut mvcc).and_then(|()| mvcc.finish()) {
         Ok((batch, _)) if batch.is_empty() => "already done",
         Ok((batch, _)) => {
@@ -56,7 +55,7 @@ fn prewrite(
 ) -> &'static str {
     let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
     let lock = Lock::new(kind, "primary".into(), start_ts, 0);
-    let result = run(engine, key, |mvcc| {
+    let result = run(engine, |mvcc| {
         mvcc.check_lock(key, &lock)?;
         mvcc.lock(key, lock, value.map(Bytes::from))
     });
@@ -66,7 +65,7 @@ fn prewrite(
 fn reserve(engine: &MemoryEngine, key: &Key, start_ts: Ts, for_update_ts: Ts) -> &'static str {
     let lock =
         Lock { for_update_ts, ..Lock::new(LockKind::Pessimistic, "primary".into(), start_ts, 0) };
-    let result = run(engine, key, |mvcc| {
+    let result = run(engine, |mvcc| {
         mvcc.check_lock(key, &lock)?;
         mvcc.lock(key, lock, None)
     });
@@ -74,25 +73,25 @@ fn reserve(engine: &MemoryEngine, key: &Key, start_ts: Ts, for_update_ts: Ts) ->
 }
 
 fn commit(engine: &MemoryEngine, key: &Key, start_ts: Ts, commit_ts: Ts) -> &'static str {
-    run(engine, key, |mvcc| mvcc.commit(key, start_ts, commit_ts))
+    run(engine, |mvcc| mvcc.commit(key, start_ts, commit_ts))
 }
 
 fn roll_back(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
-    run(engine, key, |mvcc| mvcc.roll_back(key, start_ts, Retention::Replaceable))
+    run(engine, |mvcc| mvcc.roll_back(key, start_ts, Retention::Replaceable))
 }
 
 fn protect(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> &'static str {
-    run(engine, key, |mvcc| mvcc.roll_back(key, start_ts, Retention::Protected))
+    run(engine, |mvcc| mvcc.roll_back(key, start_ts, Retention::Protected))
 }
 
 /// Writes a lock without any check.
 fn force_lock(engine: &MemoryEngine, key: &Key, lock: Lock, value: Option<Bytes>) {
-    assert_eq!(run(engine, key, |mvcc| mvcc.lock(key, lock, value)), "done");
+    assert_eq!(run(engine, |mvcc| mvcc.lock(key, lock, value)), "done");
 }
 
 /// Describes the record of `key` at `ts`.
 fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
-    let record = Reader::of_key(&*engine.view(), key).record_at(key, ts).expect("it is in memory");
+    let record = Reader::new(&*engine.view()).record_at(key, ts).expect("it is in memory");
     let Some(record) = record else { return String::new() };
     let what = match record {
         Record { protected: true, .. } => "protected".to_string(),
@@ -105,7 +104,7 @@ fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
 
 /// Returns the name of a transaction's state at `key`.
 fn state(engine: &MemoryEngine, key: &Key, start_ts: Ts) -> String {
-    let state = Mvcc::new(Reader::of_key(&*engine.view(), key)).state(key, start_ts).unwrap();
+    let state = Mvcc::new(Reader::new(&*engine.view())).state(key, start_ts).unwrap();
     format!("{state:?}").chars().take_while(char::is_ascii_alphabetic).collect()
 }
 
@@ -138,7 +137,7 @@ fn reads_see_what_the_header_says() {
     for row in &rows[1..] {
         for (name, cell) in rows[0].iter().zip(row).filter(|(name, _)| name.len() == 1) {
             let key = Key::of(name.as_bytes());
-            let seen = match Mvcc::new(Reader::of_key(&*view, &key)).get(&key, ts(row[0])) {
+            let seen = match Mvcc::new(Reader::new(&*view)).get(&key, ts(row[0])) {
                 Ok(Some(version)) => version.value,
                 Ok(None) => Bytes::from("-"),
                 Err(Error::Locked { .. }) => Bytes::from("locked"),
@@ -218,7 +217,7 @@ fn a_stray_lock_does_not_let_a_rollback_delete_the_value_of_a_commit() {
     force_lock(&engine, &key, lock, Some(long.clone()));
     assert_eq!(roll_back(&engine, &key, start_ts), "rejected");
     assert_eq!(commit(&engine, &key, start_ts, Ts::from(6)), "done");
-    let read = Mvcc::new(Reader::of_key(&*engine.view(), &key)).get(&key, Ts::from(9)).unwrap();
+    let read = Mvcc::new(Reader::new(&*engine.view())).get(&key, Ts::from(9)).unwrap();
     assert_eq!(read.map(|version| version.value), Some(long));
 }
 
@@ -231,12 +230,12 @@ fn shared_locks_are_written_once_however_many_holders_leave() {
     };
     (1..=100).for_each(|ts| force_lock(&engine, &key, holder(ts), None));
     let view = engine.view();
-    let mut mvcc = Mvcc::new(Reader::of_key(&*view, &key));
+    let mut mvcc = Mvcc::new(Reader::new(&*view));
     (2..=100).for_each(|ts| mvcc.commit(&key, Ts::from(ts), Ts::from(ts + 100)).unwrap());
     let (batch, released) = mvcc.finish().unwrap();
     assert_eq!((batch.operations().len(), released.len()), (99 + 1, 99));
     engine.write(batch, Durability::Buffered).unwrap();
-    assert_eq!(Reader::of_key(&*engine.view(), &key).locks(&key).unwrap(), [holder(1)]);
+    assert_eq!(Reader::new(&*engine.view()).locks(&key).unwrap(), [holder(1)]);
 }
 
 #[test]

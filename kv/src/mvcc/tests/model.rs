@@ -141,7 +141,7 @@ proptest! {
         let keys: Vec<Key> = KEYS.iter().map(|user| Key::of(user.as_bytes())).collect();
 
         // Point reads, in an order that goes back and forth.
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view, &keys));
+        let mut mvcc = Mvcc::new(Reader::new(&*view));
         for index in [3, 0, 5, 1, 4, 2, 2, 0] {
             let seen = match mvcc.get_by(&keys[index], &rules) {
                 Ok(Some(version)) => Some(Found::Value(keys[index].clone(), version)),
@@ -171,7 +171,7 @@ proptest! {
     ) {
         let (engine, key) = (store(&histories), Key::of(KEYS[0].as_bytes()));
         let view = engine.view();
-        let mut mvcc = Mvcc::new(Reader::of_key(&*view, &key));
+        let mut mvcc = Mvcc::new(Reader::new(&*view));
         let entries = &histories[0].entries;
         for start in entries.iter().map(|(ts, entry)| entry.start(*ts)).chain([wanted]) {
             let own = entries.iter().find(|(ts, entry)| entry.start(**ts) == start);

@@ -106,6 +106,11 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Like [`Call::sleep`], for a wait that is optional: it leaves half of the time to the request itself.
+    pub(super) async fn pause(&self, wanted: Duration) {
+        self.sleep(wanted.min(self.end.saturating_sub(SystemClock.monotonic()) / 2)).await;
+    }
+
     /// Runs a read until the deadline.
     pub(super) async fn read<T, E: From<Error>>(
         &self,
@@ -137,12 +142,10 @@ impl<'a> Call<'a> {
     }
 
     async fn wait_for_cut(&self, raw: &RawStore, released: impl Future<Output = ()>) {
-        // Leave half of a short deadline to the write itself.
-        let patience = HOLD_MAX.min(self.end.saturating_sub(SystemClock.monotonic()) / 2);
         tokio::select! {
             biased;
             () = released => {}
-            () = self.sleep(patience) => raw.cuts().abandon_holds(),
+            () = self.pause(HOLD_MAX) => raw.cuts().abandon_holds(),
         }
     }
 

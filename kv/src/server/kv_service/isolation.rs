@@ -14,8 +14,9 @@ use skerry_proto::types::Ts;
 
 use super::call::Call;
 use crate::mvcc::rules::PassedLocks;
-use crate::mvcc::{Key, Lock, ReadRules};
-use crate::txn::resolver::Resolver;
+use crate::mvcc::{Key, ReadRules};
+use crate::txn::contention::Blocked;
+use crate::txn::resolver::{Resolver, Wanted};
 use crate::txn::{Result, TxnStore, WriteCommand};
 
 /// How long a limited client's lock may outlive its request. TiKV's clients ask for no more, and then send heartbeats.
@@ -59,7 +60,7 @@ impl Call<'_> {
     }
 
     /// Runs `read` by `rules`. If it has passed a lock by a wrong outcome, runs it again so that it reports the lock.
-    pub(super) async fn read_by<T, F: Future<Output = Result<T>>>(
+    pub(super) async fn read_by<T: Blocked, F: Future<Output = Result<T>>>(
         &self,
         store: &TxnStore,
         mut rules: ReadRules,
@@ -80,22 +81,24 @@ impl Call<'_> {
             rules.resolved.clear();
             rules.committed.clear();
         }
-        read(rules).await
+        store
+            .contention()
+            .past_locks(rules.ts, || read(rules.clone()), |time| self.pause(time))
+            .await
     }
 
     /// Resolves those `wanted` locks whose transactions have ended: on `keys`, or without any in the whole region.
     pub(super) async fn resolve_checked(
         &self,
-        store: &TxnStore,
         mut resolver: Resolver<'_>,
         keys: Result<Vec<Key>>,
-        wanted: impl Fn(&Lock) -> bool,
+        wanted: impl Wanted,
     ) -> Result<()> {
         let keys = keys?;
         let resolve = async {
             match keys.is_empty() {
-                true => resolver.resolve_region(&self.context, &wanted).await,
-                false => resolver.resolve_keys(&self.context, &keys, &wanted).await,
+                true => resolver.resolve_region(&self.context, wanted).await,
+                false => resolver.resolve_keys(&self.context, &keys, wanted).await,
             }
         };
         self.read(Box::pin(resolve)).await?;

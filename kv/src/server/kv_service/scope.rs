@@ -107,6 +107,7 @@ fn scans(scope: &Scope, start: &[u8], end: &[u8], is_reverse: bool) -> bool {
 }
 
 /// A search of a region for locks that leaves out those beyond the caller's scope.
+#[derive(Clone)]
 pub(super) struct InScope<S: Steps> {
     pub(super) search: S,
     pub(super) caller: Option<Peer>,

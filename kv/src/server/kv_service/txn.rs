@@ -42,7 +42,7 @@ use crate::txn::prewrite::{Prewrite, Prewritten};
 use crate::txn::resolve_lock::{Outcomes, ResolveLite, ResolveRegion};
 use crate::txn::rollback::{Cleanup, Rollback};
 use crate::txn::scan_lock::ScanLock;
-use crate::txn::{Steps, TxnStore, WriteCommand};
+use crate::txn::{TxnStore, WriteCommand};
 
 mod pipelined;
 
@@ -50,6 +50,9 @@ mod pipelined;
 /// an error that lets JuiceFS resume at a new timestamp. The store's own error would be fatal, so it is delayed until
 /// clients must know the safe point.
 const CLIENTS_KNOW_AFTER: Duration = Duration::from_secs(12);
+
+/// What a key counts for in a write permit, besides its bytes: its latch, reads and lock take as long as these would.
+const KEY_COST: usize = 1 << 10;
 
 /// Handles transactional calls.
 #[derive(Clone)]
@@ -137,7 +140,7 @@ impl TxnCalls {
             let scan = |rules| {
                 let mut command = command.clone();
                 command.rules = rules;
-                self.store.read_long(&call.context, command)
+                self.store.scan(&call.context, command)
             };
             pairs(call.read_by(&self.store, command.rules.clone(), scan).await?.found, false)
         };
@@ -177,7 +180,7 @@ impl TxnCalls {
             ttl_ms: call.allowed_ttl(&self.store, it.start_ts, it.ttl_ms),
             ..it
         });
-        let written = self.write(call, bytes, command).await;
+        let written = async { self.prewrite_in_turn(call, bytes, &command?).await }.await;
         finish_txn(
             written.and_then(|it| prewritten_to_wire(self.store.keys(), it)),
             |response| response,
@@ -187,6 +190,27 @@ impl TxnCalls {
             },
         )
         .inspect(|reply| self.setup.metrics.count_conflict(&reply.get_ref().errors))
+    }
+
+    /// Runs a prewrite with the waits of [`crate::txn::contention`].
+    async fn prewrite_in_turn(
+        &self,
+        call: &Call<'_>,
+        bytes: usize,
+        command: &Prewrite,
+    ) -> Result<Prewritten> {
+        call.check_command(&self.store, command).await?;
+        let (contention, pause) = (self.store.contention(), |time| call.pause(time));
+        let write = |permit| self.store.write(&call.context, command, permit);
+        let attempt = || call.write(self.store.permits(), bytes, write);
+        let result = contention.past_locks(command.start_ts, attempt, pause).await;
+        if let Err(Error::WriteConflict(conflict)) = &result
+            && command.seems_complete()
+        {
+            let _waiting = call.timeline.span(Stage::Lock);
+            contention.wait_for_turn(Key::of(&conflict.key), command.start_ts, pause).await;
+        }
+        result
     }
 
     pub(super) async fn pessimistic_lock(
@@ -263,7 +287,7 @@ impl TxnCalls {
         let resolver = call.resolver(&self.store).filter(|_| request.keys.is_empty());
         let done = if let Some(resolver) = resolver {
             let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
-            call.resolve_checked(&self.store, resolver, Ok(Vec::new()), |lock| {
+            call.resolve_checked(resolver, Ok(Vec::new()), move |lock: &Lock| {
                 command.releases(lock)
             })
             .await
@@ -369,6 +393,7 @@ impl TxnCalls {
         request: Request<CheckTxnStatusRequest>,
     ) -> Reply<CheckTxnStatusResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
+        self.store.contention().on_status_check(request.lock_ts.into());
         let primary = self.store.keys().key(&request.primary_key);
         let command = primary.map(|primary| CheckTxnStatus::asked(primary, &request));
         finish_txn(
@@ -417,12 +442,13 @@ impl TxnCalls {
         if outcomes.is_empty() {
             outcomes.insert(start_ts, commit_ts);
         }
-        let wanted = |lock: &Lock| outcomes.contains_key(&lock.start_ts);
         let done = if let Some(resolver) = call.resolver(&self.store) {
             let keys = self.store.keys().keys(&request.keys);
-            call.resolve_checked(&self.store, resolver, keys, wanted).await
+            let outcomes = Arc::new(outcomes);
+            let wanted = move |lock: &Lock| outcomes.contains_key(&lock.start_ts);
+            call.resolve_checked(resolver, keys, wanted).await
         } else if request.keys.is_empty() {
-            let search = ResolveRegion::new(outcomes.clone());
+            let search = ResolveRegion::new(outcomes);
             let steps =
                 InScope { search, caller: call.limited.clone(), keys_of: |it| &mut it.keys };
             call.read(self.store.walk(&call.context, steps)).await
@@ -561,11 +587,11 @@ pub(super) fn into_text(error: Error) -> crate::Error {
 }
 
 fn sizes(keys: &[bytes::Bytes]) -> usize {
-    keys.iter().map(bytes::Bytes::len).sum()
+    keys.iter().map(|key| KEY_COST + key.len()).sum()
 }
 
 fn mutation_sizes(mutations: &[Mutation]) -> usize {
-    mutations.iter().map(|one| one.key.len() + one.value.len()).sum()
+    mutations.iter().map(|one| KEY_COST + one.key.len() + one.value.len()).sum()
 }
 
 /// Converts read results to pairs, each with a value or a lock error.

@@ -9,12 +9,9 @@ use std::time::Duration;
 
 use skerry_proto::metapb::{DiskRoom, Peer, RegionEpoch};
 use skerry_proto::types::Term;
-use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{Durability, Engine};
-use skerry_raftstore::message;
-use skerry_raftstore::reply;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreParts};
+use skerry_raftstore::{message, reply};
 use tempfile::TempDir;
 
 use super::*;
@@ -128,42 +125,15 @@ fn another_replica_serves_only_reads_that_allow_it_and_a_transaction_passes_its_
     let (at_leader, anywhere) = (context(), RequestContext { replica_read: true, ..context() });
     drop(storage.async_snapshot(&at_leader));
     assert_eq!(worker.consistency(), Consistency::Leader);
-    drop(storage.async_get(&at_leader, ColumnFamily::Raw, b"zc"));
-    assert_eq!(worker.consistency(), Consistency::Leader);
     drop(storage.async_snapshot_at(&at_leader, Ts::from(50)));
     assert_eq!(worker.consistency(), Consistency::Leader);
 
     drop(storage.async_snapshot(&anywhere));
     assert_eq!(worker.consistency(), Consistency::Replica);
-    drop(storage.async_get(&anywhere, ColumnFamily::Raw, b"zc"));
-    assert_eq!(worker.consistency(), Consistency::Replica);
     drop(storage.async_snapshot_at(&anywhere, Ts::from(50)));
     assert_eq!(worker.consistency(), Consistency::ReplicaAt(50), "or a commit is missed");
     drop(storage.async_snapshot_at(&anywhere, Ts::MAX));
     assert_eq!(worker.consistency(), Consistency::Leader, "the newest is what the leader has");
-}
-
-#[test]
-fn a_key_that_is_read_by_the_worker_must_lie_in_the_region_as_it_is_then() {
-    let (storage, worker) = setting();
-    let engine = MemoryEngine::new();
-    let mut batch = WriteBatch::new();
-    for key in [&b"zc"[..], b"zd"] {
-        batch.put(ColumnFamily::Raw, key, "value");
-    }
-    engine.write(batch, Durability::Synced).unwrap();
-    for (key, is_inside) in [(b"zc", true), (b"zd", false)] {
-        let answer = storage.async_get(&context(), ColumnFamily::Raw, key);
-        let CommandKind::Read { reply, .. } = worker.asked().kind else { panic!("it is a read") };
-        let (view, term) = (engine.view(), Term::new(6));
-        reply.done(RegionView { view, region: region(), term, reads: Arc::default() });
-        match poll(answer).expect("it was answered") {
-            Ok(value) => assert!(is_inside && value.as_deref() == Some(b"value")),
-            Err(error) => assert!(
-                !is_inside && matches!(error, Error::Refused(Refusal::KeyNotInRegion { .. }))
-            ),
-        }
-    }
 }
 
 #[test]

@@ -11,15 +11,6 @@ impl Storage for Deposed {
         self.0.permits()
     }
 
-    fn async_get(
-        &self,
-        context: &RequestContext,
-        family: ColumnFamily,
-        key: &[u8],
-    ) -> Answer<Option<Bytes>> {
-        self.0.async_get(context, family, key)
-    }
-
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
         let Answer::Ready(Some(shown)) = self.0.async_snapshot(context) else {
             panic!("local storage knows at once")

@@ -32,13 +32,12 @@ use super::super::scan::Scan;
 use super::super::scan_lock::ScanLock;
 use super::*;
 use crate::gc::resolve::resolve_region;
-use crate::mvcc::{Lock, ReadRules};
-use crate::storage::tests::LocalStorage;
-use crate::storage::tests::Writer;
-use crate::storage::tests::two_regions;
+use crate::mvcc::ReadRules;
+use crate::storage::tests::{LocalStorage, Writer, two_regions};
 use crate::txn::delete_range::DeleteRange;
 
 mod collecting;
+mod contention;
 mod faulty;
 mod safe_point;
 mod sharing;

@@ -195,7 +195,7 @@ impl WriteCommand for Prewrite {
     ) -> Result<Effect<Prewritten>> {
         let last: BTreeMap<&Key, &Mutation> =
             self.mutations.iter().map(|mutation| (&mutation.key, mutation)).collect();
-        let mut mvcc = Mvcc::new(Reader::of_keys(&*view.view, last.keys().copied()));
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         let (mut checked, mut in_the_way) = (Vec::with_capacity(last.len()), Vec::new());
         let mut failed = None;
         for mutation in last.into_values() {
@@ -233,6 +233,17 @@ impl WriteCommand for Prewrite {
 }
 
 impl Prewrite {
+    /// Whether the request has the primary key, and nothing shows that its transaction has locks elsewhere.
+    pub fn seems_complete(&self) -> bool {
+        let (keys, primary) = (self.mutations.len(), Key::of(&self.primary));
+        let has_all = match &self.way {
+            CommitMode::Async(secondaries) => secondaries.len() < keys,
+            CommitMode::Pipelined { .. } => false,
+            _ => self.txn_size <= keys as u64,
+        };
+        has_all && !self.is_pessimistic() && self.mutations.iter().any(|it| it.key == primary)
+    }
+
     /// Whether the transaction locks keys before it writes them.
     fn is_pessimistic(&self) -> bool {
         self.for_update_ts != Ts::ZERO

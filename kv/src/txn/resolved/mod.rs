@@ -84,6 +84,10 @@ impl ResolvedTs {
         Arc::new(ResolvedTs { store_id, replicas, concurrency, progress: Mutex::default() })
     }
 
+    pub fn replicas(&self) -> &Arc<dyn StoredReplicas> {
+        &self.replicas
+    }
+
     /// Step 1. `now` is a timestamp that the scheduler gave before this call. Reads the engines.
     pub fn begin(&self, now: Ts) -> Result<Round> {
         let regions = self.replicas.stored_regions();

@@ -93,7 +93,7 @@ fn a_long_primary_key_is_charged_for_each_lock_and_leaves_room_for_fewer_holders
 /// Returns the number of slices, and the keys found.
 fn sliced(
     world: &World,
-    read: impl ReadCommand<Answer = crate::txn::get::Pairs> + Send,
+    read: impl ReadCommand<Answer = crate::txn::get::Pairs>,
 ) -> (usize, Vec<Key>) {
     let mut slice = read.in_slices(world.view());
     let (slices, pairs) = (1..100).find_map(|count| Some((count, slice().unwrap()?))).unwrap();
@@ -114,7 +114,9 @@ fn long_reads_go_on_where_their_last_slice_has_ended_even_among_deleted_keys() {
         if reverse {
             expected.reverse();
         }
-        assert_eq!(sliced(&world, scan), (4, expected.into_iter().step_by(step).collect()));
+        // Later scans jump over the deleted keys.
+        let slices = if (reverse, step) == (false, 1) { 4 } else { 3 };
+        assert_eq!(sliced(&world, scan), (slices, expected.into_iter().step_by(step).collect()));
     }
 }
 

@@ -6,7 +6,7 @@
 //!    messages are lost.
 //! 3. The work is done by the production [`GcWorker`], as an ordinary executor task. It asks other leaders for the
 //!    status of transactions through [`Questions`], which the world delivers.
-//! 4. At the end the safe point rises above everything that clients have done, and a whole round must succeed.
+//! 4. At the end the safe point rises above everything that clients have done, and no garbage may be left below it.
 //!
 //! The invariants are in [`Records`](crate::invariants::records::Records): no version is dropped that a read at or
 //! above the safe point needs, and no committed transaction is rolled back.
@@ -19,7 +19,8 @@ use skerry_client::carrier::BoxFuture;
 use skerry_client::locks::TxnStatusClient;
 use skerry_client::message::{Request, Response};
 use skerry_kv::Error as Refused;
-use skerry_kv::mvcc::Key;
+use skerry_kv::mvcc::key::split_version;
+use skerry_kv::mvcc::{Key, RecordKind, RecordRef};
 use skerry_kv::storage::answer::{Answer, Sender};
 use skerry_proto::gcpb::ReportResponse;
 use skerry_proto::kvrpcpb::{
@@ -27,7 +28,8 @@ use skerry_proto::kvrpcpb::{
     CheckTxnStatusResponse, Context,
 };
 use skerry_proto::types::Ts;
-use skerry_raftstore::keys::region_key;
+use skerry_raftstore::engine::{ColumnFamily, KeyRange};
+use skerry_raftstore::keys::{data_range, region_key};
 use skerry_raftstore::reply::Refusal;
 
 use super::TxnEvent;
@@ -246,9 +248,34 @@ impl World {
         self.wake_executor(node);
     }
 
-    /// Raises the safe point to now and checks that a whole round finishes.
+    /// Whether a region that a store leads has a record at or below `safe_point` other than the newest put of its key.
+    fn leads_garbage(&self, node: usize, safe_point: Ts) -> bool {
+        self.invariants.shown(node).filter(|status| status.is_leader).any(|status| {
+            let (start, end) = data_range(&status.region.start_key, &status.region.end_key);
+            let view = self.nodes[node].disk().engine().view();
+            let mut cursor =
+                view.cursor(ColumnFamily::Write, &KeyRange { start, end }).expect("memory is read");
+            let (mut is_valid, mut last) = (cursor.seek_to_first(), Vec::new());
+            while is_valid.expect("memory is read") {
+                let (key, ts) = split_version(cursor.key()).expect("a store formed it");
+                if ts <= safe_point {
+                    if key == last
+                        || RecordRef::decode(cursor.value()).expect("a store encoded it").kind
+                            != RecordKind::Put
+                    {
+                        return true;
+                    }
+                    last = key.to_vec();
+                }
+                is_valid = cursor.next();
+            }
+            false
+        })
+    }
+
+    /// Raises the safe point to now and checks that rounds finish and leave no garbage below it.
     pub(super) fn must_collect(&mut self) -> Result<(), Broken> {
-        let mut wanted = None;
+        let (mut wanted, mut first) = (None, Ts::MAX);
         let end = self.now + super::trouble::END_MAX;
         while self.now < end {
             if wanted.is_none() {
@@ -258,12 +285,18 @@ impl World {
                 wanted = self.raise_safe_point(0)?;
             }
             self.run_until(self.now + SECOND / 10)?;
-            let (finished, wanted) = (self.scheduler.finished_round(), wanted.unwrap_or(Ts::MAX));
-            if finished >= wanted {
-                return Ok(());
+            // A round may miss a region whose leader is changing. The next must not.
+            if let Some(finished) =
+                wanted.take_if(|wanted| self.scheduler.finished_round() >= *wanted)
+            {
+                first = first.min(finished);
+                if !(0..self.nodes.len()).any(|node| self.leads_garbage(node, first)) {
+                    return Ok(());
+                }
             }
         }
-        let what = format!("no round of garbage collection ends\n{}", self.picture());
+        let what =
+            format!("garbage collection does not end, or leaves garbage\n{}", self.picture());
         Err(Broken { invariant: "liveness", what })
     }
 }

@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
@@ -36,19 +36,19 @@ use skerry_kv::storage::{
     Answer, ApiVersion, Permit, Permits, ReadPool, RegionView, ReplicatedStorage, RequestContext,
     Room, Storage,
 };
-use skerry_kv::txn::SafePoints;
 use skerry_kv::txn::delete_range::DeletionLog;
 use skerry_kv::txn::lock_waits::Edge;
 use skerry_kv::txn::resolved::ResolvedTs;
-use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
+use skerry_kv::txn::{SafePoints, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::kvrpcpb::{self, BatchGetRequest, FlushRequest, FlushResponse, PrewriteResponse};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::engine::empty_ranges::ViewRanges;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{ColumnFamily, View, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View, WriteBatch, cache_only};
 use skerry_raftstore::store::Store;
 use skerry_raftstore::time::Clock;
 use tokio::sync::oneshot;
@@ -454,7 +454,13 @@ impl Server {
     fn hold_back(&mut self, answer: Answer<RegionView>, reply: Sender<RegionView>, gap: Moment) {
         let side = self.side.clone();
         let task = async move {
-            let view = answer.await;
+            let mut view = answer.await;
+            if let Ok(RegionView { view, .. }) = &mut view
+                && gap % 2 == 1
+            {
+                *view =
+                    Arc::new(Cold { view: view.clone(), hits_left: AtomicU64::new(gap / 2 % 6) });
+            }
             if gap > 0 {
                 pause(&side, gap).await;
                 side.borrow_mut().hang_has_ended |= gap > VIEW_DELAY_MAX;
@@ -493,7 +499,7 @@ fn service(
 
 /// Returns the transaction that holds the lock on a key.
 pub(super) fn holder_of(view: &dyn View, key: &Key) -> Option<Ts> {
-    Reader::of_key(view, key).locks(key).expect("memory is read").first().map(|lock| lock.start_ts)
+    Reader::new(view).locks(key).expect("memory is read").first().map(|lock| lock.start_ts)
 }
 
 /// Does nothing for a while.
@@ -509,6 +515,39 @@ struct Woken(AtomicBool);
 impl Wake for Woken {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A view of which only the first few reads are cached, so that commands start over at any point.
+struct Cold {
+    view: Arc<dyn View>,
+    hits_left: AtomicU64,
+}
+
+impl Cold {
+    fn read(&self) -> skerry_raftstore::Result<&dyn View> {
+        match cache_only::is_on() && self.hits_left.fetch_sub(1, Ordering::Relaxed) == 0 {
+            true => Err(cache_only::miss()),
+            false => Ok(&*self.view),
+        }
+    }
+}
+
+impl View for Cold {
+    fn get(&self, family: ColumnFamily, key: &[u8]) -> skerry_raftstore::Result<Option<Bytes>> {
+        self.read()?.get(family, key)
+    }
+
+    fn cursor(
+        &self,
+        family: ColumnFamily,
+        range: &KeyRange,
+    ) -> skerry_raftstore::Result<Box<dyn Cursor + '_>> {
+        self.read()?.cursor(family, range)
+    }
+
+    fn empty_ranges(&self) -> Option<&ViewRanges> {
+        self.view.empty_ranges()
     }
 }
 
@@ -530,15 +569,6 @@ impl Gate {
 impl Storage for Gate {
     fn permits(&self) -> &Arc<Permits> {
         self.inner.permits()
-    }
-
-    fn async_get(
-        &self,
-        context: &RequestContext,
-        family: ColumnFamily,
-        key: &[u8],
-    ) -> Answer<Option<Bytes>> {
-        self.inner.async_get(context, family, key)
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {

@@ -266,3 +266,29 @@ fn a_region_whose_locks_cannot_be_ended_is_not_called_free_of_them() {
     assert!(round.reported_free().1.is_empty(), "its versions would be dropped under it");
     assert!(round.part.report().obstacle.contains("no leader"));
 }
+
+#[test]
+fn every_region_gets_its_turn_although_each_round_is_cut_short() {
+    let mut world = World::new();
+    // The store has none of them, so each visit fails, and names its region.
+    let region = |id| Arc::new(Region { id, ..(*world.storage.regions()[0]).clone() });
+    let led: Vec<_> = (100..140).map(region).collect();
+    let worker = Arc::new(GcWorker::new(GcDeps {
+        store_id: StoreId::new(1),
+        txn: world.store.clone(),
+        led_regions: Box::new(move || led.clone()),
+        client: Arc::new(AllButOne(0)),
+        on_progress: Box::new(|| {}),
+    }));
+    let mut first_of_round = std::collections::BTreeSet::new();
+    for _ in 0..10 {
+        // The next round has already begun.
+        let order =
+            ReportResponse { safe_point: 50, collect_to: 50, resolve_to: 60, ..Default::default() };
+        worker.on_response(order, Duration::ZERO, None);
+        let same = worker.clone();
+        world.finish(begin(async move { same.pass(|_| async {}).await }));
+        first_of_round.insert(worker.report().obstacle);
+    }
+    assert_eq!(first_of_round.len(), 10, "{first_of_round:?}");
+}

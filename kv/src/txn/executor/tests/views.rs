@@ -2,8 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use skerry_raftstore::engine::ColumnFamily;
-
 use super::*;
 use crate::error::Refusal;
 use crate::storage::answer::{Answer, Sender};
@@ -19,15 +17,6 @@ struct Late {
 impl Storage for Late {
     fn permits(&self) -> &Arc<Permits> {
         self.inner.permits()
-    }
-
-    fn async_get(
-        &self,
-        context: &RequestContext,
-        family: ColumnFamily,
-        key: &[u8],
-    ) -> Answer<Option<Bytes>> {
-        self.inner.async_get(context, family, key)
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {

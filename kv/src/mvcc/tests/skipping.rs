@@ -1,0 +1,81 @@
+//! Reads jump over deleted keys and over records that changed nothing, and still find what a model has.
+
+use std::collections::BTreeMap;
+
+use proptest::prelude::*;
+
+use super::*;
+
+fn record(runner: &Runner, key: impl std::fmt::Display, ts: u64, kind: RecordKind) {
+    let value = (kind == RecordKind::Put).then(|| Bytes::from_static(b"v"));
+    runner.record(&key.to_string(), ts, kind, ts - 1, value);
+}
+
+fn read(view: &dyn View, ts: u64, reverse: bool, limit: usize) -> (Vec<u64>, Statistics) {
+    let (found, cost) =
+        scan(view, &range_of("", ""), ReadRules::at(Ts::from(ts)), reverse, false, limit).unwrap();
+    let commit_ts = |found| match found {
+        Found::Value(_, version) => version.commit_ts.get(),
+        Found::Locked(..) => panic!("nothing is locked"),
+    };
+    (found.into_iter().map(commit_ts).collect(), cost)
+}
+
+#[test]
+fn the_third_scan_passes_no_deleted_keys() {
+    for reverse in [false, true] {
+        let runner = Runner::default();
+        (1_000..3_000).for_each(|key| record(&runner, key, 10, RecordKind::Delete));
+        record(&runner, 2_000, 20, RecordKind::Put);
+        let [first, _, third] = [(); 3].map(|()| read(&*runner.engine.view(), 30, reverse, 1));
+        assert!(first.1.steps > 900 && third.1.steps < 5 && third.0 == [20], "{first:?} {third:?}");
+    }
+}
+
+#[test]
+fn the_third_get_passes_few_records_of_locks() {
+    let runner = Runner::default();
+    record(&runner, "k", 2, RecordKind::Put);
+    (3..1_000).for_each(|ts| record(&runner, "k", ts, RecordKind::Lock));
+    let view = runner.engine.view();
+    let steps = [(); 3].map(|()| {
+        let mut mvcc = Mvcc::new(Reader::new(&*view));
+        assert!(mvcc.get(&Key::of(b"k"), Ts::MAX).unwrap().is_some());
+        mvcc.reader.statistics().steps
+    });
+    assert_eq!(steps, [997, 997, 10]);
+}
+
+proptest! {
+    #[test]
+    fn scans_of_any_time_find_what_the_model_has(
+        steps in prop::collection::vec((0..20_u8, 0..6_u8, 0..40_u64), 150),
+    ) {
+        let (runner, mut model) = (Runner::default(), BTreeMap::new());
+        for (now, (action, key, pick)) in (100..).step_by(20).zip(steps) {
+            match action {
+                0..=3 => {
+                    let kind = if action == 0 { RecordKind::Put } else { RecordKind::Delete };
+                    record(&runner, key, now, kind);
+                    model.insert((key, now), kind);
+                }
+                4 => (now..now + 15).for_each(|ts| record(&runner, key, ts, RecordKind::Lock)),
+                // A rollback is flagged in an old commit by writing that again.
+                5 => if let Some(((key, ts), kind)) = model.iter().nth(pick as usize) {
+                    record(&runner, key, *ts, *kind);
+                },
+                _ => {
+                    let ts = now.saturating_sub(30 * pick.saturating_sub(25));
+                    let (reverse, limit) = (action % 2 == 0, usize::from(key));
+                    let visible = (0..6).filter_map(|key| model.range((key, 0)..=(key, ts)).next_back());
+                    let mut expected = Vec::from_iter(visible.filter(|it| *it.1 == RecordKind::Put).map(|it| it.0.1));
+                    if reverse {
+                        expected.reverse();
+                    }
+                    expected.truncate(limit);
+                    prop_assert_eq!(read(&*runner.engine.view(), ts, reverse, limit).0, expected);
+                }
+            }
+        }
+    }
+}

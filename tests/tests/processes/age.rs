@@ -1,0 +1,129 @@
+//! Stores whose data is not in the cache, is deleted, or does not change.
+
+use std::time::Duration;
+
+use skerry_client::Client;
+use skerry_raftstore::time::splitmix64;
+use skerry_tests::client::http;
+use skerry_tests::process::{Ground, Process, ctl};
+use skerry_tests::slow_disk::SlowDisk;
+use skerry_tests::wait;
+use tokio::task::JoinSet;
+
+const SHORT_LIFE: &str = "scheduler.gc-life-time-ms = 1000\nscheduler.gc-interval-ms = 1000\n\
+    gc.poll-interval-ms = 100\nstorage.resolved-ts-interval-ms = 100\nrocksdb.write-buffer-size = '1MiB'\n\
+    rocksdb.target-file-size = '1MiB'";
+
+fn key(number: u64) -> String {
+    format!("k{number:06}")
+}
+
+async fn connect(process: &Process) -> Client {
+    let client =
+        Client::connect(&process.addresses().scheduler.to_string()).await.expect("it is ready");
+    client.with_options(skerry_client::Options { timeout: wait::PATIENCE, ..client.options() })
+}
+
+/// Writes raw and transactional pairs that do not compress.
+async fn load(client: &Client, count: u64, bytes: u64) {
+    for first in (0..count).step_by(500) {
+        let value = |it: u64| {
+            Vec::from_iter(
+                (0..bytes / 8).flat_map(|word| splitmix64(it * bytes + word).to_le_bytes()),
+            )
+        };
+        let pairs = Vec::from_iter((first..first + 500).map(|it| (key(it), value(it))));
+        client.put_many(pairs.clone()).await.expect("raw puts");
+        // A busy machine may take longer than the life time.
+        let write = async || client.transaction(async |txn| txn.put_many(pairs.clone())).await.ok();
+        wait::until_async("a commit", write).await;
+    }
+}
+
+fn metric(process: &Process, name: &str) -> f64 {
+    let (_, page) = http(process.addresses().status, "GET", "/metrics");
+    let lines = page.lines().filter(|line| line.starts_with(name));
+    lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum()
+}
+
+/// One of the requests that read a key.
+async fn request(client: Client, kind: u64, key: String) -> skerry_client::Result<bool> {
+    let mut txn = client.begin().await?;
+    Ok(match kind % 8 {
+        0 => client.get(key).await?.is_some(),
+        1 => client.get_many([key]).await?.len() == 1,
+        2 => client.scan(key, "", 2).await?.len() == 2,
+        3 => client.update(key, "new").await?,
+        4 => txn.get(key).await?.is_some(),
+        5 => txn.scan(key, "", 2).await?.len() == 2,
+        6 => txn.get_for_update(key).await?.is_some(),
+        _ => {
+            txn.put(key, "new")?;
+            txn.commit().await.is_ok()
+        }
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_cached_ones() {
+    let ground = Ground::new();
+    let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
+    let config = ground.file("one.toml", "server.worker-threads = 1");
+    let launch = ground.playground().with("--config", config).environment(disk.environment());
+    let process = launch.start();
+    load(&connect(&process).await, 7_000, 200).await;
+    process.stop();
+    let process = launch.start();
+    let client = connect(&process).await;
+    let cached = async || {
+        for kind in 0..8 {
+            assert!(request(client.clone(), kind, key(20 - 2 * kind)).await.expect("an answer"));
+        }
+    };
+    cached().await;
+    disk.hangs_in_reads();
+    let cold: JoinSet<_> = (1..=32).map(|it| request(client.clone(), it, key(200 * it))).collect();
+    wait::until("all of them read at once", || (disk.hanging_reads() >= 32).then_some(()));
+    cached().await;
+    disk.takes(Duration::ZERO);
+    assert!(cold.join_all().await.into_iter().all(|it| it.expect("an answer")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_sleep() {
+    let ground = Ground::new();
+    let process =
+        ground.replicated_playground().with("--config", ground.file("gc.toml", SHORT_LIFE)).start();
+    let (client, tables) =
+        (connect(&process).await, || metric(&process, "skerry_engine_table_bytes"));
+    load(&client, 1_000, 4_000).await;
+    wait::until("the data is in tables", || (tables() > 3e6).then_some(()));
+    client.delete_range(key(50), "").await.expect("a deletion");
+    let delete = async || {
+        client
+            .transaction(async |txn| (50..1_000).try_for_each(|it| txn.delete(key(it))))
+            .await
+            .ok()
+    };
+    wait::until_async("a commit", delete).await;
+    wait::until("the space has returned", || (tables() < 1e6).then_some(()));
+
+    let scheduler = process.addresses().scheduler;
+    let number = |path: &str, field: &str| {
+        let page: serde_json::Value = serde_json::from_str(&http(scheduler, "GET", path).1).ok()?;
+        page.pointer(field)?.as_u64()
+    };
+    let sleeps = || metric(&process, "skerry_raft_sleeping_replicas") > 0.0;
+    // With a life time of one second, only a barrier keeps the safe point below the resolved timestamp.
+    let hold_at = |ts: u64| ctl(scheduler, &format!("gc barrier set test {ts} --ttl 600"));
+    wait::until_async("the region sleeps through a round", async || {
+        hold_at(client.timestamp().await.ok()?.get());
+        let ts = client.timestamp().await.ok()?.get();
+        let is_resolved = || number("/pd/api/v1/min-resolved-ts", "/min_resolved_ts") >= Some(ts);
+        wait::poll(wait::PATIENCE / 3, || (is_resolved() && sleeps()).then_some(()))?;
+        hold_at(ts);
+        let has_ended = || number("/pd/api/v1/gc/status", "/last_round/safe_point") >= Some(ts);
+        wait::until("a round ends", || has_ended().then(sleeps)).then_some(())
+    })
+    .await;
+}
