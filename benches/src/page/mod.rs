@@ -10,7 +10,7 @@ use crate::compare::results::{Measurement, Results, Sample, Spread};
 use crate::compare::{Result, newest};
 
 mod goals;
-mod pictures;
+pub mod pictures;
 
 /// Relative to the repository root.
 pub const PAGE: &str = "docs/benchmarks.md";

@@ -78,6 +78,15 @@ pub(super) fn all(results: &Results) -> Result<Vec<Picture>> {
     Ok(pictures)
 }
 
+/// Draws one figure against minutes.
+pub fn over_time(
+    figure: &'static str,
+    points: Vec<(f64, f64)>,
+) -> std::result::Result<String, Box<dyn std::error::Error>> {
+    let axes = Axes { x: "minutes", y: figure, is_doubling: false };
+    drawn(figure, &axes, &[Curve { name: "skerry".to_string(), points }])
+}
+
 /// Draws the curves in one chart.
 fn drawn(
     title: &str,

@@ -1,0 +1,282 @@
+//! A cluster that grows old: data of several times its memory, under constant change and many rounds of garbage
+//! collection. The reference is the same run: its last sixth is compared with its second.
+//!
+//! Each busy client repeats one cycle, so the mix and the amount of live data stay the same:
+//!
+//! | keys | in each cycle |
+//! | --- | --- |
+//! | a table, which is most of the data | random rows are overwritten in a transaction, read, and scanned |
+//! | a transactional queue | items are appended; others are found at the head, and deleted |
+//! | a raw log | entries are appended, and a range deletion from its start trims it |
+//! | a raw cache | pairs with new keys are written, and expire after a life time |
+//!
+//! A quiet client gets and puts 100 times a second, timed from when each was due. The run fails if a store exceeds its
+//! memory limit, or a result is wrong.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use clap::Parser;
+use skerry_benches::page::pictures::over_time;
+use skerry_benches::value;
+use skerry_client::{Client, Options, Result};
+use skerry_raftstore::metrics::process::{cpu_seconds, resident_bytes_of, written_bytes};
+use skerry_raftstore::time::splitmix64;
+use skerry_tests::process::{self, Ground, Process};
+use tokio::task::JoinSet;
+use tokio::time::{interval, sleep};
+
+const CLIENTS: u64 = 16;
+/// The keys of each kind that a cycle writes.
+const BATCH: u64 = 8;
+/// How many cycles an item stays in its queue or log.
+const DEPTH: u64 = 100;
+const SAMPLES: usize = 60;
+const MIB: f64 = (1 << 20) as f64;
+/// The name of each figure's picture, and its heading.
+const FIGURES: [(&str, &str); 6] = [
+    ("rate", "cycles a second"),
+    ("p99", "quiet p99, ms"),
+    ("memory", "memory of a store, MiB"),
+    ("disk", "disk of a store, MiB"),
+    ("processor", "processor, ms a cycle"),
+    ("written", "written, KiB a cycle"),
+];
+
+#[derive(Clone, Parser)]
+struct Arguments {
+    #[arg(long, default_value_t = 6)]
+    minutes: u64,
+    #[arg(long, default_value_t = 3)]
+    stores: usize,
+    /// The limit of each store
+    #[arg(long, default_value_t = 512)]
+    memory_mib: u64,
+    #[arg(long, default_value_t = 2_048)]
+    data_mib: u64,
+    #[arg(long, default_value_t = 1_000)]
+    row_bytes: usize,
+    /// For how long old versions and the cache's pairs stay
+    #[arg(long, default_value_t = 30)]
+    life_seconds: u64,
+    /// Another build of skerry
+    #[arg(long)]
+    program: Option<PathBuf>,
+    /// Cargo passes it
+    #[arg(long, hide = true)]
+    bench: bool,
+}
+
+/// What the clients have done since the last sample.
+#[derive(Default)]
+struct Done {
+    cycles: u64,
+    quiet: Vec<Duration>,
+}
+
+struct Run {
+    client: Client,
+    arguments: Arguments,
+    rows: u64,
+    done: Mutex<Done>,
+}
+
+fn row(number: u64) -> String {
+    format!("table/{number:012}")
+}
+
+impl Run {
+    async fn write_rows(&self, rows: Vec<u64>, seed: u64) -> Result<()> {
+        let mut txn = self.client.begin().await?;
+        txn.put_many(rows.iter().map(|it| (row(*it), value(it ^ seed, self.arguments.row_bytes))))?;
+        txn.commit().await
+    }
+
+    async fn cycle(&self, own: u64, cycle: u64) -> Result<()> {
+        let (client, seed) = (&self.client, splitmix64(cycle * CLIENTS + own));
+        // Clients have rows of their own, and never conflict.
+        let random =
+            |draw: u64| splitmix64(seed ^ draw) % (self.rows / CLIENTS - 1) * CLIENTS + own;
+        self.write_rows((0..BATCH).map(random).collect(), seed).await?;
+        let mut txn = client.begin().await?;
+        assert!(txn.get(row(random(BATCH))).await?.is_some());
+        assert_eq!(txn.scan(row(random(BATCH + 1)), "", 10).await?.len(), 10);
+
+        let item =
+            |kind: &str, cycle: u64, at: u64| format!("{kind}/{own:02}/{:012}", cycle * BATCH + at);
+        let items = |kind| {
+            Vec::from_iter((0..BATCH).map(|at| (item(kind, cycle, at), value(seed ^ at, 200))))
+        };
+        if let Some(oldest) = cycle.checked_sub(DEPTH) {
+            let head = txn.scan(item("queue", 0, 0), "", BATCH as usize).await?;
+            assert_eq!(head[0].0, item("queue", oldest, 0).into_bytes());
+            head.iter().try_for_each(|(key, _)| txn.delete(key))?;
+            client.delete_range(item("log", 0, 0), item("log", oldest + 1, 0)).await?;
+            let first = client.scan(item("log", 0, 0), "", 1).await?;
+            assert_eq!(first[0].0, item("log", oldest + 1, 0).into_bytes());
+        }
+        txn.put_many(items("queue"))?;
+        txn.commit().await?;
+        client.put_many(items("log")).await?;
+        let expiring = |at| {
+            (
+                format!("cache/{:x}", splitmix64(seed ^ at)).into_bytes(),
+                value(seed ^ at, 200),
+                self.arguments.life_seconds,
+            )
+        };
+        client.put_many_with_ttls("", Vec::from_iter((0..BATCH).map(expiring))).await
+    }
+
+    async fn busy(self: Arc<Run>, own: u64) {
+        for cycle in 0.. {
+            self.cycle(own, cycle).await.expect("a cycle");
+            self.done().cycles += 1;
+        }
+    }
+
+    async fn quiet(self: Arc<Run>, client: Client) {
+        let (mut ticks, mut running) = (interval(Duration::from_millis(10)), JoinSet::new());
+        for number in 0_u64.. {
+            let (due, client, key) =
+                (ticks.tick().await, client.clone(), format!("quiet/{}", number % 101));
+            running.spawn(async move {
+                let done = if number % 2 == 0 {
+                    client.put(key, "value").await
+                } else {
+                    client.get(key).await.map(drop)
+                };
+                done.map(|()| due.elapsed()).expect("a quiet operation")
+            });
+            self.done().quiet.extend(
+                std::iter::from_fn(|| running.try_join_next()).map(|it| it.expect("it is done")),
+            );
+        }
+    }
+
+    /// Watches the stores for the time of one sample, and returns its [`FIGURES`].
+    async fn sample(&self, stores: &[Process], ground: &Ground) -> [f64; 6] {
+        let ids = || stores.iter().map(Process::id);
+        let used = || {
+            (
+                ids().map(|id| cpu_seconds(Some(id))).sum::<f64>(),
+                ids().filter_map(written_bytes).sum::<u64>(),
+            )
+        };
+        let (before, watch, mut memory) = (used(), skerry_tests::wait::Stopwatch::start(), 0);
+        while watch.elapsed().as_secs() < self.arguments.minutes * 60 / SAMPLES as u64 {
+            sleep(Duration::from_millis(100)).await;
+            memory = ids().filter_map(resident_bytes_of).fold(memory, u64::max);
+        }
+        let (Done { cycles, mut quiet }, after) = (std::mem::take(&mut *self.done()), used());
+        quiet.sort();
+        let p99 = quiet.get(quiet.len() * 99 / 100).copied().unwrap_or(watch.elapsed());
+        [
+            cycles as f64 / watch.elapsed().as_secs_f64(),
+            p99.as_secs_f64() * 1e3,
+            memory as f64 / MIB,
+            size_of_files(&ground.path("store-0")) as f64 / MIB,
+            (after.0 - before.0) * 1e3 / cycles.max(1) as f64,
+            (after.1 - before.1) as f64 / 1_024.0 / cycles.max(1) as f64,
+        ]
+    }
+
+    fn done(&self) -> std::sync::MutexGuard<'_, Done> {
+        self.done.lock().expect("no holder panics")
+    }
+}
+
+fn size_of_files(path: &Path) -> u64 {
+    match std::fs::read_dir(path) {
+        Ok(entries) => entries.flatten().map(|entry| size_of_files(&entry.path())).sum(),
+        Err(_) => std::fs::metadata(path).map_or(0, |file| file.len()),
+    }
+}
+
+/// Returns the scheduler and the stores.
+fn start(arguments: &Arguments, ground: &Ground) -> (Process, Vec<Process>) {
+    let (memory, life, replicas) =
+        (arguments.memory_mib, arguments.life_seconds * 1_000, arguments.stores.min(3));
+    let config = ground.file("age.toml", &format!(
+        "[storage]\nmemory-usage-limit = '{memory}MiB'\ndisk-reserve-size = '0B'\n[gc]\npoll-interval-ms = 1000\n\
+         [scheduler]\ngc-life-time-ms = {life}\ngc-interval-ms = {life}\nreplicas-max = {replicas}\n"
+    ));
+    let program = arguments.program.clone().unwrap_or_else(process::binary);
+    let start =
+        |launch: process::Launch| launch.program(&program).with("--config", &config).start();
+    let scheduler = start(ground.scheduler());
+    let store =
+        |number| start(ground.member(scheduler.addresses().scheduler, &format!("store-{number}")));
+    let stores = (0..arguments.stores).map(store).collect();
+    (scheduler, stores)
+}
+
+/// Prints the comparison, and draws the figures.
+fn report(samples: &[[f64; 6]], minutes: u64) {
+    let folder = process::target_directory().join("age");
+    std::fs::create_dir_all(&folder).expect("a folder for the pictures");
+    println!("\n| mean | second sixth | last sixth | ratio |\n| --- | --- | --- | --- |");
+    for (at, (name, figure)) in FIGURES.into_iter().enumerate() {
+        let values = Vec::from_iter(samples.iter().map(|sample| sample[at]));
+        let sixths = Vec::from_iter(
+            values.chunks(SAMPLES / 6).map(|it| it.iter().sum::<f64>() / it.len() as f64),
+        );
+        println!(
+            "| {figure} | {:.1} | {:.1} | {:.2} |",
+            sixths[1],
+            sixths[5],
+            sixths[5] / sixths[1]
+        );
+        let points =
+            (1..).map(|number| (number * minutes) as f64 / SAMPLES as f64).zip(values).collect();
+        std::fs::write(
+            folder.join(format!("{name}.svg")),
+            over_time(figure, points).expect("a picture"),
+        )
+        .expect("a file");
+    }
+    println!("\nThe pictures are in {}.", folder.display());
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() {
+    let (arguments, ground) = (Arguments::parse(), Ground::new());
+    let (scheduler, stores) = start(&arguments, &ground);
+    let address = scheduler.addresses().scheduler;
+    let connect = async || {
+        let client = Client::connect(&address.to_string()).await.expect("it is ready");
+        client.with_options(Options { timeout: Duration::from_secs(60), ..client.options() })
+    };
+    // One transaction loads a MiB.
+    let each = (1_u64 << 20).div_ceil(arguments.row_bytes as u64);
+    let run = Arc::new(Run {
+        client: connect().await,
+        arguments: arguments.clone(),
+        rows: arguments.data_mib * each,
+        done: Mutex::default(),
+    });
+    for first in (0..run.rows).step_by(each as usize) {
+        run.write_rows((first..first + each).collect(), 0).await.expect("the table is loaded");
+    }
+    let mut clients: JoinSet<()> = (0..CLIENTS).map(|own| run.clone().busy(own)).collect();
+    clients.spawn(run.clone().quiet(connect().await));
+    println!("| {} |\n|{}", FIGURES.map(|it| it.1).join(" | "), " --- |".repeat(FIGURES.len()));
+    let mut samples = Vec::new();
+    for _ in 0..SAMPLES {
+        let sample = run.sample(&stores, &ground).await;
+        println!("| {} |", sample.map(|figure| format!("{figure:.1}")).join(" | "));
+        assert!(clients.try_join_next().is_none(), "a client has failed");
+        samples.push(sample);
+    }
+    report(&samples, arguments.minutes);
+    print!(
+        "{}{}",
+        process::ctl(address, "gc status").stdout,
+        process::ctl(address, "health").stdout
+    );
+    assert!(
+        samples.iter().all(|it| it[2] <= arguments.memory_mib as f64),
+        "a store has exceeded its memory limit"
+    );
+}
