@@ -12,7 +12,8 @@ use skerry_proto::types::{PeerId, RegionId};
 
 use crate::extent::{Estimate, Extent};
 use crate::message::{
-    Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, StoreMessage, WorkerMessage,
+    Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
+    WorkerMessage,
 };
 
 /// The effects of one round, in the order they arose.
@@ -34,6 +35,8 @@ pub struct Effects {
     pub applied: Vec<Applied>,
     /// To the background.
     pub background: Vec<BackgroundTask>,
+    /// To the snapshot builder.
+    pub builds: Vec<SnapshotOrder>,
     /// To the scheduler.
     pub reports: Vec<RegionReport>,
     /// To the scheduler: requests for the ids that splits need.

@@ -431,10 +431,8 @@ pub enum StoreMessage {
 pub enum BackgroundTask {
     /// Retry deferred work.
     Tick,
-    /// Write the files of a snapshot.
-    BuildSnapshot(Box<SnapshotOrder>),
-    /// Build the next queued snapshot.
-    BuildNext,
+    /// Restart the retention period of a snapshot that was just built.
+    KeepSnapshot(SnapshotId),
     /// Load an accepted snapshot into the data engine.
     InstallSnapshot {
         id: SnapshotId,

@@ -31,8 +31,7 @@ use crate::effects::Effects;
 use crate::engine::{ColumnFamily, Durability, WriteBatch};
 use crate::environment::Environment;
 use crate::message::{
-    AdminDone, Applied, ApplyMessage, ApplyTask, BackgroundTask, Change, PeerSerial, Registration,
-    SnapshotOrder,
+    AdminDone, Applied, ApplyMessage, ApplyTask, Change, PeerSerial, Registration, SnapshotOrder,
 };
 use crate::planted::planted;
 use crate::snapshot::SnapshotId;
@@ -181,13 +180,13 @@ impl ApplyWorker {
             return;
         };
         let (state, term) = applier.state();
-        effects.background.push(BackgroundTask::BuildSnapshot(Box::new(SnapshotOrder {
+        effects.builds.push(SnapshotOrder {
             serial,
             id: SnapshotId { region_id: region_id.get(), term, index: state.applied_index },
             region: applier.region().clone(),
             merge: applier.merge.clone(),
             view: self.environment.engine.view(),
-        })));
+        });
     }
 
     fn remove(&mut self, region_id: RegionId, serial: PeerSerial, effects: &mut Effects) {

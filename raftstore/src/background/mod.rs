@@ -1,5 +1,6 @@
-//! The background worker does the slow work: it builds and installs snapshots, clears abandoned ranges, runs split
-//! checks, truncates logs and removes old snapshot files. Results come back as messages.
+//! The background worker does the slow work: it installs snapshots, clears abandoned ranges, runs split
+//! checks, truncates logs and removes old snapshot files. Results come back as messages. The [`SnapshotBuilder`]
+//! runs beside it.
 //!
 //! **Invariants.**
 //!
@@ -7,18 +8,15 @@
 //! 2. Range clears and snapshot installations run in request order, so that cleaning up after a removed region never
 //!    deletes a new region's data. A clear checks the store's meta when it runs. If an installation has to wait, all
 //!    later clears and installations wait too.
-//! 3. Builds are slow, so a round builds one snapshot, after all other work. No other task waits for more than one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::Duration;
 
-use prost::Message as _;
 use skerry_proto::metapb;
-use skerry_proto::raft_serverpb::RaftSnapshotData;
 use skerry_proto::types::RegionId;
 use slog::{debug, info};
 
+pub use self::builder::SnapshotBuilder;
 use self::collection::{SnapshotSweeper, discard};
 use self::measurements::Measurements;
 use self::split_check::SplitCheck;
@@ -30,11 +28,12 @@ use crate::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
 use crate::environment::Environment;
 use crate::extent::Estimate;
 use crate::keys::{self, DataSpace};
-use crate::message::{BackgroundTask, LogTask, SnapshotOrder, WorkerMessage};
+use crate::message::{BackgroundTask, LogTask, WorkerMessage};
 use crate::planted::planted;
 use crate::snapshot::{self, Activity, Side, SnapshotId};
-use crate::state::{conf_state, normal, put_region_state, region_state};
+use crate::state::{normal, put_region_state, region_state};
 
+mod builder;
 mod collection;
 mod measurements;
 mod split_check;
@@ -47,8 +46,6 @@ pub struct Background {
     environment: Environment,
     /// Snapshot installations and range clears, in request order. The first may be blocked.
     ordered: VecDeque<BackgroundTask>,
-    /// Snapshots to be built.
-    orders: VecDeque<SnapshotOrder>,
     collection: SnapshotSweeper,
     measurements: Measurements,
     /// Ticks since log files were last purged.
@@ -60,20 +57,14 @@ impl Background {
         Background {
             environment: environment.clone(),
             ordered: VecDeque::new(),
-            orders: VecDeque::new(),
             collection: SnapshotSweeper::default(),
             measurements: Measurements::default(),
             unpurged_ticks: 0,
         }
     }
 
-    /// Runs one round of tasks. `pause` sleeps the calling thread, if there is one, to rate-limit snapshot builds.
-    pub fn round(
-        &mut self,
-        tasks: Vec<BackgroundTask>,
-        pause: &mut dyn FnMut(Duration),
-        effects: &mut Effects,
-    ) -> Result<()> {
+    /// Runs one round of tasks.
+    pub fn round(&mut self, tasks: Vec<BackgroundTask>, effects: &mut Effects) -> Result<()> {
         let mut cuts = Vec::new();
         for task in tasks {
             match task {
@@ -83,8 +74,7 @@ impl Background {
                     self.purge_log(effects)?;
                     self.measurements.tick(&self.environment, effects)?;
                 }
-                BackgroundTask::BuildSnapshot(order) => self.orders.push_back(*order),
-                BackgroundTask::BuildNext => {}
+                BackgroundTask::KeepSnapshot(id) => self.collection.note_request(id),
                 BackgroundTask::InstallSnapshot { .. } | BackgroundTask::CleanRange { .. } => {
                     self.ordered.push_back(task);
                     self.advance(effects)?;
@@ -100,14 +90,7 @@ impl Background {
                 }
             }
         }
-        self.truncate_logs(cuts, effects)?;
-        if let Some(order) = self.orders.pop_front() {
-            self.build(order, pause, effects);
-        }
-        if !self.orders.is_empty() {
-            effects.background.push(BackgroundTask::BuildNext);
-        }
-        Ok(())
+        self.truncate_logs(cuts, effects)
     }
 
     /// Periodically frees log files, and asks the regions whose old entries pin files to compact their logs.
@@ -161,52 +144,6 @@ impl Background {
             _ => unreachable!("only installs and ranges keep an order"),
         }
         Ok(None)
-    }
-
-    /// Builds a snapshot and sends the result to the replica. A failure is not fatal: raft asks again.
-    fn build(
-        &mut self,
-        order: SnapshotOrder,
-        pause: &mut dyn FnMut(Duration),
-        effects: &mut Effects,
-    ) {
-        let SnapshotOrder { serial, id, region, merge, .. } = &order;
-        self.collection.note_request(*id);
-        let built = self.try_build(&order, pause).map(|data| {
-            let data = RaftSnapshotData { merge: merge.clone(), ..data }.encode_to_vec().into();
-            let mut built = raft::eraftpb::Snapshot { data, ..Default::default() };
-            let metadata = built.mut_metadata();
-            (metadata.index, metadata.term) = (id.index, id.term);
-            metadata.set_conf_state(conf_state(region));
-            Box::new(built)
-        });
-        let (region_id, serial) = (region.region_id(), *serial);
-        effects.workers.push(WorkerMessage::SnapshotBuilt { region_id, serial, built });
-    }
-
-    fn try_build(
-        &self,
-        order: &SnapshotOrder,
-        pause: &mut dyn FnMut(Duration),
-    ) -> std::result::Result<RaftSnapshotData, String> {
-        let SnapshotOrder { id, region, view, .. } = order;
-        let Environment { engine, snapshots, snapshot_rates, .. } = &self.environment;
-        let generating = snapshots.begin(*id, Activity::Generating);
-        let generating = generating.map_err(|busy| busy.to_string())?;
-        let mut limit = |bytes| {
-            let wait = snapshot_rates.building.take(bytes);
-            if wait > Duration::ZERO {
-                pause(wait);
-            }
-        };
-        let (directory, engine) = (snapshots.directory(), engine.as_ref());
-        let data = snapshot::build(directory, *id, view.as_ref(), region, engine, &mut limit);
-        data.map_err(|error| {
-            // The disk may be full, so remove the partial files.
-            drop(generating);
-            discard(&self.environment, *id, Side::Sender);
-            error.to_string()
-        })
     }
 
     fn check_split(

@@ -13,13 +13,14 @@ use super::Reading;
 use crate::time::{Clock, SystemClock};
 
 /// Maps thread name prefixes to kinds. The process's first thread is `main`; unlisted threads are `other`.
-const THREAD_KINDS: [(&str, &str); 8] = [
+const THREAD_KINDS: [(&str, &str); 9] = [
     ("skerry-edge", "edge"),
     ("raft-", "raft"),
     ("log-writer", "log"),
     ("apply-", "apply"),
     ("read-", "read"),
     ("background", "background"),
+    ("snapshot-build", "background"),
     ("store-", "store"),
     ("rocksdb", "rocksdb"),
 ];

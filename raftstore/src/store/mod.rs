@@ -11,6 +11,7 @@
 //! | apply worker | `apply-workers` | committed entries |
 //! | store actor | 1 | messages for unknown regions |
 //! | background | 1 | slow work |
+//! | snapshot builder | 1 | snapshots to build |
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -28,7 +29,7 @@ use self::outbox::Outbox;
 use self::queues::Queues;
 use self::worker::RaftWorker;
 use crate::apply::ApplyWorker;
-use crate::background::Background;
+use crate::background::{Background, SnapshotBuilder};
 use crate::config::RaftConfig;
 use crate::credits::Credits;
 use crate::disk::DiskHealth;
@@ -157,7 +158,7 @@ impl Store {
 
     /// The number of actors. They are indexed in the order of the table in the module documentation.
     pub fn actors(&self) -> usize {
-        self.workers.len() + self.appliers.len() + 3
+        self.workers.len() + self.appliers.len() + 4
     }
 
     /// Whether an actor is awake and has queued messages.
@@ -173,6 +174,7 @@ impl Store {
             Actor::Applier(number) => &queues.appliers[number],
             Actor::Store => &queues.store,
             Actor::Background => &queues.background,
+            Actor::Builder => &queues.builds,
         }
     }
 
@@ -204,7 +206,16 @@ impl Store {
                 // Time stands still during a turn, so run slow tasks one at a time.
                 let tasks = queues.background.take_now(1);
                 queues.taken_by_background(&tasks);
-                self.background.round(tasks, &mut |_| {}, &mut effects)?;
+                self.background.round(tasks, &mut effects)?;
+            }
+            Actor::Builder => {
+                for order in queues.builds.take_now(1) {
+                    SnapshotBuilder::new(&queues.environment).build(
+                        order,
+                        &mut |_| {},
+                        &mut effects,
+                    );
+                }
             }
         }
         queues.dispatch(effects);
@@ -219,7 +230,8 @@ impl Store {
             _ if actor == workers => Actor::LogWriter,
             _ if actor <= workers + appliers => Actor::Applier(actor - workers - 1),
             _ if actor == workers + appliers + 1 => Actor::Store,
-            _ => Actor::Background,
+            _ if actor == workers + appliers + 2 => Actor::Background,
+            _ => Actor::Builder,
         }
     }
 
@@ -305,6 +317,7 @@ enum Actor {
     Applier(usize),
     Store,
     Background,
+    Builder,
 }
 
 fn snapshot_limits(config: &RaftConfig) -> snapshot::Limits {

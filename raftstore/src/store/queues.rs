@@ -21,7 +21,8 @@ use crate::background;
 use crate::effects::Effects;
 use crate::environment::{Counters, Environment};
 use crate::message::{
-    Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, StoreMessage, WorkerMessage,
+    Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
+    WorkerMessage,
 };
 use crate::outside::{SchedulerClient, Transport};
 
@@ -40,6 +41,7 @@ pub(super) struct Queues {
     pub(super) store: Inbox<StoreMessage>,
     pub(super) background: Inbox<BackgroundTask>,
     pub(super) background_tick_waiting: AtomicBool,
+    pub(super) builds: Inbox<SnapshotOrder>,
     /// See [`super::Store::with_alarm`].
     pub(super) raises_alarm: AtomicBool,
     /// Nothing is ever sent here; it closes when the store stops.
@@ -68,6 +70,7 @@ impl Queues {
             store: Inbox::new(from_outside),
             background: Inbox::new(Capacity::INTERNAL),
             background_tick_waiting: AtomicBool::new(false),
+            builds: Inbox::new(Capacity::INTERNAL),
             raises_alarm: AtomicBool::new(false),
             stopping,
             transport: outside.clone(),
@@ -85,6 +88,7 @@ impl Queues {
         push_all(&self.log, effects.log);
         effects.store.into_iter().for_each(|message| self.to_store_actor(message));
         push_all(&self.background, effects.background);
+        push_all(&self.builds, effects.builds);
         let applier_of =
             |task: &ApplyMessage| self.environment.apply_worker_of(apply::region_of(task));
         for (applier, tasks) in
@@ -228,6 +232,7 @@ impl Queues {
         self.log.close();
         self.store.close();
         self.background.close();
+        self.builds.close();
     }
 }
 

@@ -33,7 +33,7 @@ use super::queues::Queues;
 use super::watchdog::Watchdog;
 use super::worker::RaftWorker;
 use crate::apply::{self, ApplyWorker};
-use crate::background::Background;
+use crate::background::{Background, SnapshotBuilder};
 use crate::damage;
 use crate::effects::Effects;
 use crate::message::{ApplyMessage, LogTask, WorkerMessage};
@@ -81,6 +81,7 @@ impl Store {
             actors.spawn("log-writer", Actors::run_log_writer),
             actors.spawn("store-actor", |actors| actors.queues.run_store_actor(actor)),
             actors.spawn("background", |actors| actors.queues.run_background(background)),
+            actors.spawn("snapshot-build", |actors| actors.queues.run_builder()),
             actors.spawn("store-tick", |actors| actors.queues.run_clock()),
         ];
         for number in (0..actors.workers.len()).flat_map(|number| [number, number]) {
@@ -197,13 +198,23 @@ impl Queues {
 
     /// Runs the only actor that may sleep during a round, to rate-limit building a snapshot. Stopping the store
     /// interrupts the sleep.
-    fn run_background(&self, mut background: Background) {
+    fn run_builder(&self) {
+        let builder = SnapshotBuilder::new(&self.environment);
         let mut pause = |wait| {
             let _ = self.stopping.recv_timeout(wait);
         };
+        self.serve(&self.builds, 1, |orders| {
+            self.perform(|effects| {
+                orders.into_iter().for_each(|order| builder.build(order, &mut pause, effects));
+                Ok(())
+            })
+        });
+    }
+
+    fn run_background(&self, mut background: Background) {
         self.serve(&self.background, usize::MAX, |tasks| {
             self.taken_by_background(&tasks);
-            self.perform(|effects| background.round(tasks, &mut pause, effects))
+            self.perform(|effects| background.round(tasks, effects))
         });
     }
 

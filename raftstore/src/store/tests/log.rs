@@ -113,7 +113,7 @@ fn files_of_the_log_are_freed_again_and_again_and_regions_that_hold_them_are_ask
     let mut effects = Effects::default();
     for _ in 0..rounds {
         let tick = vec![BackgroundTask::Tick];
-        background.round(tick, &mut |_| {}, &mut effects).expect("memory does not fail");
+        background.round(tick, &mut effects).expect("memory does not fail");
     }
     assert_eq!(log.purges.load(Ordering::Relaxed), 10);
     let asked = effects.workers.iter().filter_map(|message| match message {

@@ -64,56 +64,46 @@ fn regions_that_wait_for_credit_get_it_in_turn_however_busy_each_is() {
     cluster.settle();
 }
 
-/// A request for a snapshot of region 1 as of `ago` entries ago.
-fn order(cluster: &mut Cluster, ago: u64) -> SnapshotOrder {
+/// A request for a snapshot of region 1.
+fn order(cluster: &mut Cluster) -> SnapshotOrder {
     let (_, leader) = cluster.leader(1);
     SnapshotOrder {
         merge: None,
         serial: PeerSerial(0),
-        id: SnapshotId { region_id: 1, term: leader.term, index: leader.applied - ago },
+        id: SnapshotId { region_id: 1, term: leader.term, index: leader.applied },
         region: leader.region,
         view: cluster.machine(1).store.environment().engine.view(),
     }
 }
 
-/// Tasks that others wait for run before any snapshot build, and each snapshot is delivered as soon as it is built.
 #[test]
-fn nothing_waits_for_more_than_one_snapshot_that_is_built() {
+fn a_split_check_does_not_wait_for_a_snapshot_that_is_built() {
     let mut cluster = Cluster::alone_with(|config| config);
     done(cluster.put(1, "a", "1"));
-    let orders = [0, 1].map(|ago| order(&mut cluster, ago));
-    let region = orders[0].region.clone();
-    let check = BackgroundTask::CheckSplit { region, halve: true, size: Default::default() };
-    let builds = orders.into_iter().map(|order| BackgroundTask::BuildSnapshot(Box::new(order)));
-    let mut tasks: Vec<BackgroundTask> = builds.chain([check]).collect();
-    let mut answers = Vec::new();
-    while !tasks.is_empty() {
-        let mut effects = Effects::default();
-        let background = &mut cluster.machine(1).store.background;
-        background.round(tasks, &mut |_| {}, &mut effects).expect("memory does not fail");
-        let name = |answer: &WorkerMessage| match answer {
-            WorkerMessage::SnapshotBuilt { .. } => "built",
-            _ => "checked",
-        };
-        answers.push(effects.workers.iter().map(name).collect::<Vec<_>>());
-        tasks = effects.background;
-    }
-    assert_eq!(answers, [vec!["checked", "built"], vec!["built"]]);
+    let order = order(&mut cluster);
+    let check = BackgroundTask::CheckSplit {
+        region: order.region.clone(),
+        halve: true,
+        size: Default::default(),
+    };
+    cluster.hang(1, |actor| matches!(actor, Actor::Builder));
+    let queues = cluster.machine(1).store.handle.queues.clone();
+    queues.dispatch(Effects { builds: vec![order], background: vec![check], ..Effects::default() });
+    cluster.settle();
+    assert_eq!((queues.builds.drain().len(), queues.background.drain().len()), (1, 0));
 }
 
 /// Builds a snapshot of region 1 and returns the total pause. The clock advances only during pauses.
 fn build(cluster: &mut Cluster) -> Duration {
     let clock = cluster.clock.clone();
-    let order = order(cluster, 0);
+    let order = order(cluster);
     let (id, store) = (order.id, &mut cluster.machine(1).store);
     let mut paused = Duration::ZERO;
     let mut pause = |wait: Duration| {
         paused += wait;
         clock.advance_ms(u64::try_from(wait.as_millis()).expect("it fits") + 1);
     };
-    let tasks = vec![BackgroundTask::BuildSnapshot(Box::new(order))];
-    let mut effects = Effects::default();
-    store.background.round(tasks, &mut pause, &mut effects).expect("memory does not fail");
+    SnapshotBuilder::new(store.environment()).build(order, &mut pause, &mut Effects::default());
     let built = store.handle().snapshots().stored().expect("a directory");
     assert_eq!(built, [(id, Side::Sender)].into(), "it is built");
     paused

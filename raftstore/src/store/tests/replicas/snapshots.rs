@@ -40,7 +40,7 @@ fn the_entries_behind_a_snapshot_stay_until_its_follower_has_it() {
     cluster.put_twenty("k");
     cluster.cut_log(1);
     // The snapshot is requested, and is slow to build.
-    cluster.hang(leader, |actor| matches!(actor, Actor::Background));
+    cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.cut_off_only(&[]);
     cluster.run(5);
     let before = cluster.leader(1).1;
@@ -92,7 +92,7 @@ fn a_snapshot_whose_files_did_not_arrive_is_made_again() {
     cluster.cut_off_only(&[away]);
     cluster.put_twenty("k");
     cluster.cut_log(1);
-    cluster.hang(leader, |actor| matches!(actor, Actor::Background));
+    cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
     cluster.cut_off_only(&[]);
     cluster.run(5);
     cluster.cut_off_only(&[away]);
