@@ -76,6 +76,8 @@ pub struct Counters {
     pub region_scans: AtomicU64,
     /// Split checks that used samples.
     pub region_samples: AtomicU64,
+    /// Tables that were made of log entries and ingested.
+    pub tables_ingested: AtomicU64,
     /// Incoming messages dropped because a queue was full.
     pub messages_dropped: AtomicU64,
     /// Replicas that hibernate now.

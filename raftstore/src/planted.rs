@@ -139,4 +139,6 @@ pub enum Planted {
     PutInEmptyRange,
     /// A read of the past skips keys that were deleted later.
     EmptyRangeAtAnyTime,
+    /// An entry is ingested before the entries ahead of it are written.
+    IngestOvertakesBatch,
 }

@@ -175,6 +175,11 @@ fn of_log(counters: &Counters) -> Vec<Reading> {
         Reading::new("skerry_region_scans_total", SCANS, read(&counters.region_scans)),
         Reading::new("skerry_region_samples_total", SAMPLES, read(&counters.region_samples)),
         Reading::new(
+            "skerry_ingested_tables_total",
+            "Tables that were made of large log entries and ingested.",
+            read(&counters.tables_ingested),
+        ),
+        Reading::new(
             "skerry_raft_dropped_messages_total",
             DROPPED,
             read(&counters.messages_dropped),

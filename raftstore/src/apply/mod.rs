@@ -3,7 +3,7 @@
 //! In each round, an apply worker:
 //!
 //! 1. turns the entries of all regions into **one** write batch, which includes each region's applied index, so that a
-//!    crash never separates the data from the index;
+//!    crash never separates the data from the index (but see [`ingest`]);
 //! 2. writes the batch, and syncs it only if the store will act on it (a split, a merge or a membership change),
 //!    because lost writes can be replayed from the log;
 //! 3. replies to the waiting clients, now that their writes are visible;
@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message as _;
+use raft::eraftpb::Entry;
 use skerry_proto::types::RegionId;
 
 use self::answers::PendingReplies;
@@ -41,6 +42,7 @@ mod admin;
 mod answers;
 mod applier;
 mod decode;
+pub mod ingest;
 mod merge;
 #[cfg(feature = "planted-bugs")]
 mod planted;
@@ -122,31 +124,59 @@ impl ApplyWorker {
         };
         applier.begin(&task);
         self.answers.expect(region_id, task.proposals);
-        let mut report = self.applied.remove(&region_id).unwrap_or_else(|| applier.report());
+        self.applied.entry(region_id).or_insert_with(|| applier.report()).state = applier.state().0;
         for entry in &task.entries {
-            if applier.is_removed() {
-                break;
-            }
-            let result =
-                applier.apply_entry(entry, &self.environment, &mut self.batch, &mut report)?;
-            let outcome = result.map(|change| {
-                let change = change?;
-                self.must_sync |= !matches!(change, Change::Compacted { .. });
-                let done = admin_done(&change, applier.region());
-                report.changes.push(change);
-                Some(done)
-            });
-            let proposed_at = self.answers.decide(region_id, entry, outcome, task.committed_at);
-            report.proposed_at = report.proposed_at.max(proposed_at);
+            self.apply_entry(region_id, entry, task.committed_at, effects)?;
         }
-        planted!(ApplyTwice, applier.apply_again(&task.entries[0], &mut self.batch));
-        (report.state, report.term) = applier.state();
-        self.applied.insert(region_id, report);
+        planted!(
+            ApplyTwice,
+            self.appliers[&region_id].apply_again(&task.entries[0], &mut self.batch)
+        );
         self.tasks.push((task.credit, task.committed_at));
         match self.batch.byte_size() >= BATCH_BYTES_MAX {
             true => self.flush(effects),
             false => Ok(()),
         }
+    }
+
+    fn apply_entry(
+        &mut self,
+        region_id: RegionId,
+        entry: &Entry,
+        committed_at: Duration,
+        effects: &mut Effects,
+    ) -> Result<()> {
+        let is_large = entry.data.len() >= self.environment.config.ingest_size_min.length();
+        if is_large {
+            self.flush_before_ingest(effects)?;
+        }
+        let applier = self.appliers.get_mut(&region_id).expect("its task has begun");
+        if applier.is_removed() {
+            return Ok(());
+        }
+        let report = self.applied.entry(region_id).or_insert_with(|| applier.report());
+        let mut alone = WriteBatch::new();
+        let batch = if is_large { &mut alone } else { &mut self.batch };
+        let result = applier.apply_entry(entry, &self.environment, batch, report)?;
+        if is_large {
+            self.batch.append(ingest::ingest(&self.environment, region_id, entry.index, alone)?);
+        }
+        let outcome = result.map(|change| {
+            let change = change?;
+            self.must_sync |= !matches!(change, Change::Compacted { .. });
+            let done = admin_done(&change, applier.region());
+            report.changes.push(change);
+            Some(done)
+        });
+        let proposed_at = self.answers.decide(region_id, entry, outcome, committed_at);
+        report.proposed_at = report.proposed_at.max(proposed_at);
+        (report.state, report.term) = applier.state();
+        Ok(())
+    }
+
+    fn flush_before_ingest(&mut self, effects: &mut Effects) -> Result<()> {
+        planted!(IngestOvertakesBatch, return Ok(()));
+        self.flush(effects)
     }
 
     /// Writes the batch with each region's apply state, then replies to clients and reports to raft workers.

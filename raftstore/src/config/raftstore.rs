@@ -32,6 +32,9 @@ pub struct RaftConfig {
     /// key of its own.
     #[serde(skip)]
     pub entry_size_max: ByteSize,
+    /// Sorted puts of this size in one entry are ingested as a table. It has no key: only tests change it.
+    #[serde(skip)]
+    pub ingest_size_min: ByteSize,
     /// Entries that a raft message carries, in bytes.
     pub message_size_max: ByteSize,
     /// Unacknowledged appends per follower.
@@ -113,6 +116,7 @@ impl Default for RaftConfig {
             log_waiting_size_max: ByteSize::mib(64),
             apply_waiting_size_max: ByteSize::mib(64),
             entry_size_max: ByteSize::mib(8),
+            ingest_size_min: ByteSize::mib(2),
             message_size_max: ByteSize::mib(1),
             inflight_messages_max: 256,
             apply_size_max: ByteSize::mib(16),

@@ -63,6 +63,7 @@ pub fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
     drop(meta);
     clean_range(environment, &KeyRange::default())?;
     environment.snapshots.collect(&|_, _| false)?;
+    crate::apply::ingest::remove_leftovers(environment.snapshots.directory())?;
     Ok(found)
 }
 

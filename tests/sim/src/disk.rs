@@ -12,7 +12,7 @@
 //! Snapshot files live in a real directory, in memory if possible. Power loss truncates the temporary ones and leaves
 //! the others intact, since they are synced before they are renamed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -20,6 +20,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::RaftLocalState;
+use skerry_raftstore::apply::ingest::TABLE_PREFIX;
 use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::log::{LogBounds, LogEngine, LogOperation};
 use skerry_raftstore::engine::memory::MemoryEngine;
@@ -55,6 +56,10 @@ struct Plug {
     without_room: AtomicU64,
     /// Writes to the transactional column families, if recording is on.
     noted: Mutex<Option<Vec<Operation>>>,
+    /// The commit records of the table that an entry is becoming. They are noted when it is ingested.
+    in_table: Mutex<Vec<Operation>>,
+    /// The region and index of each entry that has become a table.
+    ingested: Mutex<BTreeSet<(u64, u64)>>,
 }
 
 /// A summary of one region's log.
@@ -80,6 +85,8 @@ impl Disk {
             is_full: AtomicBool::new(false),
             without_room: AtomicU64::new(0),
             noted: Mutex::default(),
+            in_table: Mutex::default(),
+            ingested: Mutex::default(),
         });
         let engine = Arc::new(PluggedEngine { inner: engine, plug: plug.clone() });
         let ledger = Mutex::new(Ledger::of(&log));
@@ -126,6 +133,11 @@ impl Disk {
         self.plug.without_room.swap(0, Ordering::Relaxed)
     }
 
+    /// Returns the region and index of the entries that have become tables since the last call.
+    pub fn take_ingested(&self) -> BTreeSet<(u64, u64)> {
+        std::mem::take(&mut self.plug.ingested.lock().expect("no holder panics"))
+    }
+
     /// Starts recording writes to the transactional column families.
     pub fn note(&self) {
         *self.plug.noted() = Some(Vec::new());
@@ -148,10 +160,13 @@ impl Disk {
         let surviving = survive(chance, unsynced);
         self.log.inner.crash(surviving);
         self.tear_files(chance);
+        let ingested = self.take_ingested();
         let Ok(log) = Arc::try_unwrap(self.log) else {
             panic!("the log of a store that is gone is still in use");
         };
-        Disk::holding(engine, log.inner, self.snapshots)
+        let disk = Disk::holding(engine, log.inner, self.snapshots);
+        *disk.plug.ingested.lock().expect("no holder panics") = ingested;
+        disk
     }
 
     /// Files of snapshots that are being written, in the order of their names.
@@ -214,7 +229,17 @@ fn snapshot_directory() -> tempfile::TempDir {
     directory.expect("a temporary directory can be made")
 }
 
+/// Returns the region and index of the entry that a table is made of.
+fn entry_of(table: &Path) -> Option<(u64, u64)> {
+    let mut parts = table.file_name()?.to_str()?.strip_prefix(TABLE_PREFIX)?.split('-');
+    parts.next()?.parse().ok().zip(parts.next()?.parse().ok())
+}
+
 impl Plug {
+    fn in_table(&self) -> std::sync::MutexGuard<'_, Vec<Operation>> {
+        self.in_table.lock().expect("no holder panics")
+    }
+
     /// Counts a write, or fails it if the power is off.
     fn pass(&self) -> Result<()> {
         let left = self.writes_left.load(Ordering::Relaxed);
@@ -288,12 +313,20 @@ impl Engine for PluggedEngine {
 
     fn table_writer(&self, family: ColumnFamily, path: &Path) -> Result<Box<dyn TableWriter>> {
         let inner = self.inner.table_writer(family, path)?;
-        Ok(Box::new(PluggedTable { inner, plug: self.plug.clone() }))
+        self.plug.in_table().clear();
+        self.plug.ingested.lock().expect("no holder panics").extend(entry_of(path));
+        let is_noted = family == ColumnFamily::Write && entry_of(path).is_some();
+        Ok(Box::new(PluggedTable { inner, is_noted, plug: self.plug.clone() }))
     }
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
         self.plug.pass()?;
         self.plug.digest().number(tables.len() as u64);
+        if let Some(noted) = &mut *self.plug.noted()
+            && tables.iter().any(|path| entry_of(path).is_some())
+        {
+            noted.append(&mut self.plug.in_table());
+        }
         self.inner.ingest(family, tables)
     }
 
@@ -313,6 +346,7 @@ impl Engine for PluggedEngine {
 /// A table writer that fails in `finish` if the disk is full.
 struct PluggedTable {
     inner: Box<dyn TableWriter>,
+    is_noted: bool,
     plug: Arc<Plug>,
 }
 
@@ -322,6 +356,10 @@ impl TableWriter for PluggedTable {
     }
 
     fn put(&mut self, key: &[u8], value: &[u8]) -> Result<()> {
+        if self.is_noted {
+            let [key, value] = [key, value].map(Bytes::copy_from_slice);
+            self.plug.in_table().push(Operation::Put(ColumnFamily::Write, key, value));
+        }
         self.inner.put(key, value)
     }
 

@@ -473,6 +473,11 @@ fn config(seed: u64) -> RaftConfig {
         split_keys: keys.div_ceil(2),
         split_size: ByteSize(keys.div_ceil(2) * PAIR_BYTES),
         region_size_max: ByteSize(keys * PAIR_BYTES),
+        ingest_size_min: if chance.percent(25) {
+            ByteSize(chance.between(1, 60))
+        } else {
+            config.ingest_size_min
+        },
         ..config
     }
 }

@@ -86,6 +86,7 @@ fn bugs_planted_in_stores_are_found() {
         (Store(NoteForgotten), RAFT.settings, 1),
         (Store(PutInEmptyRange), TRANSACTIONAL.settings, 1),
         (Store(EmptyRangeAtAnyTime), TRANSACTIONAL.settings, 1),
+        (Store(IngestOvertakesBatch), RAFT.settings, 1),
         (Store(LogKept), LASTING.settings, 1),
         (Store(CacheKept), LASTING.settings, 1),
         (Store(HangOverlooked), LASTING.settings, 1),

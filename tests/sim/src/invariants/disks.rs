@@ -13,6 +13,7 @@ use super::*;
 impl Invariants {
     /// Checks the disks of all running stores.
     pub fn sweep(&mut self, nodes: &[Node]) -> Result<(), Broken> {
+        self.ingested.extend(nodes.iter().flat_map(|node| node.disk().take_ingested()));
         for node in nodes.iter().filter(|node| node.store.is_some()) {
             let view = node.disk().engine().view();
             for status in self.shown[node.number].values() {
@@ -22,7 +23,8 @@ impl Invariants {
             }
             for (region, digest, applied) in regions_of(&*view) {
                 let known = *self.data.entry((region.id, applied)).or_insert(digest);
-                hold(known == digest, SAME_DATA, || {
+                let may_be_ahead = self.ingested.contains(&(region.id, applied + 1));
+                hold(known == digest || may_be_ahead, SAME_DATA, || {
                     format!("{}: {region} {} at applied index {applied}", node.id, region.bounds())
                 })?;
             }

@@ -206,6 +206,8 @@ pub struct Invariants {
     destroyed: BTreeSet<(usize, u64)>,
     /// Digest of a region's data at an applied index and epoch.
     data: BTreeMap<(u64, u64), u64>,
+    /// The entries, by region and index, that a replica has ingested. A crash may leave one ahead of the applied index.
+    ingested: BTreeSet<(u64, u64)>,
     /// Since when a replica has been asleep, by store number, store life and region.
     asleep: BTreeMap<(usize, u64, u64), Moment>,
     /// Since when each store has had unapplied entries.

@@ -67,10 +67,13 @@ fn much_that_waits_to_be_applied_is_not_written_in_one_go() {
     let mut cluster = Cluster::new(1, 1);
     cluster.run(2);
     cluster.stop_applying(1, 1);
-    let value = "v".repeat(7 << 20);
-    let written: Vec<_> =
-        (0..5).map(|number| cluster.begin_put(1, &format!("k{number}"), &value)).collect();
-    cluster.settle();
+    // Each entry is too small to be ingested, which would end a batch too.
+    let value = "v".repeat(1 << 20);
+    let mut written = Vec::new();
+    for number in 0..20 {
+        written.push(cluster.begin_put(1, &format!("k{number}"), &value));
+        cluster.settle();
+    }
     let batches = |cluster: &Cluster| cluster.machines[&1].engine.unsynced_batches();
     let before = batches(&cluster);
     let (_, applier) = cluster.hanging.take().expect("set above");

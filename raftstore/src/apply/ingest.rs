@@ -1,0 +1,176 @@
+//! Applies a large entry of sorted puts by ingesting tables, as a restore or an import sends them. The pairs skip the
+//! write-ahead log, the memtable and, in an empty range, all compactions.
+//!
+//! 1. The apply worker writes its batch, so that the entry follows all earlier ones.
+//! 2. Each column family that is worth it becomes a table, and is ingested. That syncs the earlier writes too.
+//! 3. The rest of the entry, and its applied index, go into the next batch.
+//!
+//! The entry is an ordinary write, and each replica decides alone. So splits, merges, lagging followers and stores of
+//! older releases need nothing new.
+//!
+//! **Invariants.**
+//!
+//! 1. Each write in the entry becomes visible at once. A raw write has one column family, and a commit without locks
+//!    is invisible until its records are there, which follow its values.
+//! 2. After a crash the data may be ahead of the applied index, by this one entry at most. The entry is committed and
+//!    only puts, so applying it again gives the same data.
+//!
+//! What it does not do: it saves no write to the raft log.
+
+use std::io::ErrorKind;
+use std::path::Path;
+
+use bytes::Bytes;
+use skerry_proto::types::RegionId;
+use slog::warn;
+
+use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, Operation, WriteBatch};
+use crate::environment::{Counters, Environment};
+use crate::{Error, Result};
+
+/// A table is named by this, its region, its entry's index and its family. It lies beside the snapshots.
+pub const TABLE_PREFIX: &str = "entry-";
+/// In the order of invariant 1.
+const FAMILIES: [ColumnFamily; 3] = [ColumnFamily::Default, ColumnFamily::Write, ColumnFamily::Raw];
+/// No pair counts for more towards a table, or every put of a long value would become a file.
+const PAIR_BYTES_MAX: usize = 256 << 10;
+
+type Pairs = Vec<(Bytes, Bytes)>;
+
+/// Step 2 for `batch`, which holds entry `index`. Returns the rest of it.
+pub(super) fn ingest(
+    environment: &Environment,
+    region_id: RegionId,
+    index: u64,
+    batch: WriteBatch,
+) -> Result<WriteBatch> {
+    let Some(families) = by_family(&batch) else { return Ok(batch) };
+    let (engine, mut rest) = (&*environment.engine, WriteBatch::new());
+    for (family, pairs) in FAMILIES.into_iter().zip(families) {
+        if is_worth_a_table(engine, family, &pairs, environment.config.ingest_size_min.length())? {
+            let name = format!("{TABLE_PREFIX}{}-{index}-{family}", region_id.get());
+            let path = environment.snapshots.directory().join(name);
+            match write_table(engine, family, &pairs, &path) {
+                Ok(()) => {
+                    if !rest.is_empty() {
+                        engine.write(std::mem::take(&mut rest), Durability::Buffered)?;
+                    }
+                    engine.ingest(family, std::slice::from_ref(&path))?;
+                    Counters::add(&environment.counters.tables_ingested, 1);
+                    remove(&path)?;
+                    continue;
+                }
+                Err(error) => {
+                    warn!(environment.logger, "could not write an entry as a table"; "error" => %error)
+                }
+            }
+            remove(&path)?;
+        }
+        pairs.into_iter().for_each(|(key, value)| rest.put(family, key, value));
+    }
+    Ok(rest)
+}
+
+/// Removes the tables that a crash has left. One may be a link to a file of the engine, and must not be written again.
+pub(crate) fn remove_leftovers(directory: &Path) -> Result<()> {
+    let failed = |error| Error::directory(directory, error);
+    for entry in std::fs::read_dir(directory).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        if entry.file_name().to_string_lossy().starts_with(TABLE_PREFIX) {
+            remove(&entry.path())?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the puts to each of [`FAMILIES`], unless the batch has anything else.
+fn by_family(batch: &WriteBatch) -> Option<[Pairs; 3]> {
+    let mut families: [Pairs; 3] = Default::default();
+    for operation in batch.operations() {
+        let Operation::Put(family, key, value) = operation else { return None };
+        families[FAMILIES.iter().position(|it| it == family)?].push((key.clone(), value.clone()));
+    }
+    Some(families)
+}
+
+fn is_worth_a_table(
+    engine: &dyn Engine,
+    family: ColumnFamily,
+    pairs: &Pairs,
+    bytes_min: usize,
+) -> Result<bool> {
+    let Some(((first, _), (last, _))) = pairs.first().zip(pairs.last()) else { return Ok(false) };
+    let bytes: usize =
+        pairs.iter().map(|(key, value)| PAIR_BYTES_MAX.min(key.len() + value.len())).sum();
+    if bytes < bytes_min || !pairs.is_sorted_by(|one, next| one.0 < next.0) {
+        return Ok(false);
+    }
+    // RocksDB would stop all writes to flush a memtable that the table overlaps.
+    let range = KeyRange::new(first.clone(), [last, &[0][..]].concat());
+    Ok(engine.buffered_size(family, &range)? == 0)
+}
+
+fn write_table(
+    engine: &dyn Engine,
+    family: ColumnFamily,
+    pairs: &Pairs,
+    path: &Path,
+) -> Result<()> {
+    let mut table = engine.table_writer(family, path)?;
+    pairs.iter().try_for_each(|(key, value)| table.put(key, value))?;
+    table.finish().map(drop)
+}
+
+fn remove(path: &Path) -> Result<()> {
+    match std::fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Error::engine("a table file", path, error))
+        }
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::engine::memory::MemoryEngine;
+
+    #[test]
+    fn only_many_ascending_pairs_are_worth_a_table() {
+        let is_worth = |keys: &str, value_bytes: usize| {
+            let pairs =
+                keys.bytes().map(|key| (vec![key].into(), vec![0; value_bytes].into())).collect();
+            is_worth_a_table(&MemoryEngine::new(), ColumnFamily::Raw, &pairs, 3 * PAIR_BYTES_MAX)
+                .unwrap()
+        };
+        assert!(is_worth("abc", PAIR_BYTES_MAX));
+        assert!(!is_worth("abc", 1));
+        for keys in ["", "ab", "acb", "abb"] {
+            assert!(!is_worth(keys, 4 * PAIR_BYTES_MAX), "{keys}");
+        }
+    }
+
+    #[test]
+    fn an_entry_with_a_lock_or_a_delete_stays_one_batch() {
+        for other in [
+            Operation::Put(ColumnFamily::Lock, "a".into(), "1".into()),
+            Operation::Delete(ColumnFamily::Raw, "a".into()),
+        ] {
+            let mut batch = WriteBatch::new();
+            batch.put(ColumnFamily::Write, "a", "1");
+            assert!(by_family(&batch).is_some());
+            batch.push(other);
+            assert!(by_family(&batch).is_none());
+        }
+    }
+
+    #[test]
+    fn a_start_removes_only_the_tables_of_entries() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = ["entry-1-7-raw", "entry-1-7-raw.ingest", "other"]
+            .map(|name| directory.path().join(name));
+        paths.iter().for_each(|path| std::fs::write(path, "").unwrap());
+        remove_leftovers(directory.path()).unwrap();
+        assert_eq!(paths.map(|path| path.exists()), [false, false, true]);
+    }
+}
