@@ -19,6 +19,7 @@
 //! | [`behind`] | replicas that lag far behind | nothing |
 //! | [`metrics`] | the parts of `/metrics` that stores and schedulers share | `time` |
 //! | [`planted`] | bugs that a test plants | nothing |
+//! | [`changes`] | recently written keys, for incremental backups | the above |
 //! | [`meta`], [`registry`], [`environment`], [`outside`] | state and interfaces that the actors share | the above |
 //! | [`stored`] | replicas read directly from the engines, without a worker | the above |
 //! | [`peer`] | one replica of one region | the above |
@@ -32,6 +33,7 @@
 pub mod apply;
 pub mod background;
 pub mod behind;
+pub mod changes;
 pub mod config;
 mod context;
 pub mod credits;

@@ -141,4 +141,6 @@ pub enum Planted {
     EmptyRangeAtAnyTime,
     /// An entry is ingested before the entries ahead of it are written.
     IngestOvertakesBatch,
+    /// The change log misses range deletions, so that a backup skips their keys.
+    RangeDeletionNotLogged,
 }

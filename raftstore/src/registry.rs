@@ -23,6 +23,7 @@ use skerry_proto::metapb;
 use skerry_proto::types::{PeerId, RegionId, Term};
 
 use crate::Result as EngineResult;
+use crate::changes::ChangeLog;
 use crate::engine::{ColumnFamily, Engine, View};
 use crate::extent::FlowTally;
 use crate::keys;
@@ -112,6 +113,8 @@ impl ReadDelegate {
 #[derive(Debug, Default)]
 pub struct Registry {
     delegates: DashMap<RegionId, Arc<ReadDelegate>>,
+    /// Of all replicas, and not only of leaders.
+    pub(crate) changes: Arc<ChangeLog>,
 }
 
 impl Registry {
@@ -143,6 +146,14 @@ impl Registry {
     }
 }
 
+/// A view of a region that this store believes it leads. If no other leader had been elected, it has all acknowledged
+/// writes.
+pub struct UnconfirmedView {
+    pub view: RegionView,
+    /// Whether a follower may have served a write that the view lacks.
+    pub is_behind: bool,
+}
+
 /// Serves reads on whatever thread calls it.
 #[derive(Clone)]
 pub struct LocalReader {
@@ -158,6 +169,31 @@ impl LocalReader {
         clock: Arc<dyn Clock>,
     ) -> LocalReader {
         LocalReader { registry, engine, clock }
+    }
+
+    pub fn changes(&self) -> &Arc<ChangeLog> {
+        &self.registry.changes
+    }
+
+    /// Returns views of one moment, by region id. Needs no lease, and wakes no replica.
+    pub fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
+        let mut led = Vec::from_iter(
+            self.registry
+                .delegates
+                .iter()
+                .map(|it| (it.value().clone(), it.applied() < it.read_floor())),
+        );
+        led.sort_by_key(|(delegate, _)| delegate.region.id);
+        let view = self.engine.view();
+        let views = led.into_iter().map(|(delegate, is_behind)| {
+            let (region, term, reads) =
+                (delegate.region.clone(), Term::new(delegate.term), delegate.reads.clone());
+            UnconfirmedView {
+                view: RegionView { view: view.clone(), region, term, reads },
+                is_behind,
+            }
+        });
+        views.collect()
     }
 
     /// A region that this store leads, as it was a moment ago.

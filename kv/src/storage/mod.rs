@@ -38,8 +38,10 @@ use bytes::Bytes;
 use skerry_proto::metapb;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::changes::ChangeLog;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 use skerry_raftstore::keys::{self, DataSpace};
+use skerry_raftstore::registry::UnconfirmedView;
 
 use crate::error::{Error, Refusal, Result};
 
@@ -111,6 +113,16 @@ pub trait Storage: Send + Sync {
 
     /// The regions on this store, by start key.
     fn regions(&self) -> Vec<Arc<metapb::Region>>;
+
+    /// Returns views of the regions that this store believes it leads, for a backup.
+    fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
+        Vec::new()
+    }
+
+    /// Returns the recently written keys. An empty log knows nothing.
+    fn changes(&self) -> Arc<ChangeLog> {
+        Arc::default()
+    }
 }
 
 /// Refuses a request that was meant for another store.

@@ -24,9 +24,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::metapb::{self, DiskRoom};
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::changes::ChangeLog;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::{Command, CommandKind, Consistency};
-use skerry_raftstore::registry::LocalReader;
+use skerry_raftstore::registry::{LocalReader, UnconfirmedView};
 use skerry_raftstore::reply::{Outcome, Replies};
 use skerry_raftstore::store::threads::StoreHandle;
 
@@ -149,6 +150,14 @@ impl Storage for ReplicatedStorage {
         });
         self.store.command(Command { context, kind: CommandKind::Write { batch, reply } });
         answer
+    }
+
+    fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
+        self.reader.unconfirmed_views()
+    }
+
+    fn changes(&self) -> Arc<ChangeLog> {
+        self.reader.changes().clone()
     }
 
     fn regions(&self) -> Vec<Arc<metapb::Region>> {

@@ -179,6 +179,19 @@ impl Storage for LocalStorage {
         queue.try_send(write).map_or(Answer::ready(Err(crate::Error::Stopping)), |()| answer)
     }
 
+    fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
+        let view = |region| RegionView {
+            view: self.engine.view(),
+            region,
+            term: TERM,
+            reads: self.reads.clone(),
+        };
+        self.regions()
+            .into_iter()
+            .map(|region| UnconfirmedView { view: view(region), is_behind: false })
+            .collect()
+    }
+
     fn regions(&self) -> Vec<Arc<metapb::Region>> {
         self.regions.clone()
     }

@@ -23,10 +23,12 @@ use std::time::Duration;
 
 use prost::Message as _;
 use raft::eraftpb::Entry;
+use skerry_proto::mergepb::step::Kind;
 use skerry_proto::types::RegionId;
 
 use self::answers::PendingReplies;
 use self::applier::Applier;
+use crate::changes::ChangeLog;
 use crate::credits::Credit;
 use crate::effects::Effects;
 use crate::engine::{ColumnFamily, Durability, WriteBatch};
@@ -36,6 +38,7 @@ use crate::message::{
 };
 use crate::planted::planted;
 use crate::snapshot::SnapshotId;
+use crate::time::splitmix64;
 use crate::{Result, keys};
 
 mod admin;
@@ -111,6 +114,14 @@ impl ApplyWorker {
 
     fn register(&mut self, registration: Registration) {
         let region_id = registration.region.region_id();
+        let (Environment { seed, incarnation, registry, .. }, index) =
+            (&self.environment, registration.state.applied_index);
+        let parts = [*seed, *incarnation, registration.peer.id, index];
+        registry.changes.begin(
+            region_id,
+            parts.into_iter().fold(0, |id, part| splitmix64(id ^ part)),
+            index,
+        );
         self.appliers.insert(region_id, Applier::new(registration));
     }
 
@@ -157,12 +168,15 @@ impl ApplyWorker {
         let report = self.applied.entry(region_id).or_insert_with(|| applier.report());
         let mut alone = WriteBatch::new();
         let batch = if is_large { &mut alone } else { &mut self.batch };
+        let (changes, first) = (&self.environment.registry.changes, batch.operations().len());
         let result = applier.apply_entry(entry, &self.environment, batch, report)?;
+        changes.record(region_id, entry.index, &batch.operations()[first..]);
         if is_large {
             self.batch.append(ingest::ingest(&self.environment, region_id, entry.index, alone)?);
         }
         let outcome = result.map(|change| {
             let change = change?;
+            note_moved_keys(changes, region_id, &change);
             self.must_sync |= !matches!(change, Change::Compacted { .. });
             let done = admin_done(&change, applier.region());
             report.changes.push(change);
@@ -223,6 +237,7 @@ impl ApplyWorker {
         let mut report = Applied::nothing(region_id, serial);
         if self.appliers.get(&region_id).is_some_and(|it| it.serial() == serial) {
             let applier = self.appliers.remove(&region_id).expect("looked at above");
+            self.environment.registry.changes.end(region_id);
             self.answers.end(region_id);
             report = applier.report();
         }
@@ -239,6 +254,22 @@ impl ApplyWorker {
     pub fn stop(&mut self) {
         let regions: Vec<RegionId> = self.appliers.keys().copied().collect();
         regions.into_iter().for_each(|region_id| self.answers.end(region_id));
+    }
+}
+
+fn note_moved_keys(changes: &ChangeLog, region_id: RegionId, change: &Change) {
+    match change {
+        Change::Split { children, gone, .. } => {
+            let started =
+                children.iter().map(|child| child.region_id()).filter(|id| !gone.contains(id));
+            started.for_each(|child| changes.inherit(region_id, child));
+        }
+        Change::Merge { step, .. } => {
+            if let Some(source) = step.other.as_ref().filter(|_| step.kind() == Kind::Absorb) {
+                changes.inherit(source.region_id(), region_id);
+            }
+        }
+        Change::Peers { .. } | Change::Compacted { .. } => {}
     }
 }
 

@@ -46,9 +46,11 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::changes::ChangeLog;
 use skerry_raftstore::engine::empty_ranges::ViewRanges;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View, WriteBatch, cache_only};
+use skerry_raftstore::registry::UnconfirmedView;
 use skerry_raftstore::store::Store;
 use skerry_raftstore::time::Clock;
 use tokio::sync::oneshot;
@@ -584,6 +586,14 @@ impl Storage for Gate {
         permit: Permit,
     ) -> Answer<()> {
         self.inner.async_write(context, batch, permit)
+    }
+
+    fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
+        self.inner.unconfirmed_views()
+    }
+
+    fn changes(&self) -> Arc<ChangeLog> {
+        self.inner.changes()
     }
 
     fn regions(&self) -> Vec<Arc<Region>> {

@@ -1,0 +1,260 @@
+//! The keys that were recently written in each replica, so that an incremental backup reads only around them.
+//!
+//! 1. An apply worker records each entry's raw keys and commit records, before it writes them.
+//! 2. A backup notes the applied index of every view that it reads, and the [`ChangeLog::id_of`] the replica.
+//! 3. The next backup asks for the [`ChangeLog::keys_since`] that index.
+//!
+//! **Invariant.** A list of keys is complete for every view that was taken before it. If keys were dropped for lack of
+//! memory, a range was deleted or a snapshot installed, there is no list.
+//!
+//! What it does not do: it persists nothing, and keeps no keys before a store's first backup. It sees neither expiry
+//! nor `UnsafeDestroyRange`, which bypass raft.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Mutex, MutexGuard};
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use skerry_proto::types::RegionId;
+
+use crate::engine::{ColumnFamily, KeyRange, Operation};
+use crate::planted::planted;
+use crate::state::INITIAL_INDEX;
+
+/// The keys of one region, which are searched one by one, and those of a store. The oldest are dropped first.
+const REGION_BYTES_MAX: usize = 512 << 10;
+const STORE_BYTES_MAX: usize = 16 << 20;
+
+/// See the module docs.
+#[derive(Debug, Default)]
+pub struct ChangeLog(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    regions: BTreeMap<RegionId, RegionLog>,
+    keeps_keys: bool,
+    /// The size of all keys.
+    bytes: usize,
+    /// Counts the changes of raw pairs in all regions.
+    sequence: u64,
+}
+
+#[derive(Debug, Default)]
+struct RegionLog {
+    /// `None` for the child of a split, until its replica starts.
+    id: Option<u64>,
+    /// The keys of all entries after this index are here.
+    from: u64,
+    /// For each key, the oldest first: its entry's index, its family, its length and its bytes.
+    keys: Vec<u8>,
+    /// The sequence number of the last change of raw pairs in the region's range.
+    raw_sequence: u64,
+}
+
+impl ChangeLog {
+    /// Keeps keys from now on.
+    pub fn enable(&self) {
+        self.lock().keeps_keys = true;
+    }
+
+    /// Returns a number that differs for another replica, and after a restart or a snapshot.
+    pub fn id_of(&self, region_id: RegionId) -> Option<u64> {
+        self.lock().regions.get(&region_id)?.id
+    }
+
+    /// Returns the keys in `range` that entries after `index` have written, if all of them are known.
+    pub fn keys_since(
+        &self,
+        region_id: RegionId,
+        index: u64,
+        family: ColumnFamily,
+        range: &KeyRange,
+    ) -> Option<BTreeSet<Bytes>> {
+        let state = self.lock();
+        let log = state.regions.get(&region_id).filter(|log| log.from <= index)?;
+        let (mut rest, mut keys) = (&log.keys[..], BTreeSet::new());
+        while !rest.is_empty() {
+            let (written_at, of_family, key) = take_key(&mut rest);
+            if written_at > index && of_family == family as u8 && range.contains(key) {
+                keys.insert(Bytes::copy_from_slice(key));
+            }
+        }
+        Some(keys)
+    }
+
+    /// Returns a number that the [`ChangeLog::raw_sequence`] of every later change exceeds.
+    pub fn sequence(&self) -> u64 {
+        self.lock().sequence
+    }
+
+    /// Returns the sequence number of the last change of a replica's raw pairs, or the highest if it is unknown.
+    pub fn raw_sequence(&self, region_id: RegionId) -> u64 {
+        self.lock().regions.get(&region_id).map_or(u64::MAX, |log| log.raw_sequence)
+    }
+
+    /// Begins the log of a replica that has started, or has installed a snapshot.
+    pub(crate) fn begin(&self, region_id: RegionId, id: u64, applied_index: u64) {
+        let mut state = self.lock();
+        state.sequence += 1;
+        let of_split = state
+            .remove(region_id)
+            .filter(|log| log.id.is_none() && applied_index == INITIAL_INDEX);
+        let raw_sequence = of_split.map_or(state.sequence, |log| log.raw_sequence);
+        state.regions.insert(
+            region_id,
+            RegionLog { id: Some(id), from: applied_index, keys: Vec::new(), raw_sequence },
+        );
+    }
+
+    pub(crate) fn end(&self, region_id: RegionId) {
+        self.lock().remove(region_id);
+    }
+
+    /// Notes that a split or a merge has moved keys from one region to another.
+    pub(crate) fn inherit(&self, from: RegionId, to: RegionId) {
+        let mut state = self.lock();
+        state.sequence += 1;
+        let inherited = state.regions.get(&from).map_or(state.sequence, |log| log.raw_sequence);
+        let log = state.regions.entry(to).or_default();
+        log.raw_sequence = log.raw_sequence.max(inherited);
+    }
+
+    /// Step 1.
+    pub(crate) fn record(&self, region_id: RegionId, index: u64, operations: &[Operation]) {
+        let State { regions, keeps_keys, bytes, sequence } = &mut *self.lock();
+        let Some(log) = regions.get_mut(&region_id) else { return };
+        *bytes -= log.keys.len();
+        for operation in operations {
+            let (family, key) = match operation {
+                Operation::Put(family @ (ColumnFamily::Raw | ColumnFamily::Write), key, _)
+                | Operation::Delete(family @ (ColumnFamily::Raw | ColumnFamily::Write), key) => {
+                    (*family, Some(key))
+                }
+                Operation::DeleteRange(family, _) => {
+                    planted!(RangeDeletionNotLogged, continue);
+                    (*family, None)
+                }
+                _ => continue,
+            };
+            if family == ColumnFamily::Raw {
+                *sequence += 1;
+                log.raw_sequence = *sequence;
+            }
+            match key.filter(|_| *keeps_keys) {
+                Some(key) => log.push(index, family, key),
+                None => (log.from, log.keys) = (index, Vec::new()),
+            }
+        }
+        *bytes += log.keys.len();
+        if *bytes > STORE_BYTES_MAX {
+            // Quiet regions keep their keys: a backup gains the most from them.
+            let share =
+                STORE_BYTES_MAX / 2 / regions.values().filter(|log| !log.keys.is_empty()).count();
+            regions.values_mut().for_each(|log| log.truncate(share));
+            *bytes = regions.values().map(|log| log.keys.len()).sum();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("no holder panics")
+    }
+}
+
+impl State {
+    fn remove(&mut self, region_id: RegionId) -> Option<RegionLog> {
+        self.regions.remove(&region_id).inspect(|log| self.bytes -= log.keys.len())
+    }
+}
+
+impl RegionLog {
+    fn push(&mut self, index: u64, family: ColumnFamily, key: &[u8]) {
+        self.keys.put_u64(index);
+        self.keys.put_u8(family as u8);
+        self.keys.put_u32(u32::try_from(key.len()).expect("it fits into an entry"));
+        self.keys.put_slice(key);
+        if self.keys.len() > REGION_BYTES_MAX {
+            self.truncate(REGION_BYTES_MAX / 2);
+        }
+    }
+
+    fn truncate(&mut self, bytes_max: usize) {
+        let mut rest = &self.keys[..];
+        while rest.len() > bytes_max {
+            self.from = take_key(&mut rest).0;
+        }
+        self.keys = rest.to_vec();
+    }
+}
+
+fn take_key<'a>(rest: &mut &'a [u8]) -> (u64, u8, &'a [u8]) {
+    let (index, family, length) = (rest.get_u64(), rest.get_u8(), rest.get_u32());
+    (index, family, rest.split_off(..length as usize).expect("it was pushed whole"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn put(log: &ChangeLog, region: u64, index: u64, key: impl Into<Bytes>) {
+        log.record(
+            RegionId::new(region),
+            index,
+            &[Operation::Put(ColumnFamily::Raw, key.into(), Bytes::new())],
+        );
+    }
+
+    fn count_since(log: &ChangeLog, region: u64, index: u64) -> Option<usize> {
+        log.keys_since(RegionId::new(region), index, ColumnFamily::Raw, &KeyRange::default())
+            .map(|keys| keys.len())
+    }
+
+    #[test]
+    fn a_list_is_complete_or_missing() {
+        let (log, region) = (ChangeLog::default(), RegionId::new(1));
+        log.begin(region, 1, 5);
+        put(&log, 1, 6, "a");
+        log.enable();
+        put(&log, 1, 7, "b");
+        log.record(region, 8, &[Operation::Delete(ColumnFamily::Raw, "c".into())]);
+        assert_eq!(
+            [5, 6, 7, 8].map(|index| count_since(&log, 1, index)),
+            [None, Some(2), Some(1), Some(0)]
+        );
+        log.record(
+            region,
+            9,
+            &[Operation::DeleteRange(ColumnFamily::Raw, KeyRange::new("x", "y"))],
+        );
+        assert_eq!([8, 9].map(|index| count_since(&log, 1, index)), [None, Some(0)]);
+        log.begin(region, 2, 20);
+        assert_eq!([19, 20].map(|index| count_since(&log, 1, index)), [None, Some(0)]);
+    }
+
+    #[test]
+    fn busy_regions_lose_their_oldest_keys() {
+        let log = ChangeLog::default();
+        log.enable();
+        (0..100).for_each(|region| log.begin(RegionId::new(region), 1, 5));
+        put(&log, 0, 6, "quiet");
+        (6..11).for_each(|index| put(&log, 1, index, vec![index as u8; REGION_BYTES_MAX / 5]));
+        assert_eq!([7, 8].map(|index| count_since(&log, 1, index)), [None, Some(2)]);
+        (2..100).for_each(|region| put(&log, region, 6, vec![0; REGION_BYTES_MAX / 2]));
+        assert!(log.lock().bytes <= STORE_BYTES_MAX);
+        assert_eq!([0, 2].map(|region| count_since(&log, region, 5)), [Some(1), None]);
+    }
+
+    #[test]
+    fn raw_changes_follow_their_keys_through_splits_and_merges() {
+        let (log, [parent, child, from_snapshot]) =
+            (ChangeLog::default(), [1, 2, 3].map(RegionId::new));
+        log.begin(parent, 1, 9);
+        let before = log.sequence();
+        for (region, index) in [(child, INITIAL_INDEX), (from_snapshot, 9)] {
+            log.inherit(parent, region);
+            log.begin(region, 1, index);
+        }
+        assert!(log.raw_sequence(child) <= before && log.raw_sequence(from_snapshot) > before);
+        put(&log, 2, 6, "a");
+        log.inherit(child, parent);
+        assert!(log.raw_sequence(parent) > before);
+    }
+}
