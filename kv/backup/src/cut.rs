@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use skerry_client::{Client, Error, Options, Result};
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::metapb::Region;
+use skerry_proto::region::compare_ends;
 use skerry_proto::types::StoreId;
 
 use crate::manifest::first_flaw;
@@ -20,6 +21,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// held writes.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// How often in a row the stores may confirm no further region before an attempt is given up.
+const STALLS_MAX: usize = 4;
 
 pub(crate) struct Cut {
     pub(crate) id: u64,
@@ -29,12 +32,14 @@ pub(crate) struct Cut {
     pub(crate) pause: Duration,
     /// All regions in key order, each with the store that has its view.
     pub(crate) regions: Regions,
+    /// The stores that take part.
+    holders: BTreeSet<StoreId>,
 }
 
 type Regions = Vec<(Region, StoreId)>;
 
 impl Cut {
-    /// Tries until the client's timeout. That needs a moment at which every region has a leader.
+    /// Tries until the client's timeout. Every region needs a leader.
     pub(crate) async fn take(client: &Client) -> Result<Cut> {
         let options = Options { attempt_timeout: STEP_TIMEOUT, ..client.options() };
         let (client, clock) = (&client.with_options(options), client.carrier());
@@ -57,17 +62,13 @@ impl Cut {
     async fn attempt(client: &Client, stores: &mut BTreeSet<StoreId>) -> Result<Cut> {
         let id = client.timestamp().await?.get();
         let taken = async {
-            let leaders = stores_of(&prepare(client, id, stores).await?);
+            let holders = prepare(client, id, stores).await?;
             let began = client.carrier().now();
-            on_all(client, &leaders, id, Step::Hold).await.1?;
+            on_all(client, &holders, id, Step::Hold).await.result?;
             let ts = client.timestamp().await?.get();
-            let (regions, result) = on_all(client, &leaders, id, Step::Pin).await;
-            let pause = client.carrier().now() - began;
-            result?;
-            match flaw_in(&regions) {
-                None => Ok(Cut { id, ts, pause, regions }),
-                Some(_) => Err(Error::Busy("a region has split or changed its leader".to_string())),
-            }
+            let pinned = on_all(client, &holders, id, Step::Pin).await;
+            let pause = pinned.held_for.unwrap_or(client.carrier().now() - began);
+            Ok(Cut { id, ts, pause, regions: confirm_all(client, id, pinned).await?, holders })
         };
         let taken = taken.await;
         if taken.is_err() {
@@ -85,49 +86,95 @@ impl Cut {
 
     /// Sends [`Step::Keep`] or [`Step::Release`]. A store that misses it drops its views later by itself.
     pub(crate) async fn send_step(&self, client: &Client, step: Step) {
-        let _ = on_all(client, &stores_of(&self.regions), self.id, step).await;
+        let _ = on_all(client, &self.holders, self.id, step).await;
     }
 }
 
-/// Prepares the cut until the leaders cover all keys. Adds to `stores` those that it learns of on the way.
-async fn prepare(client: &Client, id: u64, stores: &mut BTreeSet<StoreId>) -> Result<Regions> {
+/// Prepares the cut, and adds to `stores` those that it learns of on the way. Returns those that have responded.
+async fn prepare(
+    client: &Client,
+    id: u64,
+    stores: &mut BTreeSet<StoreId>,
+) -> Result<BTreeSet<StoreId>> {
     loop {
-        // A store that does not respond may well lead nothing, so its error matters only if a region is missing.
-        let (regions, result) = on_all(client, stores, id, Step::Prepare).await;
-        let Some(flaw) = flaw_in(&regions) else { return Ok(regions) };
-        let (missing, known) = (client.look_up_region(flaw).await?, stores.len());
-        let seen = regions.iter().map(|(region, _)| region).chain([&missing]);
+        // A store that does not respond may well lead nothing.
+        let Responses { regions, stores: responding, .. } =
+            on_all(client, stores, id, Step::Prepare).await;
+        let missing = match flaw_in(&regions) {
+            Some(flaw) => Some(client.look_up_region(flaw).await?),
+            None => None,
+        };
+        let (seen, known) =
+            (regions.iter().map(|(region, _)| region).chain(&missing), stores.len());
         stores.extend(seen.flat_map(|region| &region.peers).map(|peer| peer.store()));
         if stores.len() == known {
-            let cause = result.err().map_or(String::new(), |error| format!(" ({error})"));
-            return Err(Error::Busy(format!("region {} has no leader{cause}", missing.id)));
+            return Ok(responding);
         }
     }
 }
 
-/// Sends a step to all `stores` at once. Returns the regions that they name in key order, and the first failure.
-async fn on_all(
-    client: &Client,
-    stores: &BTreeSet<StoreId>,
-    id: u64,
-    step: Step,
-) -> (Regions, Result<()>) {
+/// Repeats the last step until the views cover all keys.
+async fn confirm_all(client: &Client, id: u64, mut pinned: Responses) -> Result<Regions> {
+    let (mut stalls, mut most) = (0, pinned.regions.len());
+    while let Some(flaw) = flaw_in(&pinned.regions) {
+        if stalls == STALLS_MAX || pinned.result.is_err() {
+            let region = client.look_up_region(flaw).await?.id;
+            let cause = pinned.result.err().map_or(String::new(), |error| format!(" ({error})"));
+            return Err(Error::Busy(format!(
+                "region {region} has no leader, or has changed it{cause}"
+            )));
+        }
+        client.carrier().sleep(PAUSE_MIN * stalls as u32).await;
+        pinned = on_all(client, &pinned.stores, id, Step::Pin).await;
+        stalls = if pinned.regions.len() > most { 0 } else { stalls + 1 };
+        most = most.max(pinned.regions.len());
+    }
+    Ok(pinned.regions)
+}
+
+/// The responses of all stores to one step.
+struct Responses {
+    /// In key order. None lies within another.
+    regions: Regions,
+    /// Those that have taken the step.
+    stores: BTreeSet<StoreId>,
+    /// The longest hold, if all stores name theirs.
+    held_for: Option<Duration>,
+    /// The first failure.
+    result: Result<()>,
+}
+
+/// Sends a step to all `stores` at once.
+async fn on_all(client: &Client, stores: &BTreeSet<StoreId>, id: u64, step: Step) -> Responses {
     let responses = join_all(stores.iter().map(|store| client.step_cut(*store, id, step))).await;
-    let (mut regions, mut result) = (Regions::new(), Ok(()));
+    let mut all = Responses {
+        regions: Vec::new(),
+        stores: BTreeSet::new(),
+        held_for: Some(Duration::ZERO),
+        result: Ok(()),
+    };
     for (store, response) in stores.iter().zip(responses) {
         match response {
-            Ok(named) => regions.extend(named.into_iter().map(|region| (region, *store))),
+            Ok(response) => {
+                all.stores.insert(*store);
+                all.regions.extend(response.regions.into_iter().map(|region| (region, *store)));
+                all.held_for = all
+                    .held_for
+                    .zip(response.held_micros)
+                    .map(|(longest, micros)| longest.max(Duration::from_micros(micros)));
+            }
             Err(error) => {
-                result = result.and(Err(Error::Busy(format!("store {}: {error}", store.get()))));
+                all.result =
+                    all.result.and(Err(Error::Busy(format!("store {}: {error}", store.get()))))
             }
         }
     }
-    regions.sort_by(|(one, _), (other, _)| one.start_key.cmp(&other.start_key));
-    (regions, result)
-}
-
-fn stores_of(regions: &Regions) -> BTreeSet<StoreId> {
-    regions.iter().map(|(_, store)| *store).collect()
+    // After a move, a split or a merge, several stores may have views of the same keys. Any of them will do.
+    all.regions.sort_by(|(one, _), (other, _)| {
+        one.start_key.cmp(&other.start_key).then(compare_ends(&other.end_key, &one.end_key))
+    });
+    all.regions.dedup_by(|(next, _), (kept, _)| compare_ends(&next.end_key, &kept.end_key).is_le());
+    all
 }
 
 fn flaw_in(regions: &Regions) -> Option<&[u8]> {

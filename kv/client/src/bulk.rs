@@ -1,7 +1,7 @@
 //! The calls behind backups and restores (`skerry-backup`). Only Skerry serves Export and Cut.
 
 use skerry_proto::backuppb::cut_request::Step;
-use skerry_proto::backuppb::{CutRequest, ExportRequest, ExportResponse};
+use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse};
 use skerry_proto::kvrpcpb::{KvPair, RawBatchPutRequest};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::StoreId;
@@ -54,15 +54,11 @@ impl Client {
         page.error.take().map_or(Ok(page), |error| Err(Error::Busy(error.abort)))
     }
 
-    /// Takes a store through one step of a cut. Returns the regions that it contributes. Does not retry.
-    pub async fn step_cut(&self, store: StoreId, cut: u64, step: Step) -> Result<Vec<Region>> {
+    /// Takes a store through one step of a cut. Does not retry.
+    pub async fn step_cut(&self, store: StoreId, cut: u64, step: Step) -> Result<CutResponse> {
         let request = CutRequest { context: None, cut, step: step.into() };
         let response = self.call_store(store, request).await?;
-        if response.error.is_empty() {
-            Ok(response.regions)
-        } else {
-            Err(Error::Busy(response.error))
-        }
+        if response.error.is_empty() { Ok(response) } else { Err(Error::Busy(response.error)) }
     }
 
     /// Asks the scheduler, and not the cache, for the region that contains a boundary.

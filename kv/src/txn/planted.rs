@@ -60,6 +60,8 @@ pub enum Planted {
     ResolvedUnapplied,
     /// A backup reads past the locks of transactions that may commit before it.
     ExportIgnoresLocks,
+    /// A cut takes views after it has let raw writes go on, whatever these have changed.
+    CutTakesLateView,
     /// A region keeps its resolved timestamp when it absorbs a neighbour.
     ResolvedAcrossMerge,
     /// A lock that cannot commit at the timestamp of its primary key is never resolved.

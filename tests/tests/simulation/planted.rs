@@ -194,6 +194,7 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(ResolvedUnconfirmed), TRANSACTIONAL.settings, 33),
         (Executor(ResolvedUnapplied), TRANSACTIONAL.settings, 3),
         (Executor(ExportIgnoresLocks), BACKUP.settings, 18),
+        (Executor(CutTakesLateView), BACKUP.settings, 1),
         (Executor(ResolvedAcrossMerge), TRANSACTIONAL_WITH_MERGES, 6),
         (Executor(FaultyLockStays), HOSTILE.settings, 2),
         (Executor(OutcomeBelieved), HOSTILE.settings, 3),

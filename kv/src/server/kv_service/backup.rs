@@ -1,7 +1,5 @@
 //! The two calls of a backup: Export reads a page of a range, and Cut is a step towards consistent raw views.
 
-use std::time::Duration;
-
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse, Space};
 use skerry_proto::metapb::Region;
@@ -10,13 +8,9 @@ use tonic::Request;
 
 use super::call::{Call, finish, finish_txn};
 use super::{KvService, Reply, txn_wire};
-use crate::raw::cut::HOLD_MAX;
 use crate::storage::account;
 use crate::txn;
 use crate::txn::export::Export;
-
-/// How long a store waits for its regions to confirm their leadership, while no write is held.
-const PREPARE_PATIENCE: Duration = Duration::from_secs(1);
 
 impl KvService {
     pub(super) async fn export_page(
@@ -49,19 +43,22 @@ impl KvService {
         let (raw, id, store_id) = (&self.raw, request.cut, call.context.store_id);
         let step = async {
             match request.step() {
-                Step::Prepare => {
-                    return Ok(raw.prepare_cut(id, store_id, call.sleep(PREPARE_PATIENCE)).await);
+                Step::Prepare => return Ok((raw.prepare_cut(id), None)),
+                Step::Pin => {
+                    let (regions, held_for) =
+                        raw.pin_cut(id, store_id, |time| call.sleep(time)).await?;
+                    return Ok((regions, held_for.as_micros().try_into().ok()));
                 }
-                Step::Pin => return raw.pin_cut(id, store_id, call.sleep(HOLD_MAX)).await,
                 Step::Hold => raw.hold_for_cut(id)?,
                 Step::Keep => raw.keep_cut(id)?,
                 Step::Release => raw.cuts().release(id),
             }
-            Ok(Vec::new())
+            Ok((Vec::new(), None))
         };
         finish(
             call.read(step).await,
-            |regions| CutResponse {
+            |(regions, held_micros)| CutResponse {
+                held_micros,
                 regions: regions.iter().map(|region| Region::clone(region)).collect(),
                 ..Default::default()
             },

@@ -6,7 +6,7 @@
 //! * The accounts of the bank must add up.
 //! * Every key goes into the history as a read at that moment. So the isolation checker compares it with what was
 //!   committed, once the run is over and all outcomes are known.
-//! * The keys that are deleted by range go to the model of [`deletions`].
+//! * The keys that are deleted by range go to the model of [`deletions`], and raw ones to that of [`raw_pairs`].
 //!
 //! Sometimes a file of the newest backup is lost. The next backup must be whole all the same.
 
@@ -28,9 +28,9 @@ use skerry_scheduler::backups::Status;
 use tokio::sync::oneshot;
 
 use super::client::App;
-use super::deletions;
 use super::mailbox::{Effect, Outbox, Slot};
 use super::workloads::{BALANCE, Profile, amount};
+use super::{deletions, raw_pairs};
 use crate::checker::isolation::{Read, Transaction};
 use crate::clocks::true_ms;
 use crate::trace::SECOND;
@@ -107,11 +107,13 @@ async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
         if app.chance.percent(LOSSES) {
             lose_file(app, &repository).await?;
         }
+        let began = app.link.shared.time.get();
         let created = create(&cluster, &repository, options, &Meter::silent()).await;
         note_attempt(app, &repository, created.as_ref().err()).await;
         let created = created?;
         count(app, &created);
         let manifest = created.manifest;
+        check_raw(app, began, &repository, &manifest).await?;
         if app.chance.percent(20) && expire(&repository, manifest.earliest(), 1).await?.files > 0 {
             app.link.count("backup: expired");
         }
@@ -144,6 +146,26 @@ async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
         Err(error) => app.link.report_violation(format!("a backup fails: {error}")),
     }
     checked.is_ok()
+}
+
+/// Checks the raw pairs at a backup's timestamp, and that just before it they are those of the previous backup.
+async fn check_raw(
+    app: &App,
+    began: u64,
+    repository: &Repository,
+    manifest: &Manifest,
+) -> Result<()> {
+    let raw_at = async |manifest: &Manifest, ts| {
+        pairs_at(&Moment::new(repository, manifest, ts)?).await.map(raw_pairs::among)
+    };
+    raw_pairs::check(app, began, &raw_at(manifest, manifest.ts).await?);
+    if let Some((since, previous)) =
+        manifest.since.zip(repository.manifest(manifest.number - 1).await?)
+        && raw_at(manifest, manifest.ts - 1).await? != raw_at(&previous, since).await?
+    {
+        app.link.report_violation("raw pairs change between two backups".to_string());
+    }
+    Ok(())
 }
 
 async fn lose_file(app: &mut App, repository: &Repository) -> Result<()> {

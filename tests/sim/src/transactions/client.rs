@@ -21,6 +21,7 @@ use super::carrier::Link;
 use super::deletions::Model;
 use super::dialect::Dialect;
 use super::mailbox::{Effect, Rpc, Slot};
+use super::raw_pairs::RawWrite;
 use super::server::{Message, context_of};
 use crate::chance::Chance;
 use crate::checker::isolation::{self, Read, Write};
@@ -52,6 +53,7 @@ pub(super) struct Shared {
     /// The outcome of the last attempt at a backup, and the damage that the newest backup had then.
     pub(super) last_backup: RefCell<Option<(Status, Option<String>)>>,
     pub(super) deletions: RefCell<Model>,
+    pub(super) raw_writes: RefCell<Vec<RawWrite>>,
     /// The first violation that a client has seen.
     pub(super) wrong: RefCell<Option<String>>,
 }

@@ -62,6 +62,7 @@ mod garbage;
 pub(crate) mod hostile;
 mod mailbox;
 mod observe;
+mod raw_pairs;
 pub mod server;
 mod stale_reads;
 mod stores;

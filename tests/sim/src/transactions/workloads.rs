@@ -138,6 +138,7 @@ pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool, has_
                 1 if app.link.shared.is_dangerous.get() => {
                     super::deletions::write_and_delete(&mut app).await
                 }
+                2.. => super::raw_pairs::write(&mut app).await,
                 _ => {}
             }
         }

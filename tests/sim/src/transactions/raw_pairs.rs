@@ -1,0 +1,81 @@
+//! Raw writes beside [backups](super::backups), and the model against which their raw pairs are checked.
+//!
+//! **Invariant.** A backup has a moment, after its start, such that it lacks no write that was acknowledged before and
+//! has none that began after.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_client::message::Response;
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::kvrpcpb::RawPutRequest;
+
+use super::client::App;
+use super::mailbox::{Effect, Slot};
+use super::server::{Message, context_of};
+
+/// They are encoded like transactional keys, because a region may split at one.
+const KEYS: [&str; 6] = ["a/raw1", "a/raw2", "a/raw3", "m/raw", "z/raw1", "z/raw2"];
+/// The most writes in a row.
+const WRITES_MAX: u64 = 8;
+
+/// Its value is its place among all writes.
+pub(super) struct RawWrite {
+    key: Bytes,
+    began: u64,
+    /// `u64::MAX` for never.
+    acknowledged: u64,
+}
+
+/// Sends a few puts, each once.
+pub(super) async fn write(app: &mut App) {
+    let shared = app.link.shared.clone();
+    for _ in 0..app.chance.between(1, WRITES_MAX) {
+        let (key, slot) = (
+            encode_bytes(app.chance.pick(&KEYS).expect("there are several").as_bytes()),
+            Slot::new(),
+        );
+        app.link.outbox.push(Effect::LookUp(key.clone(), slot.clone()));
+        let Some((region, Some(leader))) = slot.take().await else { return };
+        let (key, place) = (Bytes::from(key), shared.raw_writes.borrow().len());
+        shared.raw_writes.borrow_mut().push(RawWrite {
+            key: key.clone(),
+            began: shared.time.get(),
+            acknowledged: u64::MAX,
+        });
+        let request = RawPutRequest {
+            context: Some(context_of(&region, leader)),
+            key,
+            value: place.to_string().into(),
+            ..Default::default()
+        };
+        let response = app.link.outbox.send(Message::Plain(request.into())).await;
+        if !matches!(response, Ok(Response::RawPut(it)) if *it == Default::default()) {
+            return;
+        }
+        shared.raw_writes.borrow_mut()[place].acknowledged = shared.time.get();
+    }
+}
+
+/// Returns the raw ones among a moment's pairs.
+pub(super) fn among(mut pairs: BTreeMap<Bytes, Bytes>) -> BTreeMap<Bytes, Bytes> {
+    pairs.retain(|key, _| KEYS.iter().any(|it| encode_bytes(it.as_bytes()) == *key));
+    pairs
+}
+
+/// Checks the invariant for the raw pairs of a backup that `began` then.
+pub(super) fn check(app: &App, began: u64, pairs: &BTreeMap<Bytes, Bytes>) {
+    let writes = app.link.shared.raw_writes.borrow();
+    let write_of = |value: &Bytes| {
+        &writes[String::from_utf8_lossy(value).parse::<usize>().expect("it is a place")]
+    };
+    let earliest = pairs.values().map(|value| write_of(value).began).fold(began, u64::max);
+    let is_missing = |write: &RawWrite| {
+        pairs.get(&write.key).is_none_or(|found| write_of(found).acknowledged < write.began)
+    };
+    if let Some(place) =
+        writes.iter().position(|write| write.acknowledged < earliest && is_missing(write))
+    {
+        app.link.report_violation(format!("a backup lacks raw write {place}, and has {pairs:?}"));
+    }
+}
