@@ -43,7 +43,7 @@ const DELETIONS_MAX: usize = 30;
 /// How long the barrier of a running backup lasts, and how often it and the cut are renewed.
 const BARRIER_LIFE: Duration = Duration::from_secs(600);
 const RENEW_INTERVAL: Duration = Duration::from_secs(10);
-/// A schedule that keeps failing gives up versions of this age, or their garbage would fill the stores.
+/// A schedule without progress for this long gives up its versions, or their garbage would fill the stores.
 const SCHEDULED_HISTORY_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// How often the progress is saved for a later run to resume.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
@@ -128,11 +128,13 @@ pub async fn create(
         barrier,
         barrier_life,
         kept_from: 0,
+        began: (cluster.client().timestamp().await?, cluster.client().carrier().now()),
         deleted: RefCell::default(),
     };
     draft.drop_damaged(repository, options.verified_within, meter).await?;
     run.hold_versions(&mut draft, options.is_scheduled).await?;
     let cut = run.read_all(&mut draft).await?;
+    draft.progress_ts = run.now();
 
     // Asked last, so that it lists every keyspace that has data in the backup.
     let manifest = draft.finish(cut.ts, cluster.about().await?);
@@ -169,6 +171,8 @@ struct Run<'a> {
     barrier: String,
     barrier_life: Duration,
     kept_from: u64,
+    /// A timestamp that identifies this run, and the monotonic clock at that time.
+    began: (Ts, Duration),
     /// The deletions that came between a cut and the reading of their range.
     deleted: RefCell<Vec<RangeDeletion>>,
 }
@@ -177,10 +181,8 @@ impl Run<'_> {
     async fn hold_versions(&mut self, draft: &mut Draft, is_scheduled: bool) -> Result<()> {
         let now = self.cluster.client().timestamp().await?;
         if let Some(since) = draft.needs_versions_since() {
-            let age = Duration::from_millis(
-                now.physical_ms().saturating_sub(Ts::from(since).physical_ms()),
-            );
-            let is_too_old = is_scheduled && age > SCHEDULED_HISTORY_MAX.max(self.barrier_life);
+            let is_too_old = is_scheduled
+                && draft.stalled_for(now) > SCHEDULED_HISTORY_MAX.max(self.barrier_life);
             self.kept_from = since;
             if !is_too_old && self.set_barrier().await? {
                 return Ok(());
@@ -190,6 +192,12 @@ impl Run<'_> {
         // If collection overtakes even this timestamp, the stores refuse to be read.
         self.kept_from = now.get();
         self.set_barrier().await.map(drop)
+    }
+
+    /// Estimates the present timestamp.
+    fn now(&self) -> u64 {
+        let passed = self.cluster.client().carrier().now() - self.began.1;
+        Ts::compose(self.began.0.physical_ms() + passed.as_millis() as u64, 0).get()
     }
 
     async fn set_barrier(&self) -> Result<bool> {
@@ -213,7 +221,7 @@ impl Run<'_> {
             let Err(error) = result else { return Ok(cut) };
             cut.send_step(self.cluster.client(), Step::Release).await;
             // If the repository itself has failed, its first error is the one to report.
-            let _ = self.repository.save_unfinished(&draft.unfinished()).await;
+            let _ = draft.save(self.repository, self.began.0.get()).await;
             attempts += 1;
             let attempts_max =
                 if let Error::Deleted(_) = error { DELETIONS_MAX } else { ATTEMPTS_MAX };
@@ -258,17 +266,26 @@ impl Run<'_> {
         let exporter = Exporter { cluster: self.cluster, repository, meter, cut };
         let known = self.deleted.borrow().len();
         meter.begin(stage, tasks.len());
-        let mut results =
-            stream::iter(tasks).map(|task| exporter.run(task)).buffer_unordered(PARALLEL);
+        let run = async |task: Task| {
+            // Updating the same pieces in every attempt brings a backup no nearer to its end.
+            let is_progress = !matches!(&task, Task::Update(piece) if piece.until > self.kept_from);
+            (is_progress, exporter.run(task).await)
+        };
+        let mut results = stream::iter(tasks).map(run).buffer_unordered(PARALLEL);
         let mut saved_at = client.carrier().now();
-        while let Some(exported) = results.next().await {
+        while let Some((is_progress, exported)) = results.next().await {
             match exported? {
-                Ok(exported) => draft.record(exported),
+                Ok(exported) => {
+                    draft.record(exported);
+                    if is_progress {
+                        draft.progress_ts = self.now();
+                    }
+                }
                 Err(deletion) => self.deleted.borrow_mut().push(deletion),
             }
             meter.step();
             if client.carrier().now() >= saved_at + SAVE_INTERVAL {
-                repository.save_unfinished(&draft.unfinished()).await?;
+                draft.save(repository, self.began.0.get()).await?;
                 saved_at = client.carrier().now();
             }
         }

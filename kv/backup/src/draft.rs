@@ -6,10 +6,12 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::is_before_end;
+use skerry_proto::types::Ts;
 
 use crate::error::Result;
 use crate::export::{Exported, Past, Task};
@@ -18,6 +20,9 @@ use crate::meter::Meter;
 use crate::planted::planted;
 use crate::repository::Repository;
 use crate::verify::verify_in_turn;
+
+/// A draft is saved whole after one increment for this many pieces, so that a save costs the same at any size.
+const PIECES_PER_INCREMENT: usize = 256;
 
 pub(crate) struct Draft {
     number: u64,
@@ -30,6 +35,13 @@ pub(crate) struct Draft {
     gaps: Vec<Gap>,
     damaged: Vec<String>,
     verified_to: String,
+    /// See [`Manifest::progress_ts`].
+    pub(crate) progress_ts: u64,
+    /// The pieces and gaps that were recorded since the last save.
+    unsaved: Manifest,
+    /// The saves of this run, and the number of the last whole one.
+    saves: u64,
+    whole_save: Option<u64>,
 }
 
 impl Draft {
@@ -44,20 +56,21 @@ impl Draft {
             previous.number + 1,
             Some(previous.ts).filter(|_| !previous.cluster.lacks_deletion_records),
         );
-        let Manifest { cluster_id, pieces, verified_to, .. } = previous;
+        let Manifest { cluster_id, pieces, verified_to, progress_ts, .. } = previous;
         Draft::resumed(Manifest {
             number,
             cluster_id,
             since,
             pieces,
             verified_to,
+            progress_ts,
             ..Manifest::default()
         })
     }
 
     pub(crate) fn resumed(unfinished: Manifest) -> Draft {
         let Manifest { number, cluster_id, since, is_full, pieces, retired, .. } = unfinished;
-        let Manifest { gaps, damaged, verified_to, .. } = unfinished;
+        let Manifest { gaps, damaged, verified_to, progress_ts, .. } = unfinished;
         let mut draft = Draft {
             number,
             cluster_id,
@@ -68,6 +81,10 @@ impl Draft {
             gaps,
             damaged,
             verified_to,
+            progress_ts,
+            unsaved: Manifest::default(),
+            saves: 0,
+            whole_save: None,
         };
         draft.insert(pieces);
         draft
@@ -93,6 +110,12 @@ impl Draft {
     /// Returns the oldest timestamp after which versions are still to be read.
     pub(crate) fn needs_versions_since(&self) -> Option<u64> {
         self.pieces.values().filter(|it| !is_raw(it.space)).map(|piece| piece.until).min()
+    }
+
+    /// Returns for how long those versions have been kept without any progress.
+    pub(crate) fn stalled_for(&self, now: Ts) -> Duration {
+        let last = Ts::from(self.progress_ts.max(self.needs_versions_since().unwrap_or(0)));
+        Duration::from_millis(now.physical_ms().saturating_sub(last.physical_ms()))
     }
 
     /// Gives up the transactional pieces, because those versions were collected.
@@ -125,14 +148,45 @@ impl Draft {
     }
 
     pub(crate) fn record(&mut self, Exported { pieces, past, gaps }: Exported) {
+        self.unsaved.pieces.extend_from_slice(&pieces);
+        self.unsaved.gaps.extend_from_slice(&gaps);
         // The first new piece has the start of the old one, and so replaces it.
         self.insert(pieces);
         self.gaps.extend(gaps);
         match past {
             Past::Kept => {}
-            Past::Retired(pieces) => self.retired.extend(pieces),
+            Past::Retired(pieces) => {
+                self.unsaved.retired.extend_from_slice(&pieces);
+                self.retired.extend(pieces);
+            }
             Past::Lost => self.since = None,
         }
+    }
+
+    /// Saves the progress of the run that began at `ts`.
+    pub(crate) async fn save(&mut self, repository: &Repository, ts: u64) -> Result<()> {
+        self.saves += 1;
+        let (saves, increments_max) =
+            (self.saves, self.pieces.len().div_ceil(PIECES_PER_INCREMENT) as u64);
+        let Manifest { pieces, retired, gaps, .. } = std::mem::take(&mut self.unsaved);
+        // After a failure, the next save is a whole one.
+        let whole = self.whole_save.take().filter(|whole| saves - whole <= increments_max);
+        let saved = match whole {
+            None => self.unfinished(),
+            Some(_) => Manifest {
+                format: FORMAT,
+                since: self.since,
+                progress_ts: self.progress_ts,
+                pieces,
+                retired,
+                gaps,
+                ..Manifest::default()
+            },
+        };
+        let whole = whole.unwrap_or(saves);
+        repository.save_unfinished(saves - whole, &Manifest { ts, saves, ..saved }).await?;
+        self.whole_save = Some(whole);
+        Ok(())
     }
 
     /// Returns the draft as it is, to be [resumed](Draft::resumed).
@@ -148,6 +202,7 @@ impl Draft {
             gaps: self.gaps.clone(),
             damaged: self.damaged.clone(),
             verified_to: self.verified_to.clone(),
+            progress_ts: self.progress_ts,
             ..Manifest::default()
         }
     }

@@ -8,6 +8,7 @@
 //! backups/000007        the manifest of backup 7: JSON, then its SHA-256
 //! data/TS-SHA256        records, compressed; TS is the timestamp of the backup that wrote the file
 //! unfinished            the manifest of an interrupted backup, as far as it got
+//! increments/3          the pieces that it has finished since, in its third further save
 //! oldest                a hint: the number of the oldest backup, once some have expired
 //! ```
 //!

@@ -37,6 +37,10 @@ pub struct Manifest {
     pub damaged: Vec<String>,
     /// The checksum of the last old file that it verified. The next backup goes on from there.
     pub verified_to: String,
+    /// A timestamp of when it ended or, while it is unfinished, last brought one of its oldest pieces up to date.
+    pub progress_ts: u64,
+    /// Only while it is unfinished: counts the saves of one run.
+    pub saves: u64,
 }
 
 /// Transactional keys that a range deletion has made unknown between two timestamps, though not at either.

@@ -27,6 +27,7 @@ use crate::manifest::{FORMAT, File, Manifest};
 const MANIFESTS: &str = "backups";
 const DATA: &str = "data";
 const UNFINISHED: &str = "unfinished";
+const INCREMENTS: &str = "increments";
 const OLDEST: &str = "oldest";
 
 /// Begins the first line of an encrypted manifest.
@@ -193,19 +194,36 @@ impl Repository {
         }
         // A leftover does no harm: the next backup ignores it, because of its number.
         let _ = self.delete(&UNFINISHED.into()).await;
+        for name in self.list(INCREMENTS).await.unwrap_or_default().keys() {
+            let _ = self.delete(&format!("{INCREMENTS}/{name}").into()).await;
+        }
         Ok(())
     }
 
     /// Returns the progress of an interrupted backup. A damaged record of it only costs that progress.
     pub(crate) async fn unfinished(&self) -> Result<Option<Manifest>> {
-        match self.read_manifest(&UNFINISHED.into()).await {
+        let read = async |increment| match self.read_manifest(&unfinished_path(increment)).await {
             Err(Error::Damaged { .. }) => Ok(None),
             other => other,
+        };
+        let Some(mut all) = read(0).await? else { return Ok(None) };
+        for increment in 1.. {
+            // An increment may be left from another run, or from before the last whole save.
+            let follows =
+                |it: &Manifest| (it.ts, it.saves) == (all.ts, all.saves.wrapping_add(increment));
+            let Some(next) = read(increment).await?.filter(follows) else { break };
+            (all.since, all.progress_ts) = (next.since, next.progress_ts);
+            // A draft lets a later piece replace an earlier one.
+            all.pieces.extend(next.pieces);
+            all.retired.extend(next.retired);
+            all.gaps.extend(next.gaps);
         }
+        Ok(Some(all))
     }
 
-    pub(crate) async fn save_unfinished(&self, manifest: &Manifest) -> Result<()> {
-        self.put(&UNFINISHED.into(), self.sealed(manifest)?).await
+    /// Increment 0 is the whole draft.
+    pub(crate) async fn save_unfinished(&self, increment: u64, manifest: &Manifest) -> Result<()> {
+        self.put(&unfinished_path(increment), self.sealed(manifest)?).await
     }
 
     /// Writes a data file for the backup at `ts`.
@@ -442,6 +460,13 @@ pub(crate) fn size_of_record(record: &Record) -> u64 {
 
 fn manifest_path(number: u64) -> Path {
     format!("{MANIFESTS}/{number:06}").into()
+}
+
+fn unfinished_path(increment: u64) -> Path {
+    match increment {
+        0 => UNFINISHED.into(),
+        _ => format!("{INCREMENTS}/{increment}").into(),
+    }
 }
 
 fn data_path(name: &str) -> Path {

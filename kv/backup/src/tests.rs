@@ -6,6 +6,7 @@ use object_store::ObjectStoreExt as _;
 use pollster::block_on;
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
+use skerry_proto::types::Ts;
 
 use crate::draft::Draft;
 use crate::expire::{Expired, expire};
@@ -295,4 +296,37 @@ fn a_data_file_cannot_claim_more_than_it_could_hold() {
     block_on(repository.store.put(&format!("data/{name}").into(), content.into())).unwrap();
     let refusal = block_on(repository.read(&File { name, ..densest })).unwrap_err().to_string();
     assert!(refusal.contains("too short for the 4294967295 bytes"), "{refusal}");
+}
+
+#[test]
+fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
+    let (at, mut draft) = (&Repository::in_memory(), Draft::empty(1, 7, false));
+    let save = |draft: &mut Draft, run, until| {
+        let piece = Piece { until, ..Piece::default() };
+        draft.record(Exported {
+            pieces: vec![piece.clone()],
+            past: Past::Retired(vec![piece]),
+            gaps: Vec::new(),
+        });
+        block_on(draft.save(at, run)).unwrap();
+        let saved = block_on(at.unfinished()).unwrap().unwrap();
+        assert_eq!(Draft::resumed(saved.clone()).unfinished(), draft.unfinished());
+        saved.saves
+    };
+    assert_eq!(
+        [10, 20, 30].map(|until| save(&mut draft, 1, until)),
+        [1, 1, 3],
+        "the second is an increment"
+    );
+    save(&mut Draft::empty(1, 7, false), 2, 40);
+}
+
+/// A backup of more than a day made the next one give up its versions, and so on for ever.
+#[test]
+fn the_time_that_a_backup_takes_is_no_stall() {
+    let hour = |hours: u64| Ts::compose(hours * 3_600_000, 0);
+    let pieces = vec![Piece { until: hour(1).get(), ..Piece::default() }];
+    let slow =
+        Manifest { ts: hour(1).get(), progress_ts: hour(30).get(), pieces, ..Manifest::default() };
+    assert_eq!(Draft::after(slow).stalled_for(hour(31)).as_secs(), 3_600);
 }
