@@ -24,6 +24,7 @@ pub mod config;
 pub mod embedded;
 pub mod error;
 pub mod gc;
+mod incremental;
 pub mod logging;
 pub mod metrics;
 pub mod mvcc;

@@ -97,9 +97,14 @@ pub fn note_destruction(engine: &dyn Engine) -> Result<()> {
     engine.write(batch, Durability::Synced)
 }
 
-fn has_just_destroyed(view: &dyn View) -> Result<bool> {
+/// Returns the second of the last [`note_destruction`].
+pub(crate) fn destroyed_at(view: &dyn View) -> Result<Option<u64>> {
     let noted = view.get(ColumnFamily::Raft, RANGE_DESTROYED_AT)?;
-    let at = noted.and_then(|bytes| bytes[..].try_into().ok()).map(u64::from_be_bytes);
+    Ok(noted.and_then(|bytes| bytes[..].try_into().ok()).map(u64::from_be_bytes))
+}
+
+fn has_just_destroyed(view: &dyn View) -> Result<bool> {
+    let at = destroyed_at(view)?;
     Ok(at.is_some_and(|at| now_seconds(&SystemClock).abs_diff(at) < UNCOMPARED_SECONDS))
 }
 

@@ -224,6 +224,7 @@ const BACKUP: Kind = Kind {
         "backup: resumed",
         "backup: piece retired",
         "backup: layer added",
+        "backup: raw layer added",
         "backup: expired",
         "backup: moment restored",
         "backup: range deleted",

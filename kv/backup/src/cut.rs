@@ -78,10 +78,10 @@ impl Cut {
         taken
     }
 
-    /// Returns the store that has the view of the region at `boundary`.
-    pub(crate) fn store_at(&self, boundary: &[u8]) -> StoreId {
+    /// Returns the region at `boundary`, and all after it.
+    pub(crate) fn regions_from(&self, boundary: &[u8]) -> &[(Region, StoreId)] {
         let after = self.regions.partition_point(|(region, _)| region.start_key <= boundary);
-        self.regions[after - 1].1
+        &self.regions[after - 1..]
     }
 
     /// Sends [`Step::Keep`] or [`Step::Release`]. A store that misses it drops its views later by itself.

@@ -233,6 +233,8 @@ impl Draft {
             }
             joins
         });
+        let empty = manifest.pieces.iter_mut().filter(|piece| piece.files().next().is_none());
+        empty.chain(&mut manifest.retired).for_each(|piece| piece.spans.clear());
         // Join empty neighbours, or the pieces of deleted data would stay for ever.
         manifest.pieces.iter_mut().for_each(|piece| piece.from = piece.from.max(earliest));
         manifest.pieces.dedup_by(|next, kept| {

@@ -2,20 +2,18 @@
 
 use bytes::Bytes;
 use skerry_proto::gcpb::RangeDeletion;
-use skerry_proto::region::KeyBounds;
+use skerry_proto::region::{KeyBounds, is_before_end};
 
-use skerry_proto::backuppb::{ExportRequest, ExportResponse, Record, Space, Sum};
+use skerry_proto::backuppb::{ExportRequest, Space, Sum};
 
 use crate::create::Cluster;
 use crate::cut::Cut;
 use crate::error::{Error, Result};
 use crate::manifest::{File, Gap, Piece, is_raw};
 use crate::meter::Meter;
-use crate::repository::{Repository, size_of_record};
+use crate::pages::{FILE_PAGES_MAX, Pages};
+use crate::repository::Repository;
 
-/// A file ends at the first page that reaches this size. Small enough to hold several in memory, and to lose little
-/// when a raw piece changes; large enough for an object store.
-const FILE_BYTES: u64 = 8 << 20;
 /// A piece with more layers is read anew, so that manifests and restores do not grow with the number of backups.
 const LAYERS_MAX: usize = 64;
 
@@ -58,15 +56,6 @@ pub(crate) struct Exporter<'a> {
     pub(crate) cut: &'a Cut,
 }
 
-/// The pages of one range, in order.
-struct Pages {
-    request: ExportRequest,
-    is_done: bool,
-    /// What the pages so far add up to.
-    sum: Sum,
-    sum_since: Sum,
-}
-
 impl Exporter<'_> {
     /// Carries out a task, unless a range deletion after the backup's timestamp may have taken some of its keys.
     pub(crate) async fn run(&self, task: Task) -> Result<Result<Exported, RangeDeletion>> {
@@ -81,11 +70,11 @@ impl Exporter<'_> {
         };
         let exported = match task {
             Task::Read(..) => read(Past::Kept).await,
-            Task::Update(piece) if is_raw(space) => match self.compare(piece).await? {
-                (piece, true) => {
-                    Ok(Exported { pieces: vec![piece], past: Past::Kept, gaps: Vec::new() })
+            Task::Update(piece) if is_raw(space) => match self.add_layer(piece.clone()).await? {
+                (raised, true) if !is_worn(&raised) => {
+                    Ok(Exported { pieces: vec![raised], past: Past::Kept, gaps: Vec::new() })
                 }
-                (piece, false) => read(Past::Retired(vec![piece])).await,
+                _ => read(Past::Retired(vec![Piece { until: self.cut.ts, ..piece }])).await,
             },
             Task::Update(piece) => match self.update(piece).await {
                 Err(Error::Cluster(skerry_client::Error::TooOld(_))) => read(Past::Lost).await,
@@ -152,32 +141,26 @@ impl Exporter<'_> {
             let Sum { pairs, hash } = std::mem::take(&mut pages.sum);
             let (end, from, until) = (pages.request.start.clone(), ts, ts);
             let layers = vec![Vec::from_iter(file)];
-            pieces.push(Piece { space, start, end, from, until, pairs, hash, layers });
+            let spans = std::mem::take(&mut pages.spans);
+            pieces.push(Piece { space, start, end, from, until, pairs, hash, layers, spans });
         }
         Ok(pieces)
     }
 
-    /// Returns a raw piece, and whether it is unchanged. Only its sum crosses the network.
-    async fn compare(&self, piece: Piece) -> Result<(Piece, bool)> {
-        let mut pages = self.pages(piece.space, piece.start.clone(), piece.end.clone());
-        pages.request.sum_only = true;
-        while !pages.is_done {
-            self.next_page(&mut pages).await?;
-        }
-        let is_unchanged = pages.sum == piece.sum();
-        Ok((Piece { until: self.cut.ts, ..piece }, is_unchanged))
-    }
-
-    /// Adds the new versions to a transactional piece. Also returns whether its older layers are still true.
+    /// Adds the changes to a piece. Also returns whether its layers then hold the truth.
     async fn add_layer(&self, mut piece: Piece) -> Result<(Piece, bool)> {
-        let mut pages = self.pages(piece.space, piece.start.clone(), piece.end.clone());
-        pages.request.since_ts = piece.until;
+        let mut pages =
+            self.pages(piece.space, piece.start.clone(), piece.end.clone()).after(&piece);
         let mut layer = Vec::new();
         while !pages.is_done {
             layer.extend(self.next_file(&mut pages).await?);
         }
-        // The past of a range changes only if keys were deleted together with their versions.
-        let is_intact = pages.sum_since == piece.sum();
+        let is_intact = match is_raw(piece.space) {
+            true => !pages.has_unknown_changes,
+            // The past of a range changes only if keys were deleted together with their versions.
+            false => pages.sum_since == piece.sum(),
+        };
+        piece.spans = pages.spans;
         piece.layers.extend(Some(layer).filter(|layer| !layer.is_empty()));
         (piece.until, piece.pairs, piece.hash) = (self.cut.ts, pages.sum.pairs, pages.sum.hash);
         Ok((piece, is_intact))
@@ -185,39 +168,18 @@ impl Exporter<'_> {
 
     fn pages(&self, space: Space, start: Bytes, end: Bytes) -> Pages {
         let (space, ts, cut) = (space.into(), self.cut.ts, self.cut.id);
-        let request = ExportRequest { space, start, end, ts, cut, ..ExportRequest::default() };
-        Pages { request, is_done: false, sum: Sum::default(), sum_since: Sum::default() }
+        Pages::new(ExportRequest { space, start, end, ts, cut, ..ExportRequest::default() })
     }
 
-    /// Reads pages until they fill a file or the range ends. Returns the file, unless they were empty.
     async fn next_file(&self, pages: &mut Pages) -> Result<Option<File>> {
-        let (mut records, mut bytes) = (Vec::new(), 0);
-        while !pages.is_done && bytes < FILE_BYTES {
-            let page = self.next_page(pages).await?;
-            bytes += page.iter().map(size_of_record).sum::<u64>();
-            records.extend(page);
-        }
-        match records.is_empty() {
-            true => Ok(None),
-            false => self.repository.write(self.cut.ts, records).await.map(Some),
-        }
-    }
-
-    async fn next_page(&self, pages: &mut Pages) -> Result<Vec<Record>> {
-        let request = pages.request.clone();
-        let page = match is_raw(request.space()) {
-            true => {
-                self.cluster.client().export_cut(self.cut.store_at(&request.start), request).await?
-            }
-            false => self.cluster.client().export_versions(request).await?,
-        };
-        let ExportResponse { records, next, resume_ts, sum, sum_since, read_bytes, .. } = page;
-        pages.sum += sum.unwrap_or_default();
-        pages.sum_since += sum_since.unwrap_or_default();
-        pages.is_done = next == pages.request.end;
-        (pages.request.start, pages.request.resume_ts) = (next, resume_ts);
-        self.meter.spend(read_bytes).await;
-        Ok(records)
+        let regions = self.cut.regions_from(&pages.request.start).iter().take(FILE_PAGES_MAX);
+        let inside =
+            regions.take_while(|(region, _)| is_before_end(&region.start_key, &pages.request.end));
+        let holders =
+            Vec::from_iter(inside.map(|(region, store)| (region.start_key.to_vec(), store.get())));
+        pages
+            .next_file(self.cluster.client(), self.repository, self.cut.ts, &holders, self.meter)
+            .await
     }
 }
 

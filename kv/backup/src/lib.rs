@@ -23,7 +23,8 @@
 //! |        |    | *A(10) A(10..20) A(20..30)* |                            | *retired by backup 3*              |
 //!
 //! When a stack has grown too high, it is read anew. The old stack stays in that one manifest as a *retired* piece, so
-//! that backup 3 can still restore the moment 25. Raw pairs have no versions: a changed raw piece is always read anew.
+//! that backup 3 can still restore the moment 25. Raw pairs have no versions: their layers hold the keys that the
+//! store remembers as changed. If it cannot say, a changed raw piece is read anew.
 //!
 //! A range deletion takes versions away before a backup has read them. The manifest then has a *gap*: that range cannot
 //! be restored between the previous backup and the deletion. If the piece's layers hold deleted keys, it is retired.
@@ -33,6 +34,7 @@
 //! | file | what it does |
 //! | --- | --- |
 //! | [`create`], `draft`, `export`, `cut` | make a backup: in general, its manifest, one piece, the raw pairs' moment |
+//! | `pages` | read one file of a piece, and skip what has not changed |
 //! | [`moment`], [`restore`] | read the pairs of one moment; write them to a cluster |
 //! | [`verify`], [`expire`] | check and delete backups, without a cluster |
 //! | [`import`], [`plain`] | copy from another cluster; from and to lines of JSON |
@@ -60,6 +62,7 @@ pub mod import;
 pub mod manifest;
 pub mod meter;
 pub mod moment;
+mod pages;
 pub mod plain;
 pub mod planted;
 pub mod range;

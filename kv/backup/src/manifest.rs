@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skerry_proto::backuppb::{Space, Sum};
+use skerry_proto::backuppb::{Space, Span, Sum};
 use skerry_proto::region::KeyBounds;
 
 use crate::range::Keyspace;
 
 /// The number of this format. A manifest with a higher one is refused.
-pub const FORMAT: u32 = 2;
+pub const FORMAT: u32 = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -96,6 +96,9 @@ pub struct Piece {
     pub hash: u64,
     /// The oldest first. The files of one layer are in key order.
     pub layers: Vec<Vec<File>>,
+    /// They cover its range, unless there are none. Only the next backup needs them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty", with = "spans_in_base64")]
+    pub spans: Vec<Span>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -226,5 +229,28 @@ mod in_base64 {
     pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
         let key = BASE64_STANDARD.decode(String::deserialize(from)?);
         key.map(Bytes::from).map_err(D::Error::custom)
+    }
+}
+
+/// As protocol buffers, which take a third of the room of JSON.
+mod spans_in_base64 {
+    use prost::Message as _;
+    use serde::de::Error as _;
+    use serde::{Deserializer, Serializer};
+    use skerry_proto::backuppb::Span;
+
+    pub(super) fn serialize<S: Serializer>(spans: &[Span], to: S) -> Result<S::Ok, S::Error> {
+        super::in_base64::serialize(
+            &spans.iter().flat_map(Span::encode_length_delimited_to_vec).collect(),
+            to,
+        )
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<Span>, D::Error> {
+        let (mut rest, mut spans) = (super::in_base64::deserialize(from)?, Vec::new());
+        while !rest.is_empty() {
+            spans.push(Span::decode_length_delimited(&mut rest).map_err(D::Error::custom)?);
+        }
+        Ok(spans)
     }
 }

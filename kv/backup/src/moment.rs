@@ -28,10 +28,7 @@ impl<'a> Moment<'a> {
             let number = manifest.number;
             return Err(Error::Refused(format!("backup {number} does not hold timestamp {ts}")));
         }
-        let ts_of = |piece: &Piece| match is_raw(piece.space) && ts < manifest.ts {
-            true => manifest.earliest(),
-            false => ts,
-        };
+        let ts_of = |piece: &Piece| read_ts(manifest, piece, ts);
         let current = manifest.pieces.iter().filter(|piece| piece.from <= ts_of(piece));
         let retired = manifest.retired.iter().filter(|it| (it.from..it.until).contains(&ts_of(it)));
         let mut pieces: Vec<&Piece> = current.chain(retired).collect();
@@ -63,7 +60,7 @@ impl<'a> Moment<'a> {
         for layer in lower {
             let mut last_key = None;
             for file in layer {
-                let visible = self.visible(self.repository.read(file).await?, &mut last_key);
+                let visible = self.visible(piece, self.repository.read(file).await?, &mut last_key);
                 below.extend(visible.into_iter().map(|record| (record.key.clone(), record)));
             }
         }
@@ -77,7 +74,7 @@ impl<'a> Moment<'a> {
             take(records).await
         };
         for file in top {
-            let visible = self.visible(self.repository.read(file).await?, &mut last_key);
+            let visible = self.visible(piece, self.repository.read(file).await?, &mut last_key);
             visible.iter().for_each(|record| drop(below.remove(&record.key)));
             without_deletes(visible).await?;
         }
@@ -91,13 +88,24 @@ impl<'a> Moment<'a> {
     }
 
     /// Keeps each key's newest version at this moment. `last_key` was decided by the layer's previous file.
-    fn visible(&self, mut records: Vec<Record>, last_key: &mut Option<Bytes>) -> Vec<Record> {
+    fn visible(
+        &self,
+        piece: &Piece,
+        mut records: Vec<Record>,
+        last_key: &mut Option<Bytes>,
+    ) -> Vec<Record> {
+        let ts = read_ts(self.manifest, piece, self.ts);
         records.retain(|record| {
-            record.commit_ts <= self.ts
+            record.commit_ts <= ts
                 && last_key.replace(record.key.clone()).as_ref() != Some(&record.key)
         });
         records
     }
+}
+
+/// Returns the timestamp at which a piece is read for the moment `ts`.
+fn read_ts(manifest: &Manifest, piece: &Piece, ts: u64) -> u64 {
+    if is_raw(piece.space) && ts < manifest.ts { manifest.earliest() } else { ts }
 }
 
 /// Returns the oldest whole backup at or after `ts`. No later one can hold the moment.

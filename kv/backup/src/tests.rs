@@ -37,7 +37,7 @@ fn piece(
     pairs: u64,
 ) -> Piece {
     let (start, end, layers) = (range.0.into(), range.1.into(), vec![vec![file]]);
-    Piece { space, start, end, from: ts, until: ts, pairs, hash: 0, layers }
+    Piece { space, start, end, from: ts, until: ts, pairs, hash: 0, layers, spans: Vec::new() }
 }
 
 /// Returns `piece` at `until`, with one more layer if there are files.

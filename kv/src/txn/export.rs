@@ -5,20 +5,24 @@
 //!
 //! A range deletion leaves no versions to return. So an incremental export also sums up the keys as they now appear at
 //! the earlier timestamp. If that is not the sum that the earlier export saw, the backup reads the range in full.
+//!
+//! Spans without a new commit record are skipped, but for their locks ([`crate::incremental`]).
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_proto::backuppb::{self, ExportResponse};
+use skerry_proto::backuppb::{self, ExportResponse, Position, Span};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
+use skerry_raftstore::changes::ChangeLog;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
-use skerry_raftstore::keys::{data_key, data_range, region_key};
+use skerry_raftstore::keys::{DataSpace, data_key, data_range, region_key};
 
 use super::ReadCommand;
 use super::error::{Result, lock_infos};
 use super::planted::planted;
 use super::timestamps::concurrency::Concurrency;
+use crate::incremental::Incremental;
 use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{long_value, seek_data_from};
@@ -39,6 +43,9 @@ pub struct Export {
     pub since: Option<Ts>,
     /// Set if the previous page ended amid the versions of the key at `start`: those up to here are still to come.
     pub resume: Option<Ts>,
+    /// What the previous backup has of the range.
+    pub spans: Vec<Span>,
+    pub changes: Arc<ChangeLog>,
     /// The range's in-memory locks, from before the view.
     pub in_memory: Vec<(Key, Arc<Lock>)>,
 }
@@ -67,44 +74,72 @@ impl ReadCommand for Export {
 
     fn run(&self, view: &RegionView) -> Result<ExportResponse> {
         check_key(&view.region, &data_key(&self.start))?;
-        let mut page = Page::default();
-        let Some(inside) = view.region.bounds().clamp(&KeyBounds::new(&self.start, &self.end))
-        else {
-            return Ok(page.end_at(self.end.clone()));
+        let end = self.spans.first().map_or(&self.end, |span| &span.end);
+        let Some(inside) = view.region.bounds().clamp(&KeyBounds::new(&self.start, end)) else {
+            return Ok(Page::default().end_at(end.clone()));
         };
-        let (start, end) = data_range(inside.start, inside.end);
-        let mut range = KeyRange { start, end };
-        let (mut next, mut resume) = (Bytes::copy_from_slice(inside.end), None);
-        if let Some((key, ts)) = self.fill(&mut page, &*view.view, &range)? {
-            next = Bytes::copy_from_slice(region_key(key.as_bytes()).expect("it is a data key"));
-            (range.end, resume) = (key.versions_end(), ts);
-        }
+        let incremental =
+            Incremental::new(&self.changes, view, ColumnFamily::Write, DataSpace::Main, 0)?;
+        let (page, range) = match incremental.skip(&self.start, &self.spans) {
+            Some(skipped) => {
+                let (start, end) = data_range(&self.start, &skipped.next);
+                (skipped, KeyRange { start, end })
+            }
+            None => self.read(&*view.view, inside, incremental.position)?,
+        };
         // Locks are checked last, when it is known how far the page reaches.
         let locks = self.blocking_locks(&*view.view, &range)?;
         planted!(ExportIgnoresLocks, let locks = Vec::new());
         if !locks.is_empty() {
             return Ok(ExportResponse { locks: lock_infos(&locks)?, ..Default::default() });
         }
-        Ok(ExportResponse { resume_ts: resume.map_or(0, Ts::get), ..page.end_at(next) })
+        Ok(page)
     }
 }
 
 impl Export {
+    /// Returns the first page of `bounds`, and the data keys that it reaches.
+    fn read(
+        &self,
+        view: &dyn View,
+        bounds: KeyBounds<'_>,
+        mut position: Option<Position>,
+    ) -> Result<(ExportResponse, KeyRange)> {
+        let (start, end) = data_range(bounds.start, bounds.end);
+        let (mut page, mut range) = (Page::default(), KeyRange { start, end });
+        let (mut next, mut resume) = (Bytes::copy_from_slice(bounds.end), None);
+        if let Some((key, ts)) = self.fill(&mut page, &mut position, view, &range)? {
+            next = Bytes::copy_from_slice(region_key(key.as_bytes()).expect("it is a data key"));
+            (range.end, resume) = (key.versions_end(), ts);
+        }
+        Ok((
+            ExportResponse { resume_ts: resume.map_or(0, Ts::get), position, ..page.end_at(next) },
+            range,
+        ))
+    }
+
     /// Adds the keys of `range` until the page is full. Returns the key, and perhaps the version, at which it stopped.
     fn fill(
         &self,
         page: &mut Page,
+        position: &mut Option<Position>,
         view: &dyn View,
         range: &KeyRange,
     ) -> Result<Option<(Key, Option<Ts>)>> {
         let mut writes = SteppingCursor::new(view.cursor(ColumnFamily::Write, range)?);
         writes.seek_to_first()?;
         while let Some(version) = writes.key() {
-            let key = Key::from_engine(split_version(version)?.0);
+            let (key, newest_ts) = split_version(version)?;
+            let key = Key::from_engine(key);
             if page.is_full() {
                 return Ok(Some((key, None)));
             }
             page.count_read(version.len());
+            planted!(NewerVersionSkipped, let newest_ts = Ts::ZERO);
+            if newest_ts > self.rules.ts {
+                // The next backup needs this version, though no later entry writes it.
+                *position = None;
+            }
             let resume = self.resume.filter(|_| key.as_bytes() == range.start);
             if let Some(ts) = self.add_key(page, view, &mut writes, &key, resume)? {
                 return Ok(Some((key, Some(ts))));

@@ -60,6 +60,8 @@ pub enum Planted {
     ResolvedUnapplied,
     /// A backup reads past the locks of transactions that may commit before it.
     ExportIgnoresLocks,
+    /// A backup skips a version that the previous one has seen, but left out as too new.
+    NewerVersionSkipped,
     /// A cut takes views after it has let raw writes go on, whatever these have changed.
     CutTakesLateView,
     /// A region keeps its resolved timestamp when it absorbs a neighbour.

@@ -1,9 +1,12 @@
 //! The two calls of a backup: Export reads a page of a range, and Cut is a step towards consistent raw views.
 
+use std::sync::Arc;
+
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse, Space};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Ts;
+use skerry_raftstore::changes::ChangeLog;
 use tonic::Request;
 
 use super::call::{Call, finish, finish_txn};
@@ -21,7 +24,8 @@ impl KvService {
         let read = async {
             let page = match request.space() {
                 Space::Transactional => {
-                    let (store, command) = (&self.home.txn, command(request)?);
+                    let (store, command) =
+                        (&self.home.txn, command(request, self.home.storage.changes())?);
                     let export =
                         |rules| store.read_long(&call.context, Export { rules, ..command.clone() });
                     call.read_by(store, command.rules.clone(), export).await?
@@ -67,14 +71,16 @@ impl KvService {
     }
 }
 
-fn command(request: ExportRequest) -> txn::Result<Export> {
+fn command(request: ExportRequest, changes: Arc<ChangeLog>) -> txn::Result<Export> {
     let given = |ts: u64| (ts != 0).then(|| Ts::from(ts));
     Ok(Export {
         rules: txn_wire::rules(&request.context, request.ts)?,
         since: given(request.since_ts),
         resume: given(request.resume_ts),
         start: request.start,
-        end: request.end,
+        end: request.spans.last().map_or(request.end, |span| span.end.clone()),
+        spans: request.spans,
+        changes,
         in_memory: Vec::new(),
     })
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use skerry_backup::create::{Cluster, Created, Options, create};
 use skerry_backup::expire::expire;
-use skerry_backup::manifest::About;
+use skerry_backup::manifest::{About, is_raw};
 use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
 use skerry_proto::backuppb::Record;
 use skerry_proto::codec::encode_bytes;
@@ -194,6 +194,10 @@ fn count(app: &App, Created { manifest, is_resumed, .. }: &Created) {
         ("backup: full again", manifest.since.is_none() && manifest.number > 1),
         ("backup: lost file replaced", !manifest.damaged.is_empty()),
         ("backup: resumed", *is_resumed),
+        (
+            "backup: raw layer added",
+            manifest.pieces.iter().any(|it| is_raw(it.space) && it.layers.len() > 1),
+        ),
         ("backup: piece retired", !manifest.retired.is_empty()),
         ("backup: layer added", manifest.pieces.iter().any(|piece| piece.layers.len() > 1)),
     ];
