@@ -404,6 +404,14 @@ impl Node {
         self.identity.store_id.get()
     }
 
+    /// Lets the store run backup jobs, with a worker that is made from its connection to the scheduler.
+    pub fn run_backup_jobs(
+        &self,
+        worker: fn(Arc<SchedulerClient>) -> server::kv_service::BackupWorker,
+    ) {
+        self.service.set_backup_worker(worker(self.scheduler()));
+    }
+
     /// Returns the service, for callers in this process. They must drop it before the node stops.
     pub(crate) fn service(&self) -> KvService {
         self.service.clone()

@@ -56,6 +56,7 @@ field kvrpcpb.CheckLeaderRequest 100 store_id uint64
 field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 rpc tikvpb.Tikv - Export backuppb.ExportRequest -> backuppb.ExportResponse
 rpc tikvpb.Tikv - Cut backuppb.CutRequest -> backuppb.CutResponse
+rpc tikvpb.Tikv - BackupJob backuppb.JobRequest -> backuppb.JobResponse
 field raft_cmdpb.AdminRequest 100 merge mergepb.Step (oneof command)
 enum raft_serverpb.ExtraMessageType 101 MsgMerge -
 field raft_serverpb.ExtraMessage 104 merge mergepb.Step

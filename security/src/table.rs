@@ -43,7 +43,7 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
         "GetStoreSafeTS", "GetHealthFeedback", "MvccGetByKey",
     ]),
     ("tikvpb.Tikv", UnlimitedClient, &["MvccGetByStartTs", "GetLockWaitInfo", "GetLockWaitHistory", "Export"]),
-    ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvGC", "Cut"]),
+    ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvGC", "Cut", "BackupJob"]),
     ("tikvpb.Tikv", Node, &["Snapshot", "CheckLeader"]),
     ("pdpb.PD", Any, &[
         "GetRegion", "GetPrevRegion", "GetRegionByID", "ScanRegions", "BatchScanRegions", "QueryRegion", "GetStore",

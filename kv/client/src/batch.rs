@@ -28,7 +28,7 @@ impl Client {
     ) -> Result<(&'a [T], Reply<R::Response>)> {
         let (boundary, mut batch) = (form.boundary(items[0].key()), items);
         let build = |region: &Region| {
-            batch = first_batch(form, region, items);
+            batch = first_batch(self, form, region, items);
             build(batch)
         };
         let reply = self.call(Target::At(&boundary), build).await?;
@@ -78,7 +78,7 @@ impl Client {
         let mut batches = Vec::new();
         while let Some(first) = items.first() {
             let route = self.route_at(&form.boundary(first.key()), &mut Backoff::new(self)).await?;
-            let batch = first_batch(form, &route.region, items);
+            let batch = first_batch(self, form, &route.region, items);
             batches.push(batch);
             items = &items[batch.len()..];
         }
@@ -113,8 +113,16 @@ impl Keyed for KvPair {
 }
 
 /// Returns the leading items that lie in `region` and fit one request; at least one.
-fn first_batch<'a, T: Keyed>(form: KeyForm, region: &Region, items: &'a [T]) -> &'a [T] {
+fn first_batch<'a, T: Keyed>(
+    client: &Client,
+    form: KeyForm,
+    region: &Region,
+    items: &'a [T],
+) -> &'a [T] {
     let inside = items.partition_point(|item| region.contains_key(&form.boundary(item.key())));
+    if client.has_whole_batches {
+        return &items[..inside.max(1)];
+    }
     let mut bytes = 0;
     let fitting = items[..inside.min(BATCH_KEYS_MAX)].iter().take_while(|item| {
         bytes += item.key().len() + item.value_bytes();

@@ -1,7 +1,11 @@
-//! The calls behind backups and restores (`skerry-backup`). Only Skerry serves Export and Cut.
+//! The calls behind backups and restores (`skerry-backup`). Only Skerry serves Export, Cut and BackupJob.
+
+use std::time::Duration;
 
 use skerry_proto::backuppb::cut_request::Step;
-use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse};
+use skerry_proto::backuppb::{
+    CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse,
+};
 use skerry_proto::kvrpcpb::{KvPair, RawBatchPutRequest};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::StoreId;
@@ -59,6 +63,23 @@ impl Client {
         let request = CutRequest { context: None, cut, step: step.into() };
         let response = self.call_store(store, request).await?;
         if response.error.is_empty() { Ok(response) } else { Err(Error::Busy(response.error)) }
+    }
+
+    /// Has a store run a job of a backup or a restore. Does not retry. After [`Error::Unknown`] it may still run.
+    pub async fn run_backup_job(
+        &self,
+        store: StoreId,
+        request: JobRequest,
+        time: Duration,
+    ) -> Result<JobResponse> {
+        self.within(time, self.carrier().send(store, request.into())).await?.try_into()
+    }
+
+    /// Returns a clone that does not divide a region's keys among requests. The caller must limit their size.
+    pub fn with_whole_batches(&self) -> Client {
+        let mut client = self.clone();
+        client.has_whole_batches = true;
+        client
     }
 
     /// Asks the scheduler, and not the cache, for the region that contains a boundary.

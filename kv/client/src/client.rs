@@ -18,6 +18,7 @@ pub struct Client {
     pub(crate) options: Options,
     /// On the carrier's clock.
     pub(crate) deadline: Duration,
+    pub(crate) has_whole_batches: bool,
     keyspace: Option<KeyspaceId>,
 }
 
@@ -81,7 +82,13 @@ impl Client {
     pub fn new(carrier: Arc<dyn Carrier>, keyspace: Option<KeyspaceId>) -> Client {
         let (regions, retries, replica_reads) = Default::default();
         let shared = Arc::new(Shared { carrier, regions, retries, replica_reads });
-        Client { shared, options: Options::default(), deadline: Duration::MAX, keyspace }
+        Client {
+            shared,
+            options: Options::default(),
+            deadline: Duration::MAX,
+            has_whole_batches: false,
+            keyspace,
+        }
     }
 
     /// Returns a clone with other options.

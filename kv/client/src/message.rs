@@ -1,7 +1,9 @@
 //! The requests that the client sends to stores. One table ties each to its response and its gRPC method.
 
 use prost::Message;
-use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse};
+use skerry_proto::backuppb::{
+    CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse,
+};
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as StreamedRequest;
@@ -165,4 +167,5 @@ messages! {
     Resolve Harmless kv_resolve_lock ResolveLockRequest ResolveLockResponse ResolveLock;
     Export Harmless export ExportRequest ExportResponse;
     Cut Harmless cut CutRequest CutResponse;
+    BackupJob Overwrites backup_job JobRequest JobResponse;
 }

@@ -16,7 +16,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse};
+use skerry_proto::backuppb::{
+    CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse,
+};
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::Region;
@@ -43,6 +45,7 @@ mod subjects;
 mod txn;
 mod txn_wire;
 
+pub use backup::BackupWorker;
 pub use call::Timer;
 use call::{Call, CallSetup, finish};
 use store::StoreCalls;
@@ -422,6 +425,10 @@ impl Tikv for KvService {
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<ExportResponse> {
         self.export_page(request).await
+    }
+
+    async fn backup_job(&self, request: Request<JobRequest>) -> Reply<JobResponse> {
+        self.run_job(request).await
     }
 
     async fn cut(&self, request: Request<CutRequest>) -> Reply<CutResponse> {

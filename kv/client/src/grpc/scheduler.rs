@@ -250,6 +250,30 @@ impl SchedulerClient {
             .stores)
     }
 
+    /// Splits regions at these boundaries, and waits for about a second. Returns whether all are done.
+    pub async fn split_regions(&self, split_keys: Vec<Bytes>) -> Outcome<bool> {
+        Ok(call!(self.split_regions(SplitRegionsRequest { split_keys, retry_limit: 0 }))?
+            .finished_percentage
+            == 100)
+    }
+
+    /// Begins to spread regions over the stores, evenly within their group. Returns those that cannot move now.
+    pub async fn scatter_regions(&self, group: String, regions_id: Vec<u64>) -> Outcome<Vec<u64>> {
+        Ok(call!(self.scatter_region(ScatterRegionRequest {
+            group,
+            regions_id,
+            skip_store_limit: true,
+            ..Default::default()
+        }))?
+        .failed_regions_id)
+    }
+
+    /// Whether an operator is running on a region. Fails if it has had none.
+    pub async fn has_operator(&self, region_id: u64) -> Outcome<bool> {
+        Ok(call!(self.get_operator(GetOperatorRequest { region_id }))?.status()
+            == pdpb::OperatorStatus::Running)
+    }
+
     /// Returns the timestamp below which old versions may be gone.
     pub async fn gc_safe_point(&self) -> Outcome<u64> {
         Ok(call!(self.get_gc_safe_point(GetGcSafePointRequest {}))?.safe_point)

@@ -1,13 +1,17 @@
-//! The two calls of a backup: Export reads a page of a range, and Cut is a step towards consistent raw views.
+//! The calls of a backup: Export reads a page of a range, Cut is a step towards consistent raw views, and BackupJob
+//! writes or reads files in an object store.
 
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use skerry_proto::backuppb::cut_request::Step;
-use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportResponse, Space};
+use skerry_proto::backuppb::{
+    CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse, Space,
+};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Ts;
 use skerry_raftstore::changes::ChangeLog;
-use tonic::Request;
+use tonic::{Request, Response, Status};
 
 use super::call::{Call, finish, finish_txn};
 use super::{KvService, Reply, txn_wire};
@@ -15,7 +19,31 @@ use crate::storage::account;
 use crate::txn;
 use crate::txn::export::Export;
 
+/// Runs the jobs of backups and restores; dropping a future stops its job. The program supplies it, so that the library
+/// needs no clients of object stores.
+pub type BackupWorker = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse> + Send + Sync>;
+
 impl KvService {
+    pub(crate) fn set_backup_worker(&self, worker: BackupWorker) {
+        self.home.backup_worker.get_or_init(|| worker);
+    }
+
+    pub(super) async fn run_job(&self, request: Request<JobRequest>) -> Reply<JobResponse> {
+        // The call ends here, or every job would count as a slow read.
+        let (_, request) = Call::open(&self.setup, request)?;
+        let worker = self
+            .home
+            .backup_worker
+            .get()
+            .ok_or_else(|| Status::unimplemented("this store runs no backup jobs"))?;
+        let stopped =
+            JobResponse { error: "the store is stopping".to_string(), ..Default::default() };
+        Ok(Response::new(tokio::select! {
+            response = worker(request) => response,
+            () = self.home.stop() => stopped,
+        }))
+    }
+
     pub(super) async fn export_page(
         &self,
         request: Request<ExportRequest>,

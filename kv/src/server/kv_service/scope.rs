@@ -3,7 +3,7 @@
 //! The primary and the secondary keys of a transaction count too: resolving its locks writes there.
 
 use bytes::Bytes;
-use skerry_proto::backuppb::{CutRequest, ExportRequest};
+use skerry_proto::backuppb::{CutRequest, ExportRequest, JobRequest};
 use skerry_proto::kvrpcpb::*;
 use skerry_security::{Peer, Scope};
 use tonic::{Request, Status};
@@ -92,7 +92,7 @@ conditions! {
         true => it.split_key.is_within(scope),
         false => it.split_keys.is_within(scope),
     };
-    UnsafeDestroyRangeRequest, MvccGetByStartTsRequest, ExportRequest, CutRequest => |_, _| false;
+    UnsafeDestroyRangeRequest, MvccGetByStartTsRequest, ExportRequest, CutRequest, JobRequest => |_, _| false;
 }
 
 impl<T: Keyed> Keyed for Vec<T> {

@@ -99,6 +99,7 @@ pub(super) struct StoreCalls {
     stopping: watch::Receiver<bool>,
     /// The sequence number of the last health feedback.
     feedbacks: AtomicU64,
+    pub(super) backup_worker: std::sync::OnceLock<super::BackupWorker>,
     splitting: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -119,6 +120,7 @@ impl StoreCalls {
             inlet: context.inlet,
             stopping: context.stopping,
             feedbacks: AtomicU64::new(0),
+            backup_worker: Default::default(),
             splitting: Arc::default(),
         }
     }

@@ -1,7 +1,7 @@
 //! Describes each kind of client request for [`super::call`]: its context, its name, and its first key.
 
 use bytes::Bytes;
-use skerry_proto::backuppb::{CutRequest, ExportRequest};
+use skerry_proto::backuppb::{CutRequest, ExportRequest, JobRequest};
 use skerry_proto::kvrpcpb::*;
 
 use crate::metrics::requests::Access;
@@ -92,6 +92,7 @@ table! {
     ReadIndexRequest "ReadIndex" Read ranges;
     ExportRequest "Export" Read;
     CutRequest "Cut" Read;
+    JobRequest "BackupJob" Read;
     PrewriteRequest "KvPrewrite" Write mutations;
     FlushRequest "KvFlush" Write mutations;
     PessimisticLockRequest "KvPessimisticLock" Write mutations;
