@@ -28,14 +28,13 @@ use crate::cut::Cut;
 use crate::draft::Draft;
 use crate::error::{Error, Result};
 use crate::export::{Exporter, Task};
+use crate::jobs::{Workers, in_turns};
 use crate::manifest::{About, File, Manifest, is_raw, spaces};
 use crate::meter::Meter;
 use crate::moment::Moment;
 use crate::range::describe;
 use crate::repository::{Repository, sha256};
 
-/// Pieces that are read at once. Each holds a file in memory.
-const PARALLEL: usize = 4;
 /// How often a backup takes a new cut before it gives up.
 const ATTEMPTS_MAX: usize = 5;
 /// The same if the cause is a range deletion, which costs no timeout.
@@ -92,6 +91,8 @@ pub struct Created {
     pub is_resumed: bool,
     /// The size of the files that the previous backup does not have.
     pub new_bytes: u64,
+    /// How much the stores have read.
+    pub read_bytes: u64,
     /// An upper bound on how long raw writes had to wait.
     pub raw_pause: Duration,
 }
@@ -100,6 +101,7 @@ pub struct Created {
 pub async fn create(
     cluster: &dyn Cluster,
     repository: &Repository,
+    workers: &Workers,
     options: Options,
     meter: &Meter<'_>,
 ) -> Result<Created> {
@@ -124,6 +126,7 @@ pub async fn create(
     let mut run = Run {
         cluster,
         repository,
+        workers,
         meter,
         barrier,
         barrier_life,
@@ -146,7 +149,7 @@ pub async fn create(
     let _ = cluster.set_barrier(run.barrier, cut.ts, options.next_within).await;
     let new = manifest.files().filter(|file| File::written_at(&file.name) > previous_ts);
     let new_bytes = new.map(|file| file.stored_bytes).sum();
-    Ok(Created { manifest, is_resumed, new_bytes, raw_pause: cut.pause })
+    Ok(Created { manifest, is_resumed, read_bytes: meter.spent(), new_bytes, raw_pause: cut.pause })
 }
 
 /// Returns the number of the next backup, and the newest manifest that is not damaged.
@@ -167,6 +170,7 @@ struct Run<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
     meter: &'a Meter<'a>,
+    workers: &'a Workers,
     /// The barrier's name, how long it lasts without renewal, and its timestamp.
     barrier: String,
     barrier_life: Duration,
@@ -263,15 +267,17 @@ impl Run<'_> {
         draft: &mut Draft,
     ) -> Result<()> {
         let (client, repository, meter) = (self.cluster.client(), self.repository, self.meter);
-        let exporter = Exporter { cluster: self.cluster, repository, meter, cut };
+        let exporter =
+            Exporter { cluster: self.cluster, repository, meter, cut, workers: self.workers };
         let known = self.deleted.borrow().len();
         meter.begin(stage, tasks.len());
+        let tasks = in_turns(tasks, |task| cut.store_at(task.bounds().start));
         let run = async |task: Task| {
             // Updating the same pieces in every attempt brings a backup no nearer to its end.
             let is_progress = !matches!(&task, Task::Update(piece) if piece.until > self.kept_from);
             (is_progress, exporter.run(task).await)
         };
-        let mut results = stream::iter(tasks).map(run).buffer_unordered(PARALLEL);
+        let mut results = stream::iter(tasks).map(run).buffer_unordered(self.workers.parallel());
         let mut saved_at = client.carrier().now();
         while let Some((is_progress, exported)) = results.next().await {
             match exported? {

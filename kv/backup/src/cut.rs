@@ -78,6 +78,11 @@ impl Cut {
         taken
     }
 
+    /// Returns the store that has the view of the region at `boundary`.
+    pub(crate) fn store_at(&self, boundary: &[u8]) -> StoreId {
+        self.regions_from(boundary)[0].1
+    }
+
     /// Returns the region at `boundary`, and all after it.
     pub(crate) fn regions_from(&self, boundary: &[u8]) -> &[(Region, StoreId)] {
         let after = self.regions.partition_point(|(region, _)| region.start_key <= boundary);

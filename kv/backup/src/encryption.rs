@@ -13,7 +13,7 @@ use crate::repository::sha256;
 
 pub struct Key {
     /// The content of its file.
-    text: Vec<u8>,
+    pub(crate) text: Vec<u8>,
     fingerprint: String,
 }
 
@@ -32,14 +32,15 @@ impl Key {
     }
 
     pub fn read(path: &Path) -> Result<Key> {
-        let read = || -> Result<Key, Box<dyn std::error::Error>> {
-            let (text, mut public) = (std::fs::read(path)?, Vec::new());
-            IdentityFile::from_buffer(&text[..])?.write_recipients_file(&mut public)?;
-            Ok(Key { text, fingerprint: sha256(&public)[..16].to_string() })
-        };
-        read().map_err(|error| {
+        std::fs::read(path).map_err(Into::into).and_then(Key::parse).map_err(|error| {
             Error::Refused(format!("cannot read a key from {}: {error}", path.display()))
         })
+    }
+
+    pub(crate) fn parse(text: Vec<u8>) -> Result<Key, Box<dyn std::error::Error>> {
+        let mut public = Vec::new();
+        IdentityFile::from_buffer(&text[..])?.write_recipients_file(&mut public)?;
+        Ok(Key { text, fingerprint: sha256(&public)[..16].to_string() })
     }
 
     /// Names the key in manifests and messages. The public key itself would let a reader of backups forge one.

@@ -1,6 +1,7 @@
 //! Brings one piece of a backup up to the backup's timestamp: reads its range from the stores, and writes its files.
 
 use bytes::Bytes;
+use prost::Message as _;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::{KeyBounds, is_before_end};
 
@@ -9,9 +10,11 @@ use skerry_proto::backuppb::{ExportRequest, Space, Sum};
 use crate::create::Cluster;
 use crate::cut::Cut;
 use crate::error::{Error, Result};
+use crate::jobs::{Job, Workers};
 use crate::manifest::{File, Gap, Piece, is_raw};
 use crate::meter::Meter;
 use crate::pages::{FILE_PAGES_MAX, Pages};
+use crate::range::id_of;
 use crate::repository::Repository;
 
 /// A piece with more layers is read anew, so that manifests and restores do not grow with the number of backups.
@@ -54,6 +57,7 @@ pub(crate) struct Exporter<'a> {
     pub(crate) repository: &'a Repository,
     pub(crate) meter: &'a Meter<'a>,
     pub(crate) cut: &'a Cut,
+    pub(crate) workers: &'a Workers,
 }
 
 impl Exporter<'_> {
@@ -177,9 +181,22 @@ impl Exporter<'_> {
             regions.take_while(|(region, _)| is_before_end(&region.start_key, &pages.request.end));
         let holders =
             Vec::from_iter(inside.map(|(region, store)| (region.start_key.to_vec(), store.get())));
-        pages
-            .next_file(self.cluster.client(), self.repository, self.cut.ts, &holders, self.meter)
-            .await
+        let (client, store) = (self.cluster.client(), self.cut.store_at(&pages.request.start));
+        let job = || Job::WriteFile {
+            pages: pages.encode_to_vec(),
+            keyspace: id_of(client.keyspace()),
+            ts: self.cut.ts,
+            holders: holders.clone(),
+        };
+        if let Some((advanced, file)) =
+            self.workers.run::<(Vec<u8>, Option<File>)>(store, job, self.meter).await
+            && let Ok(advanced) = Pages::decode(&advanced[..])
+            && self.workers.has_written(store, file.as_ref(), self.repository).await
+        {
+            *pages = advanced;
+            return Ok(file);
+        }
+        pages.next_file(client, self.repository, self.cut.ts, &holders, self.meter).await
     }
 }
 

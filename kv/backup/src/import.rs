@@ -3,6 +3,8 @@
 //! The source is read only with the public protocol. Its transactional pairs are those of one snapshot. Its raw pairs
 //! have no snapshot, so writes to them must stop. At the end the source is read a second time and compared with the
 //! target, pair by pair, which also notices if they did not.
+//!
+//! An import that resumes reads its source from the start, but does not write the pairs before its checkpoint.
 
 use std::cell::Cell;
 
@@ -13,10 +15,11 @@ use skerry_proto::backuppb::Space;
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
 use crate::meter::Meter;
-use crate::target::{Keys, Pair, Target, WallClock};
+use crate::target::{
+    Checkpoint, Keys, Pair, REGION_BYTES, Scheduler, Target, WallClock, batch_bytes,
+};
 
-/// Pairs that travel together, and such chunks in flight.
-const CHUNK_PAIRS: usize = 1_024;
+/// Batches in flight.
 const PARALLEL: usize = 4;
 /// The protocol returns one TTL per request. This many are in flight.
 const TTLS_TOGETHER: usize = 64;
@@ -43,7 +46,7 @@ impl Source for Running {
         let transactional = stream::iter(&self.snapshot).flat_map(|it| it.stream(&keys.scan()));
         let transactional = transactional.map(|found| {
             let (key, value) = found?;
-            Ok(Pair { space: Space::Transactional, key, value, expires_at: 0 })
+            Ok(Pair { space: Space::Transactional, key, value: value.into(), expires_at: 0 })
         });
         let raw = stream::iter(self.with_raw.then(|| self.client.stream(&keys.scan()))).flatten();
         let raw = raw.map(|found| self.raw_pair(found)).buffered(TTLS_TOGETHER);
@@ -68,39 +71,95 @@ impl Running {
             // Without a TTL, the pair has expired or was deleted since the scan.
             left => (self.now_seconds)() + left.unwrap_or(0),
         };
-        Ok(Pair { space: Space::Raw, key, value, expires_at })
+        Ok(Pair { space: Space::Raw, key, value: value.into(), expires_at })
     }
 }
 
 /// Copies the source's pairs to the target, and compares them. Returns how many it wrote.
-pub async fn import(source: &dyn Source, target: &Target<'_>, meter: &Meter<'_>) -> Result<u64> {
-    // Only pairs that never expire can be counted on both passes.
-    let lasting = |pairs: &[Pair]| pairs.iter().filter(|pair| pair.expires_at == 0).count() as u64;
-    let (copied, compared) = (Cell::new(0), Cell::new(0));
-    meter.begin("copying pairs", 0);
-    let writes = chunks(source, target.keys).map_ok(|pairs| {
-        copied.set(copied.get() + lasting(&pairs));
-        target.write(pairs, meter)
-    });
-    let written: Vec<u64> = writes.try_buffer_unordered(PARALLEL).try_collect().await?;
-
-    meter.begin("comparing pairs", written.len());
-    let comparisons = chunks(source, target.keys).map_ok(|pairs| {
+pub async fn import(
+    source: &dyn Source,
+    target: &Target<'_>,
+    scheduler: &dyn Scheduler,
+    from: Checkpoint,
+    meter: &Meter<'_>,
+) -> Result<u64> {
+    let (copied, compared) = (copy(source, target, scheduler, from, meter).await?, Cell::new(0));
+    meter.begin("comparing pairs", 0);
+    let comparisons = chunks(source, target.keys, meter).map_ok(|pairs| {
         compared.set(compared.get() + lasting(&pairs));
         compare(target, pairs, meter)
     });
     comparisons.try_buffer_unordered(PARALLEL).try_collect::<()>().await?;
-    let (copied, compared) = (copied.get(), compared.get());
+    let (Checkpoint { done: copied, pairs }, compared) = (copied, compared.get());
     match copied == compared {
-        true => Ok(written.iter().sum()),
+        true => Ok(pairs),
         false => {
             Err(differs(&format!("{copied} pairs were copied, and the source has {compared}")))
         }
     }
 }
 
-fn chunks<'a>(source: &'a dyn Source, keys: &'a Keys) -> LocalBoxStream<'a, Result<Vec<Pair>>> {
-    source.pairs(keys).chunks(CHUNK_PAIRS).map(|chunk| chunk.into_iter().collect()).boxed_local()
+async fn copy(
+    source: &dyn Source,
+    target: &Target<'_>,
+    scheduler: &dyn Scheduler,
+    from: Checkpoint,
+    meter: &Meter<'_>,
+) -> Result<Checkpoint> {
+    let (read, unsplit_bytes) = (Cell::new(0), Cell::new(0));
+    let prepare = async |mut pairs: Vec<Pair>| {
+        let count = pairs.len();
+        pairs.retain(|pair| pair.expires_at != 0 || read.replace(read.get() + 1) >= from.done);
+        // Only a sorted source leaves the keys after this one empty, and so cheap to move.
+        if let Some(first) = pairs.first().filter(|_| unsplit_bytes.get() >= REGION_BYTES)
+            && pairs.is_sorted()
+        {
+            scheduler.split_and_scatter(vec![target.boundary(first.space, &first.key)]).await;
+            unsplit_bytes.set(0);
+        }
+        unsplit_bytes.update(|bytes| bytes + size_of_pairs(&pairs));
+        let (done, skipped) = (read.get(), (count - pairs.len()) as u64);
+        Ok(async move { Ok((done, skipped + target.write(pairs, meter).await?)) })
+    };
+    meter.begin("copying pairs", 0);
+    let writes = chunks(source, target.keys, meter).and_then(&prepare).try_buffered(PARALLEL);
+    let note = async |before: Checkpoint, (done, pairs)| {
+        let reached = Checkpoint { done, pairs: before.pairs + pairs };
+        if done > from.done {
+            scheduler.save(reached).await;
+        }
+        Ok(reached)
+    };
+    writes.try_fold(Checkpoint::default(), &note).await
+}
+
+/// Only pairs that never expire can be counted on every pass.
+fn lasting(pairs: &[Pair]) -> u64 {
+    pairs.iter().filter(|pair| pair.expires_at == 0).count() as u64
+}
+
+fn size_of_pairs(pairs: &[Pair]) -> u64 {
+    pairs.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum()
+}
+
+/// Returns the source's pairs in chunks that each nearly fill a write.
+fn chunks<'a>(
+    source: &'a dyn Source,
+    keys: &'a Keys,
+    meter: &Meter<'_>,
+) -> LocalBoxStream<'a, Result<Vec<Pair>>> {
+    let bytes_min = batch_bytes(meter) / 8 * 7;
+    let chunks = stream::try_unfold(source.pairs(keys).fuse(), move |mut pairs| async move {
+        let (mut chunk, mut bytes) = (Vec::new(), 0);
+        while bytes < bytes_min
+            && let Some(pair) = pairs.try_next().await?
+        {
+            bytes += pair.entry_bytes();
+            chunk.push(pair);
+        }
+        Ok((bytes > 0).then_some((chunk, pairs)))
+    });
+    chunks.boxed_local()
 }
 
 async fn compare(target: &Target<'_>, pairs: Vec<Pair>, meter: &Meter<'_>) -> Result<()> {
@@ -113,12 +172,14 @@ async fn compare(target: &Target<'_>, pairs: Vec<Pair>, meter: &Meter<'_>) -> Re
     let expired = 1..(target.now_seconds)() + EXPIRY_MARGIN_SECONDS;
     for Pair { space, key, value, expires_at } in &pairs {
         let found = if is_raw(*space) { &raw } else { &transactional };
-        if found.get(&target.keys.renamed(key)) != Some(value) && !expired.contains(expires_at) {
+        if found.get(&target.keys.renamed(key)).is_none_or(|it| it != value)
+            && !expired.contains(expires_at)
+        {
             return Err(differs(&format!("key \"{}\" differs", key.escape_ascii())));
         }
     }
     meter.step();
-    meter.spend(pairs.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum()).await;
+    meter.spend(size_of_pairs(&pairs)).await;
     Ok(())
 }
 

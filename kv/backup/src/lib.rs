@@ -36,6 +36,7 @@
 //! | [`create`], `draft`, `export`, `cut` | make a backup: in general, its manifest, one piece, the raw pairs' moment |
 //! | `pages` | read one file of a piece, and skip what has not changed |
 //! | [`moment`], [`restore`] | read the pairs of one moment; write them to a cluster |
+//! | [`jobs`], [`access`] | have stores write and read the files in an object store |
 //! | [`verify`], [`expire`] | check and delete backups, without a cluster |
 //! | [`import`], [`plain`] | copy from another cluster; from and to lines of JSON |
 //! | [`manifest`], [`repository`], [`encryption`], [`range`], [`target`], [`meter`] | what these share |
@@ -51,6 +52,7 @@
 //! What it does not do: it has no clock, thread or socket of its own, so it also runs in the simulator. It does not
 //! read the formats of TiKV's `br`.
 
+pub mod access;
 pub mod create;
 mod cut;
 mod draft;
@@ -59,6 +61,7 @@ mod error;
 pub mod expire;
 mod export;
 pub mod import;
+pub mod jobs;
 pub mod manifest;
 pub mod meter;
 pub mod moment;

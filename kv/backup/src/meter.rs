@@ -24,12 +24,19 @@ pub struct Meter<'a> {
     limit: Option<(&'a dyn Carrier, u64)>,
     /// When the bytes so far will have been paid for.
     paid_at: Cell<Duration>,
+    spent: Cell<u64>,
 }
 
 impl<'a> Meter<'a> {
     /// Calls `report` at every change.
     pub fn new(report: &'a dyn Fn(Progress)) -> Meter<'a> {
-        Meter { report, progress: Cell::default(), limit: None, paid_at: Cell::default() }
+        Meter {
+            report,
+            progress: Cell::default(),
+            limit: None,
+            paid_at: Cell::default(),
+            spent: Cell::default(),
+        }
     }
 
     pub fn silent() -> Meter<'static> {
@@ -47,6 +54,15 @@ impl<'a> Meter<'a> {
         });
     }
 
+    /// Returns the bytes of all stages that were a load on a cluster.
+    pub(crate) fn spent(&self) -> u64 {
+        self.spent.get()
+    }
+
+    pub(crate) fn bytes_per_second(&self) -> usize {
+        self.limit.and_then(|(_, rate)| rate.try_into().ok()).unwrap_or(usize::MAX)
+    }
+
     pub(crate) fn step(&self) {
         self.change(|progress| progress.done += 1);
     }
@@ -59,6 +75,7 @@ impl<'a> Meter<'a> {
     /// Counts bytes, and waits for as long as the limit demands.
     pub(crate) async fn spend(&self, bytes: u64) {
         self.count(bytes);
+        self.spent.update(|spent| spent + bytes);
         let Some((clock, bytes_per_second)) = self.limit else { return };
         // Only waiting for earlier bytes, and not for these, lets the work itself count as paying.
         let (now, cost) = (clock.now(), bytes as f64 / bytes_per_second as f64);

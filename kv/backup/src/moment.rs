@@ -48,7 +48,7 @@ impl<'a> Moment<'a> {
         self.manifest.gaps.iter().filter(|gap| gap.contains(self.ts))
     }
 
-    /// Passes the pairs of one of the pieces to `take`, a file's worth at a time and in no particular order.
+    /// Passes the pairs of one of the pieces to `take`, some files' worth at a time, each time in key order.
     pub async fn read(
         &self,
         piece: &Piece,
@@ -75,6 +75,11 @@ impl<'a> Moment<'a> {
         };
         for file in top {
             let visible = self.visible(piece, self.repository.read(file).await?, &mut last_key);
+            if top.len() == 1 && !below.is_empty() {
+                // Passed on alone, a few changed pairs would keep the rest of their range from being ingested.
+                below.extend(visible.into_iter().map(|record| (record.key.clone(), record)));
+                break;
+            }
             visible.iter().for_each(|record| drop(below.remove(&record.key)));
             without_deletes(visible).await?;
         }

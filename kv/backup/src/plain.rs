@@ -91,7 +91,7 @@ pub(crate) fn line_of(Pair { space, key, value, expires_at }: Pair) -> String {
         Ok(text) => (Some(text), None),
         Err(error) => (None, Some(BASE64_STANDARD.encode(error.as_bytes()))),
     };
-    let ((key, key_base64), (value, value_base64)) = (encoded(key), encoded(value));
+    let ((key, key_base64), (value, value_base64)) = (encoded(key), encoded(value.into()));
     let kind = if is_raw(space) { Kind::Raw } else { Kind::Txn };
     let expires_at = Some(expires_at).filter(|at| *at != 0);
     let line = Line { kind, key, key_base64, value, value_base64, expires_at };
@@ -115,7 +115,7 @@ pub(crate) fn pair_of(line: &str) -> Result<Pair, String> {
     Ok(Pair {
         space,
         key: decoded("key", line.key, line.key_base64)?,
-        value: decoded("value", line.value, line.value_base64)?,
+        value: decoded("value", line.value, line.value_base64)?.into(),
         expires_at: line.expires_at.unwrap_or(0),
     })
 }

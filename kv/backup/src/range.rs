@@ -12,7 +12,15 @@ use crate::target::Keys;
 /// `None` with API V1.
 pub type Keyspace = Option<KeyspaceId>;
 
-fn form(space: Space, keyspace: Keyspace) -> KeyForm {
+pub(crate) fn keyspace_of(id: Option<u32>) -> Keyspace {
+    id?.try_into().ok()
+}
+
+pub(crate) fn id_of(keyspace: Keyspace) -> Option<u32> {
+    keyspace.map(|it| it.get())
+}
+
+pub(crate) fn form(space: Space, keyspace: Keyspace) -> KeyForm {
     KeyForm::new(if is_raw(space) { KeyMode::Raw } else { KeyMode::Transactional }, keyspace)
 }
 

@@ -7,10 +7,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use futures_util::future::BoxFuture;
 use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
@@ -45,16 +46,29 @@ const EXPANSION_MAX: usize = 255;
 /// The sizes of files by name.
 pub type Listing = BTreeMap<String, u64>;
 
+/// Runs a function on another thread. The future is ready when it has returned.
+pub type Threads = fn(Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
+
 #[derive(Clone)]
 pub struct Repository {
     pub(crate) store: Arc<dyn ObjectStore>,
     location: String,
-    key: Option<Arc<Key>>,
+    pub(crate) key: Option<Arc<Key>>,
+    threads: Option<Threads>,
+    /// The CRC of each data file that has matched its SHA-256. A restore reads files twice, and a CRC costs far less.
+    verified: Arc<Mutex<BTreeMap<String, u64>>>,
 }
 
 impl Repository {
     /// Opens a folder, or a URL such as `s3://bucket/path`. Credentials come from the environment.
     pub fn open(location: &str) -> Result<Repository> {
+        Repository::open_with(location, variables().collect())
+    }
+
+    pub(crate) fn open_with(
+        location: &str,
+        variables: Vec<(String, String)>,
+    ) -> Result<Repository> {
         let refused = |reason: &dyn std::fmt::Display| {
             Error::Refused(format!("{location} cannot hold backups: {reason}"))
         };
@@ -68,19 +82,29 @@ impl Repository {
             }
             None => {
                 let url = url_of(location)?;
-                variables().try_for_each(check_variable).map_err(|it| refused(&it))?;
+                variables
+                    .iter()
+                    .cloned()
+                    .try_for_each(check_variable)
+                    .map_err(|it| refused(&it))?;
                 // An error only says that it is installed already.
                 #[allow(
                     deprecated,
                     reason = "ring has no post-quantum key exchange; see docs/decisions/dependencies.md"
                 )]
                 let _ = rustls::crypto::ring::default_provider().install_default();
-                let opened = object_store::parse_url_opts(&url, variables());
+                let opened = object_store::parse_url_opts(&url, variables);
                 let (store, prefix) = opened.map_err(|it| refused(&it))?;
                 Arc::new(PrefixStore::new(store, prefix))
             }
         };
-        Ok(Repository { store, location: location.trim_end_matches('/').to_string(), key: None })
+        Ok(Repository {
+            store,
+            location: location.trim_end_matches('/').to_string(),
+            key: None,
+            threads: None,
+            verified: Arc::default(),
+        })
     }
 
     /// Like [`Repository::open`], but creates a missing folder. Only its owner may read it.
@@ -94,12 +118,23 @@ impl Repository {
 
     /// Returns an empty repository for tests and the simulator.
     pub fn in_memory() -> Repository {
-        Repository { store: Arc::new(InMemory::new()), location: "memory".to_string(), key: None }
+        Repository {
+            store: Arc::new(InMemory::new()),
+            location: "memory".to_string(),
+            key: None,
+            threads: None,
+            verified: Arc::default(),
+        }
     }
 
     /// Encrypts all that is written, and refuses backups that have another key or none.
     pub fn with_key(self, key: Option<Key>) -> Repository {
         Repository { key: key.map(Arc::new), ..self }
+    }
+
+    /// Hashes, compresses and encrypts data files on these threads.
+    pub fn with_threads(self, threads: Threads) -> Repository {
+        Repository { threads: Some(threads), ..self }
     }
 
     pub fn location(&self) -> &str {
@@ -229,9 +264,14 @@ impl Repository {
     /// Writes a data file for the backup at `ts`.
     pub(crate) async fn write(&self, ts: u64, records: Vec<Record>) -> Result<File> {
         let bytes = records.iter().map(size_of_record).sum();
-        let content = lz4_flex::block::compress_prepend_size(&Records { records }.encode_to_vec());
-        let content = self.encrypted(content)?;
-        let (name, stored_bytes) = (format!("{ts}-{}", sha256(&content)), content.len() as u64);
+        let encode = move |it: &Repository| {
+            let content = it.encrypted(lz4_flex::block::compress_prepend_size(
+                &Records { records }.encode_to_vec(),
+            ))?;
+            Ok((format!("{ts}-{}", sha256(&content)), content))
+        };
+        let (name, content) = self.compute(encode).await?;
+        let stored_bytes = content.len() as u64;
         self.put(&data_path(&name), content.into()).await?;
         Ok(File { name, bytes, stored_bytes })
     }
@@ -239,20 +279,52 @@ impl Repository {
     /// Returns the records of a data file.
     pub async fn read(&self, file: &File) -> Result<Vec<Record>> {
         let (path, content) = (data_path(&file.name), self.checked(file).await?);
-        let plain = decompressed(&self.decrypted(&path, &content)?);
-        let plain = plain.map_err(|reason| self.damaged(&path, &reason))?;
-        let records = Records::decode(Bytes::from(plain));
-        Ok(records.map_err(|error| self.damaged(&path, &error.to_string()))?.records)
+        let decode = move |it: &Repository| {
+            let plain = decompressed(&it.decrypted(&path, &content)?);
+            let plain = plain.map_err(|reason| it.damaged(&path, &reason))?;
+            let records = Records::decode(Bytes::from(plain));
+            Ok(records.map_err(|error| it.damaged(&path, &error.to_string()))?.records)
+        };
+        self.compute(decode).await
     }
 
     /// Returns the content of a data file, once it has been compared with the checksum in its name.
     pub(crate) async fn checked(&self, file: &File) -> Result<Bytes> {
         let path = data_path(&file.name);
         let content = self.get(&path).await?.ok_or_else(|| self.damaged(&path, "it is missing"))?;
-        match file.name.ends_with(&sha256(&content)) {
+        let name = file.name.clone();
+        let check = move |it: &Repository| match it.is_whole(name, &content) {
             true => Ok(content),
-            false => Err(self.damaged(&path, "its checksum is wrong")),
-        }
+            false => Err(it.damaged(&path, "its checksum is wrong")),
+        };
+        self.compute(check).await
+    }
+
+    fn is_whole(&self, name: String, content: &[u8]) -> bool {
+        let (mut crc, verified) =
+            (crc64fast::Digest::new(), || self.verified.lock().expect("no holder panics"));
+        crc.write(content);
+        let is_known = verified().get(&name) == Some(&crc.sum64());
+        let is_whole = is_known || name.ends_with(&sha256(content));
+        verified().extend(is_whole.then_some((name, crc.sum64())));
+        is_whole
+    }
+
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Repository) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let Some(threads) = self.threads else { return work(self) };
+        let (repository, result) = (self.clone(), Arc::new(Mutex::new(None)));
+        let slot = Arc::clone(&result);
+        threads(Box::new(move || {
+            *slot.lock().expect("it is the first holder") = Some(work(&repository))
+        }))
+        .await;
+        let result = result.lock().ok().and_then(|mut result| result.take());
+        result.unwrap_or_else(|| {
+            Err(Error::Storage("a thread has ended without a result".to_string()))
+        })
     }
 
     pub async fn data_files(&self) -> Result<Listing> {
@@ -436,7 +508,7 @@ pub fn url_of(location: &str) -> Result<Url> {
 }
 
 /// Other variables must not count: the store would take `TOKEN` or `REGION` for its own.
-fn variables() -> impl Iterator<Item = (String, String)> {
+pub(crate) fn variables() -> impl Iterator<Item = (String, String)> {
     let all = std::env::vars_os()
         .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
     all.filter(|(name, _)| VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)))
@@ -473,7 +545,7 @@ fn data_path(name: &str) -> Path {
     format!("{DATA}/{name}").into()
 }
 
-pub(crate) fn sha256(content: &[u8]) -> String {
+pub fn sha256(content: &[u8]) -> String {
     let digest = ring::digest::digest(&ring::digest::SHA256, content);
     digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

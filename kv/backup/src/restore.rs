@@ -1,24 +1,37 @@
 //! Writes one moment of a backup to a cluster.
 //!
-//! All pairs are read once without writing, so a damaged backup changes nothing. The writing is not atomic: a restore
-//! that is interrupted is simply run again, over what it has written.
+//! 1. Read all pairs without writing, so that a damaged backup changes nothing.
+//! 2. For some regions' worth of pieces: split off their regions, and scatter them while they are empty.
+//! 3. Write these pieces, the regions taking turns so that all stores work. Go back to step 2.
+//!
+//! The writing is not atomic. The order of the pieces depends only on the moment and the selected keys, so a restore
+//! that was interrupted resumes from a count.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use serde::{Deserialize, Serialize};
+use skerry_client::Client;
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
 
 use crate::error::{Error, Result};
-use crate::manifest::{Gap, Piece};
+use crate::jobs::{Job, Workers, in_turns};
+use crate::manifest::{About, Gap, Manifest, Piece};
 use crate::meter::Meter;
 use crate::moment::Moment;
-use crate::range::{Keyspace, boundaries};
-use crate::target::{Keys, Pair, Target};
+use crate::range::{Keyspace, boundaries, id_of, keyspace_of};
+use crate::repository::Repository;
+use crate::target::{Checkpoint, Keys, Pair, REGION_BYTES, Scheduler, Target, batch_bytes};
 
-/// Pieces that are written at once.
-const PARALLEL: usize = 8;
+/// The regions of steps 2 and 3. Empty ones would be merged again if all were split off at the start.
+const REGIONS_TOGETHER: usize = 32;
+/// A store would not finish a larger piece in the time of a job.
+const JOB_BYTES_MAX: u64 = 64 << 20;
 /// The mode and keyspace before a key of API V2.
 pub const PREFIX_BYTES: usize = 4;
 
@@ -28,7 +41,50 @@ pub struct Restore<'a> {
     /// `None` for all.
     keyspaces: Option<&'a [Keyspace]>,
     keys: &'a Keys,
-    pieces: Vec<&'a Piece>,
+    /// In the order of writing.
+    steps: Vec<Step<'a>>,
+    /// No checkpoint passes the first damaged piece, so that a later run lists it again, or writes it.
+    first_damaged: u64,
+}
+
+struct Step<'a> {
+    piece: &'a Piece,
+    /// Counts the regions that the pieces will fill.
+    region: usize,
+    starts_region: bool,
+    /// Empty unless it was checked, is whole, and has selected pairs.
+    found: Vec<Found>,
+}
+
+/// Some of the selected pairs of a piece, all in one keyspace.
+#[derive(Serialize, Deserialize)]
+struct Found {
+    keyspace: Option<u32>,
+    first_key: Vec<u8>,
+    key_bytes_max: usize,
+    pair_bytes_max: usize,
+}
+
+type Targets<'a> = BTreeMap<Keyspace, Target<'a>>;
+
+/// Has a store check one piece or, if there are targets, write it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PieceJob {
+    /// Has only what reading the piece needs.
+    manifest: Manifest,
+    piece: Piece,
+    ts: u64,
+    keyspaces: Option<Vec<Option<u32>>>,
+    keys: Keys,
+    targets: Vec<JobTarget>,
+}
+
+#[derive(Serialize, Deserialize)]
+struct JobTarget {
+    from: Option<u32>,
+    into: Option<u32>,
+    now_seconds: u64,
+    batch_bytes_max: usize,
 }
 
 /// What a restore would write to one keyspace.
@@ -54,10 +110,10 @@ impl<'a> Restore<'a> {
         keyspaces: Option<&'a [Keyspace]>,
         keys: &'a Keys,
     ) -> Restore<'a> {
-        let none = Restore { moment, keyspaces, keys, pieces: Vec::new() };
+        let none = Restore { moment, keyspaces, keys, steps: Vec::new(), first_damaged: u64::MAX };
         let is_needed =
             |it: &&Piece| it.files().next().is_some() && none.touches(it.space, it.bounds());
-        Restore { pieces: moment.pieces.iter().copied().filter(is_needed).collect(), ..none }
+        Restore { steps: steps_of(moment.pieces.iter().copied().filter(is_needed)), ..none }
     }
 
     /// Returns the gaps in the selected keys at `ts`.
@@ -78,44 +134,163 @@ impl<'a> Restore<'a> {
         [earlier, later]
     }
 
-    /// Reads all that [`Restore::run`] will write, and drops the pieces that are damaged.
-    pub async fn check(&mut self, meter: &Meter<'_>) -> Result<Checked<'a>> {
-        let checked = RefCell::new(Checked::default());
-        let check = async |piece: &'a Piece| {
-            let note = async |keyspace, pairs: Vec<Pair>| {
-                let mut checked = checked.borrow_mut();
-                let contents = checked.contents.entry(keyspace).or_default();
-                contents.spaces.insert(piece.space);
-                for Pair { key, value, .. } in pairs {
-                    let key_bytes = self.keys.renamed(&key).len();
-                    contents.key_bytes_max = contents.key_bytes_max.max(key_bytes);
-                    contents.pair_bytes_max = contents.pair_bytes_max.max(key_bytes + value.len());
-                }
-                Ok(())
+    /// Step 1, for the pieces after a checkpoint. [`Restore::run`] writes only those that have passed it.
+    pub async fn check(
+        &mut self,
+        from: Checkpoint,
+        workers: &Workers,
+        meter: &Meter<'_>,
+    ) -> Result<Checked<'a>> {
+        let places = from.done as usize..self.steps.len();
+        meter.begin("checking files", places.len());
+        let check = async |place: usize| {
+            let piece = self.steps[place].piece;
+            let by_store = match workers.any(place).filter(|_| bytes_of(piece) <= JOB_BYTES_MAX) {
+                Some(store) => workers.run(store, || self.job(piece, Vec::new()), meter).await,
+                None => None,
             };
-            match self.read(piece, note).await {
-                Err(error @ Error::Damaged { .. }) => {
-                    checked.borrow_mut().damaged.push((piece, error))
-                }
-                other => other?,
-            }
+            let found = match by_store {
+                Some(found) => Ok(found),
+                None => self.check_piece(piece).await,
+            };
             meter.count(piece.files().map(|file| file.stored_bytes).sum());
-            Ok(())
+            meter.step();
+            match found {
+                Ok(_) | Err(Error::Damaged { .. }) => Ok((place, found)),
+                Err(error) => Err(error),
+            }
         };
-        self.for_each_piece("checking files", meter, check).await?;
-        let mut checked = checked.into_inner();
-        let place = |piece: &'a Piece| (piece.space, &piece.start);
-        checked.damaged.sort_by_key(|(piece, _)| place(piece));
-        self.pieces.retain(|piece| {
-            checked.damaged.binary_search_by_key(&place(piece), |it| place(it.0)).is_err()
-        });
+        let results: Vec<_> = stream::iter(places)
+            .map(&check)
+            .buffer_unordered(workers.parallel())
+            .try_collect()
+            .await?;
+        let mut checked = Checked::default();
+        for (place, found) in results {
+            let step = &mut self.steps[place];
+            match found {
+                Ok(found) => step.found = found,
+                Err(error) => {
+                    checked.damaged.push((step.piece, error));
+                    self.first_damaged = self.first_damaged.min(place as u64);
+                }
+            }
+            for found in &step.found {
+                let contents = checked.contents.entry(keyspace_of(found.keyspace)).or_default();
+                contents.spaces.insert(step.piece.space);
+                contents.key_bytes_max = contents.key_bytes_max.max(found.key_bytes_max);
+                contents.pair_bytes_max = contents.pair_bytes_max.max(found.pair_bytes_max);
+            }
+        }
+        checked.damaged.sort_by_key(|(piece, _)| (piece.space, piece.start.clone()));
         Ok(checked)
     }
 
-    /// Writes the pairs of each keyspace that has a target. Returns how many it wrote.
+    /// Steps 2 and 3, for each keyspace that has a target. Returns the number of pairs, with those of the checkpoint.
     pub async fn run(
         &self,
-        targets: &BTreeMap<Keyspace, Target<'_>>,
+        targets: &Targets<'_>,
+        scheduler: &dyn Scheduler,
+        mut reached: Checkpoint,
+        workers: &Workers,
+        meter: &Meter<'_>,
+    ) -> Result<u64> {
+        let steps = self.steps.get(reached.done as usize..).unwrap_or_default();
+        meter.begin("writing pairs", steps.len());
+        for round in steps.chunk_by(|one, other| one.round() == other.round()) {
+            let starts = round.iter().filter(|step| step.starts_region);
+            scheduler
+                .split_and_scatter(starts.filter_map(|step| step.boundary(targets)).collect())
+                .await;
+            let mut writes = stream::iter(round)
+                .map(|step| self.write(step, targets, workers, meter))
+                .buffered(workers.parallel());
+            while let Some(pairs) = writes.try_next().await? {
+                reached = Checkpoint { done: reached.done + 1, pairs: reached.pairs + pairs };
+                meter.step();
+                if reached.done <= self.first_damaged {
+                    scheduler.save(reached).await;
+                }
+            }
+        }
+        workers.settle().await;
+        Ok(reached.pairs)
+    }
+
+    async fn write(
+        &self,
+        step: &Step<'_>,
+        targets: &Targets<'_>,
+        workers: &Workers,
+        meter: &Meter<'_>,
+    ) -> Result<u64> {
+        let Some(boundary) = step.boundary(targets) else { return Ok(0) };
+        let target_of = |found: &Found| {
+            let target = targets.get(&keyspace_of(found.keyspace))?;
+            Some(JobTarget {
+                from: found.keyspace,
+                into: id_of(target.client.keyspace()),
+                now_seconds: (target.now_seconds)(),
+                batch_bytes_max: batch_bytes(meter),
+            })
+        };
+        let job = || self.job(step.piece, step.found.iter().filter_map(target_of).collect());
+        if bytes_of(step.piece) <= JOB_BYTES_MAX
+            && let Some(store) = workers.leader_at(&boundary).await
+            && let Some(pairs) = workers.run(store, job, meter).await
+        {
+            return Ok(pairs);
+        }
+        self.write_piece(step.piece, targets, meter).await
+    }
+
+    fn job(&self, piece: &Piece, targets: Vec<JobTarget>) -> Job {
+        let Manifest { number, ts, since, ref cluster, .. } = *self.moment.manifest;
+        let gaps = self
+            .moment
+            .gaps()
+            .filter(|gap| gap.bounds().overlaps(&piece.bounds()))
+            .cloned()
+            .collect();
+        // One keyspace is enough to show that keys have prefixes.
+        let keyspaces =
+            cluster.keyspaces.iter().take(1).map(|(name, id)| (name.clone(), *id)).collect();
+        let cluster = About { keyspaces, ..About::default() };
+        Job::ReadPiece(Box::new(PieceJob {
+            manifest: Manifest { number, ts, since, gaps, cluster, ..Manifest::default() },
+            piece: piece.clone(),
+            ts: self.moment.ts,
+            keyspaces: self.keyspaces.map(|all| all.iter().copied().map(id_of).collect()),
+            keys: self.keys.clone(),
+            targets,
+        }))
+    }
+
+    async fn check_piece(&self, piece: &Piece) -> Result<Vec<Found>> {
+        let all = RefCell::new(Vec::new());
+        let note = async |keyspace, pairs: Vec<Pair>| {
+            let key_bytes = |pair: &Pair| {
+                pair.key.len() + self.keys.new_prefix.len() - self.keys.old_prefix.len()
+            };
+            all.borrow_mut().push(Found {
+                keyspace: id_of(keyspace),
+                first_key: pairs[0].key.clone(),
+                key_bytes_max: pairs.iter().map(key_bytes).fold(0, usize::max),
+                pair_bytes_max: pairs
+                    .iter()
+                    .map(|pair| key_bytes(pair) + pair.value.len())
+                    .fold(0, usize::max),
+            });
+            Ok(())
+        };
+        self.read(piece, note).await?;
+        Ok(all.into_inner())
+    }
+
+    async fn write_piece(
+        &self,
+        piece: &Piece,
+        targets: &Targets<'_>,
         meter: &Meter<'_>,
     ) -> Result<u64> {
         let written = Cell::new(0);
@@ -123,20 +298,8 @@ impl<'a> Restore<'a> {
             let Some(target) = targets.get(&keyspace) else { return Ok(()) };
             target.write(pairs, meter).await.map(|count| written.set(written.get() + count))
         };
-        self.for_each_piece("writing pairs", meter, async |piece| self.read(piece, &write).await)
-            .await?;
+        self.read(piece, write).await?;
         Ok(written.get())
-    }
-
-    async fn for_each_piece(
-        &self,
-        stage: &'static str,
-        meter: &Meter<'_>,
-        work: impl AsyncFn(&'a Piece) -> Result<()>,
-    ) -> Result<()> {
-        meter.begin(stage, self.pieces.len());
-        let pieces = stream::iter(&self.pieces).map(|piece| work(piece));
-        pieces.buffer_unordered(PARALLEL).map_ok(|()| meter.step()).try_collect().await
     }
 
     /// Passes the selected pairs of a piece to `take`, some at a time.
@@ -175,10 +338,95 @@ impl<'a> Restore<'a> {
                 }
                 None => (None, &key[..]),
             };
-            let pair =
-                Pair { space: piece.space, key: key.to_vec(), value: value.to_vec(), expires_at };
+            let pair = Pair { space: piece.space, key: key.to_vec(), value, expires_at };
             pairs.entry(keyspace).or_default().push(pair);
         }
         pairs
+    }
+}
+
+impl Step<'_> {
+    fn round(&self) -> usize {
+        self.region / REGIONS_TOGETHER
+    }
+
+    /// Returns where its first pair is written, if any is.
+    fn boundary(&self, targets: &Targets<'_>) -> Option<Bytes> {
+        let boundary = |found: &Found| {
+            Some(
+                targets
+                    .get(&keyspace_of(found.keyspace))?
+                    .boundary(self.piece.space, &found.first_key),
+            )
+        };
+        self.found.iter().filter_map(boundary).min()
+    }
+}
+
+impl PieceJob {
+    pub(crate) async fn run(
+        self,
+        arrived: Duration,
+        client: &Client,
+        repository: &Repository,
+        meter: &Meter<'_>,
+    ) -> Result<serde_json::Value> {
+        let moment =
+            Moment { repository, manifest: &self.manifest, ts: self.ts, pieces: Vec::new() };
+        let keyspaces = self.keyspaces.map(|all| Vec::from_iter(all.into_iter().map(keyspace_of)));
+        let restore = Restore::new(&moment, keyspaces.as_deref(), &self.keys);
+        if self.targets.is_empty() {
+            return Ok(serde_json::json!(restore.check_piece(&self.piece).await?));
+        }
+        let target = |JobTarget { from, into, now_seconds, batch_bytes_max }| {
+            let clock = client.clone();
+            let now_seconds =
+                Rc::new(move || now_seconds + (clock.carrier().now() - arrived).as_secs());
+            let target =
+                Target::new(&client.in_keyspace(keyspace_of(into)), &self.keys, now_seconds);
+            target.batch_bytes_max.set(batch_bytes_max);
+            (keyspace_of(from), target)
+        };
+        let targets = self.targets.into_iter().map(target).collect();
+        Ok(restore.write_piece(&self.piece, &targets, meter).await?.into())
+    }
+}
+
+/// Divides pieces among regions, and orders them for writing. Checkpoints of other releases count in this order too.
+fn steps_of<'a>(pieces: impl Iterator<Item = &'a Piece>) -> Vec<Step<'a>> {
+    let (mut region, mut bytes) = (0, 0);
+    let step = |piece| {
+        let starts_region = bytes >= REGION_BYTES;
+        if starts_region {
+            (region, bytes) = (region + 1, 0);
+        }
+        bytes += bytes_of(piece);
+        Step { piece, region, starts_region, found: Vec::new() }
+    };
+    let mut steps = in_turns(pieces.map(step).collect(), |step| step.region);
+    steps.sort_by_key(Step::round);
+    steps
+}
+
+fn bytes_of(piece: &Piece) -> u64 {
+    piece.files().map(|file| file.bytes).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::manifest::File;
+
+    /// With another order, a restore would skip the wrong pieces when it resumes after an upgrade.
+    #[test]
+    fn the_order_of_writing_never_changes() {
+        let layers = vec![vec![File { name: String::new(), bytes: 32 << 20, stored_bytes: 0 }]];
+        let pieces = Vec::from_iter((0..68).map(|pairs| Piece {
+            pairs,
+            layers: layers.clone(),
+            ..Piece::default()
+        }));
+        let expected = (0..64).step_by(2).chain((1..64).step_by(2)).chain([64, 66, 65, 67]);
+        assert!(steps_of(pieces.iter()).iter().map(|step| step.piece.pairs).eq(expected));
     }
 }

@@ -2,10 +2,16 @@
 //!
 //! Pairs are written as any client writes them, and get new timestamps. So the cluster can be in use, and have any
 //! number of stores. Writing a pair twice does no harm, so a write with an unknown outcome is repeated.
+//!
+//! Batches are large and sorted, so that replicas ingest them as tables (`raftstore/src/apply/ingest.rs`).
 
+use std::cell::Cell;
 use std::rc::Rc;
 
+use bytes::Bytes;
 use futures_util::TryStreamExt as _;
+use futures_util::future::LocalBoxFuture;
+use serde::{Deserialize, Serialize};
 use skerry_client::{Client, Options, Scan};
 use skerry_proto::backuppb::Space;
 use skerry_proto::codec::next_prefix;
@@ -14,10 +20,17 @@ use skerry_proto::region::KeyBounds;
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
 use crate::meter::Meter;
+use crate::range::form;
 
-/// Limits of one write. Within a region, a transaction of this size commits with a single request.
-const BATCH_BYTES: usize = 512 << 10;
-const BATCH_PAIRS: usize = 4_096;
+/// The most that one write adds to a log entry, within the default `storage.entry-size-max`. Within a region, a
+/// transaction of this size commits with a single request.
+const BATCH_BYTES: usize = 7 << 20;
+/// The same for a cluster that refuses so much.
+const SMALL_BATCH_BYTES: usize = 512 << 10;
+/// Covers a pair's commit record, and keeps a batch of tiny pairs below 60,000.
+const PAIR_OVERHEAD_BYTES: usize = 128;
+/// A new region is split off after this many bytes: by default too many to be merged, and too few to be split.
+pub(crate) const REGION_BYTES: u64 = 64 << 20;
 /// How often a write is tried. The client retries within each try.
 const TRIES: usize = 5;
 
@@ -26,13 +39,43 @@ const TRIES: usize = 5;
 pub struct Pair {
     pub space: Space,
     pub key: Vec<u8>,
-    pub value: Vec<u8>,
+    pub value: Bytes,
     /// In seconds since 1970; 0 for never.
     pub expires_at: u64,
 }
 
+impl Pair {
+    /// Estimates its part of a log entry, in which a transaction has the encoded key twice.
+    pub(crate) fn entry_bytes(&self) -> usize {
+        self.value.len() + self.key.len() * 9 / 4 + PAIR_OVERHEAD_BYTES
+    }
+}
+
+/// Returns the most [`Pair::entry_bytes`] of one write. Under a limit, that is a second's worth.
+pub(crate) fn batch_bytes(meter: &Meter<'_>) -> usize {
+    meter.bytes_per_second().clamp(SMALL_BATCH_BYTES, BATCH_BYTES)
+}
+
+/// How far a restore or an import has come.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Checkpoint {
+    /// The first pieces of a restore that are written; or the first pairs of an import, of those that never expire.
+    pub done: u64,
+    /// The pairs that these have.
+    pub pairs: u64,
+}
+
+/// What a restore or an import asks of the scheduler. A failure costs only time, and so is not returned.
+pub trait Scheduler {
+    /// Starts a region at each boundary, and spreads these regions over the stores.
+    fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()>;
+
+    /// Called after every step.
+    fn save(&self, checkpoint: Checkpoint) -> LocalBoxFuture<'_, ()>;
+}
+
 /// Which keys are taken, and what they are called afterwards. The default is all, unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keys {
     pub start: Vec<u8>,
     /// Empty for no end.
@@ -73,13 +116,25 @@ pub struct Target<'a> {
     pub(crate) client: Client,
     pub(crate) keys: &'a Keys,
     pub(crate) now_seconds: WallClock,
+    pub(crate) batch_bytes_max: Cell<usize>,
 }
 
 impl<'a> Target<'a> {
     /// Writes to the keyspace of `client`.
     pub fn new(client: &Client, keys: &'a Keys, now_seconds: WallClock) -> Target<'a> {
         let options = Options { repeat_raw_writes: true, ..client.options() };
-        Target { client: client.with_options(options), keys, now_seconds }
+        Target {
+            client: client.with_options(options),
+            keys,
+            now_seconds,
+            batch_bytes_max: BATCH_BYTES.into(),
+        }
+    }
+
+    /// Returns the region boundary at which a key is written.
+    pub(crate) fn boundary(&self, space: Space, key: &[u8]) -> Bytes {
+        let form = form(space, self.client.keyspace());
+        form.boundary(&form.wire(&self.keys.renamed(key))).into_owned().into()
     }
 
     /// Fails if the range to be written has raw or transactional pairs already.
@@ -103,19 +158,24 @@ impl<'a> Target<'a> {
         let now = (self.now_seconds)();
         pairs.retain(|pair| pair.expires_at == 0 || pair.expires_at > now);
         pairs.sort_by(|one, other| (one.space, &one.key).cmp(&(other.space, &other.key)));
-        let mut rest = &pairs[..];
-        while let Some(first) = rest.first() {
-            let (mut count, mut bytes) = (0, 0);
-            for pair in rest.iter().take(BATCH_PAIRS).take_while(|it| it.space == first.space) {
-                let size = pair.key.len() + pair.value.len();
-                if count > 0 && bytes + size > BATCH_BYTES {
-                    break;
+        for mut rest in pairs.chunk_by(|one, other| one.space == other.space) {
+            while !rest.is_empty() {
+                let bytes_max = self.batch_bytes_max.get().min(batch_bytes(meter));
+                let (batch, later) = rest.split_at(first_batch(rest, bytes_max));
+                match self.write_batch(batch[0].space, batch).await {
+                    Err(Error::Cluster(skerry_client::Error::Invalid(_)))
+                        if bytes_max > SMALL_BATCH_BYTES =>
+                    {
+                        self.batch_bytes_max.set(SMALL_BATCH_BYTES);
+                        continue;
+                    }
+                    written => written?,
                 }
-                (count, bytes) = (count + 1, bytes + size);
+                meter
+                    .spend(batch.iter().map(|it| (it.key.len() + it.value.len()) as u64).sum())
+                    .await;
+                rest = later;
             }
-            self.write_batch(first.space, &rest[..count]).await?;
-            meter.spend(bytes as u64).await;
-            rest = &rest[count..];
         }
         Ok(pairs.len() as u64)
     }
@@ -135,7 +195,7 @@ impl<'a> Target<'a> {
     }
 
     async fn commit(&self, pairs: &[Pair]) -> Result<()> {
-        let mut txn = self.client.begin().await?;
+        let mut txn = self.client.with_whole_batches().begin().await?;
         txn.put_many(pairs.iter().map(|pair| (self.keys.renamed(&pair.key), &pair.value[..])))?;
         Ok(txn.commit().await?)
     }
@@ -151,7 +211,19 @@ impl<'a> Target<'a> {
         let ttl = |at: u64| if at == 0 { 0 } else { at.saturating_sub(now).max(1) };
         let pairs = pairs
             .iter()
-            .map(|it| (self.keys.renamed(&it.key), it.value.clone(), ttl(it.expires_at)));
-        Ok(self.client.put_many_with_ttls(family, pairs).await?)
+            .map(|it| (self.keys.renamed(&it.key), it.value.to_vec(), ttl(it.expires_at)));
+        Ok(self.client.with_whole_batches().put_many_with_ttls(family, pairs).await?)
     }
+}
+
+/// Returns the number of pairs in the first of equal batches. A small last one would not be ingested.
+fn first_batch(pairs: &[Pair], bytes_max: usize) -> usize {
+    let all: usize = pairs.iter().map(Pair::entry_bytes).sum();
+    let (share, mut bytes) = (all.div_ceil(all.div_ceil(bytes_max)), 0);
+    let fits = |pair: &&Pair| {
+        let is_short = bytes < share;
+        bytes += pair.entry_bytes();
+        is_short && bytes <= bytes_max
+    };
+    pairs.iter().take_while(fits).count().max(1)
 }

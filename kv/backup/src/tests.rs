@@ -237,7 +237,7 @@ fn plain_lines_are_as_their_header_shows_them() {
         Pair {
             space: Space::Raw,
             key: "session".into(),
-            value: vec![0xff, 0],
+            value: vec![0xff, 0].into(),
             expires_at: 1_798_761_600,
         },
     ];

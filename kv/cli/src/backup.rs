@@ -1,19 +1,22 @@
 //! A running cluster as `skerry-backup` needs it. `ctl backup` and the [`schedule`] of a scheduler both use it.
 
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::{BoxFuture, LocalBoxFuture};
 use serde_json::json;
+use skerry_backup::Repository;
 use skerry_backup::create::Cluster;
+use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::About;
 use skerry_backup::target::WallClock;
 use skerry_client::grpc::{SchedulerClient, Transport};
 use skerry_client::{Client, Options};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
-use skerry_proto::types::{KeyspaceId, Ts};
+use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use skerry_raftstore::format;
 use skerry_raftstore::time::{Clock, ClusterClock, SystemClock};
 use skerry_security::Dialer;
@@ -22,6 +25,7 @@ use crate::error::{Error, Result};
 use crate::http::Http;
 
 pub(crate) mod schedule;
+pub(crate) mod worker;
 
 /// Long enough for a store to restart. A backup would rather wait than begin again.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -60,6 +64,14 @@ impl Connected {
     pub(crate) fn wall_clock(&self) -> WallClock {
         let clock = self.clock.clone();
         Rc::new(move || clock.wall_ms() / 1_000)
+    }
+
+    /// Returns the stores that write and read the files of `repository`.
+    pub(crate) async fn workers(&self, repository: &Repository) -> Result<Workers> {
+        let mut stores = self.scheduler.stores().await?;
+        stores.retain(|store| may_get_secrets(&store.address, self.scheduler.dialer().is_tls()));
+        let stores = Vec::from_iter(stores.iter().map(|store| StoreId::new(store.id)));
+        Ok(Workers::new(repository, &self.client, self.id, &stores))
     }
 
     /// Describes only the keyspaces. A cluster of API V1 has none.
@@ -155,6 +167,15 @@ impl Cluster for Connected {
     }
 }
 
+fn may_get_secrets(address: &str, is_tls: bool) -> bool {
+    is_tls || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+}
+
+/// For [`Repository::with_threads`].
+pub(crate) fn on_blocking_thread(work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+    Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
+}
+
 fn keyspace_id(keyspace: &serde_json::Value) -> Option<KeyspaceId> {
     u32::try_from(keyspace["id"].as_u64()?).ok()?.try_into().ok()
 }
@@ -172,4 +193,15 @@ pub(crate) fn time_of(ts: u64) -> String {
 pub(crate) fn ts_before(wall_ms: u64, time: Duration) -> u64 {
     let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     Ts::compose(wall_ms.saturating_sub(time_ms), 0).get()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_leave_the_machine_only_with_tls() {
+        assert!(may_get_secrets("127.0.0.1:1", false) && may_get_secrets("10.0.0.1:1", true));
+        assert!(!may_get_secrets("10.0.0.1:1", false) && !may_get_secrets("store:1", false));
+    }
 }

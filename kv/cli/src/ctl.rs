@@ -25,6 +25,7 @@ mod answering;
 mod backup;
 mod balancer;
 mod behind;
+mod checkpoint;
 mod gauge;
 mod gc;
 mod health;

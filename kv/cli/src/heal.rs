@@ -64,6 +64,9 @@ pub(crate) async fn start_store(
     if let Err(Error::Store(error)) = &started {
         raise_alarm(error);
     }
+    if let Ok(Some(node)) = &started {
+        node.run_backup_jobs(crate::backup::worker::start);
+    }
     started
 }
 

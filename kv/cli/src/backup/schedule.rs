@@ -59,7 +59,8 @@ async fn attempt(
 ) -> Result<()> {
     let cluster = Connected::to(&[address], dialer()).await?;
     // The client of an object store panics on some settings. That must not end one scheduler after the other.
-    let result = AssertUnwindSafe(back_up(schedule, &cluster, &mut status)).catch_unwind().await;
+    let result =
+        AssertUnwindSafe(back_up(schedule, &cluster, &mut status, logger)).catch_unwind().await;
     let result =
         result.unwrap_or_else(|_| Err(Error("it panicked; see the scheduler's log".to_string())));
     status.ended_ms = cluster.clock.wall_ms();
@@ -71,14 +72,23 @@ async fn attempt(
     Ok(cluster.scheduler.etcd_put(STATUS_KEY, serde_json::to_vec(&status)?.into()).await?)
 }
 
-async fn back_up(schedule: &Schedule, cluster: &Connected, status: &mut Status) -> Result<()> {
+async fn back_up(
+    schedule: &Schedule,
+    cluster: &Connected,
+    status: &mut Status,
+    logger: &Logger,
+) -> Result<()> {
     let key = schedule.key_file.as_deref().map(Key::read).transpose()?;
     let repository = Repository::open_or_create(&schedule.url)?.with_key(key);
     let meter = Meter::silent().limited(cluster.client.carrier(), schedule.bytes_per_second);
     let next_within = schedule.interval().saturating_mul(INTERVALS_KEPT);
     let verified_within = VERIFIED_WITHIN_SECONDS / schedule.interval_seconds;
     let options = Options { is_full: false, next_within, is_scheduled: true, verified_within };
-    let manifest = create(cluster, &repository, options, &meter).await?.manifest;
+    let workers = cluster.workers(&repository).await?;
+    let manifest = create(cluster, &repository, &workers, options, &meter).await?.manifest;
+    if let Some(reason) = workers.trouble() {
+        info!(logger, "the files of a backup went through the scheduler"; "because" => reason);
+    }
     if !manifest.damaged.is_empty()
         || status.last_backup.is_some_and(|(last, _)| last >= manifest.number)
     {

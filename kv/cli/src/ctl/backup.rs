@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use skerry_backup::create::{Created, Options, create};
 use skerry_backup::encryption::Key;
 use skerry_backup::expire::{Expired, expire};
+use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::Gap;
 use skerry_backup::range::describe;
 use skerry_backup::repository::folder_of;
@@ -24,7 +25,7 @@ use skerry_scheduler::backups::Schedule;
 
 use super::gauge::{MIB, size, with_gauge};
 use super::{Answer, passed_through, table, titled};
-use crate::backup::{Connected, schedule, time_of, time_of_ms, ts_before};
+use crate::backup::{Connected, on_blocking_thread, schedule, time_of, time_of_ms, ts_before};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
@@ -113,7 +114,7 @@ impl Place {
     }
 
     fn open(&self) -> Result<Repository> {
-        Ok(Repository::open(&self.url)?.with_key(self.key()?))
+        Ok(Repository::open(&self.url)?.with_key(self.key()?).with_threads(on_blocking_thread))
     }
 }
 
@@ -184,13 +185,18 @@ async fn make(
     options: Options,
     is_json: bool,
 ) -> Result<Answer> {
-    let (repository, began) =
-        (Repository::open_or_create(&place.url)?.with_key(place.key()?), SystemClock.monotonic());
+    let (repository, began) = (
+        Repository::open_or_create(&place.url)?
+            .with_key(place.key()?)
+            .with_threads(on_blocking_thread),
+        SystemClock.monotonic(),
+    );
+    let workers = cluster.workers(&repository).await?;
     let created = with_gauge(is_json, async |meter| {
         let meter = meter.limited(cluster.client.carrier(), rate.bytes_per_second());
-        create(cluster, &repository, options, &meter).await
+        create(cluster, &repository, &workers, options, &meter).await
     });
-    let Created { manifest, is_resumed, new_bytes, raw_pause } = created.await?;
+    let Created { manifest, is_resumed, read_bytes, new_bytes, raw_pause } = created.await?;
     let (seconds, pause_ms) =
         ((SystemClock.monotonic() - began).as_secs_f64(), raw_pause.as_secs_f64() * 1e3);
     let Answer { mut text, mut json } = described(&manifest);
@@ -211,8 +217,18 @@ async fn make(
                  transactional pairs were read in full. --next-within keeps the versions.\n";
     }
     (json["new_bytes"], json["raw_pause_ms"]) = (new_bytes.into(), pause_ms.into());
+    json["read_bytes"] = read_bytes.into();
     (json["seconds"], json["resumed"]) = (seconds.into(), is_resumed.into());
-    Ok(Answer { text, json })
+    Ok(with_jobs(Answer { text, json }, &workers))
+}
+
+/// Adds what the stores have done themselves.
+fn with_jobs(Answer { mut text, mut json }: Answer, workers: &Workers) -> Answer {
+    text.extend(
+        workers.trouble().map(|reason| format!("Files went through this machine ({reason}).\n")),
+    );
+    (json["store_jobs"], json["store_trouble"]) = (workers.done().into(), workers.trouble().into());
+    Answer { text, json }
 }
 
 fn stored_bytes(manifest: &Manifest) -> u64 {

@@ -37,6 +37,12 @@ pub(super) struct Destination {
     /// Write even if there are keys already; those that are not overwritten stay
     #[arg(long)]
     pub(super) overwrite: bool,
+    /// Go on where the same command was interrupted
+    #[arg(long, conflicts_with = "restart")]
+    pub(super) resume: bool,
+    /// Forget that the same command was interrupted, and begin again
+    #[arg(long)]
+    pub(super) restart: bool,
 }
 
 impl Selection {

@@ -19,6 +19,7 @@ use skerry_proto::region::KeyBounds;
 use skerry_security::Dialer;
 
 use super::Answer;
+use super::checkpoint::Run;
 use super::gauge::with_gauge;
 use super::selection::{Destination, Selection};
 use crate::backup::{Connected, time_of};
@@ -75,26 +76,14 @@ pub(super) async fn import(
     let Import { source, kinds, source_certs, selection, destination } = arguments;
     let (cluster, keys) =
         (Connected::to(schedulers, dialer()).await?, selection.keys_into(&destination));
+    // The kinds decide which pairs a checkpoint counts.
+    let name = match source.contains("://") {
+        true => format!("{source} {:?}", [kinds.txn, kinds.raw, kinds.no_ttl]),
+        false => source.clone(),
+    };
+    let run = Run::find(&cluster, &name, &selection, &destination).await?;
     let copy = async |source: &dyn Source, has_kind: [bool; 2]| {
-        let name = destination
-            .into_keyspace
-            .as_ref()
-            .or(selection.keyspace.as_ref().filter(|_| cluster.client.keyspace().is_some()));
-        let target = Target::new(
-            &cluster.writing_to(name.map(String::as_str)).await?,
-            &keys,
-            cluster.wall_clock(),
-        );
-        for are_raw in [false, true]
-            .into_iter()
-            .filter(|it| has_kind[usize::from(*it)] && !destination.overwrite)
-        {
-            target.check_empty(are_raw).await?;
-        }
-        let copied = with_gauge(is_json, async |meter| {
-            import::import(source, &target, &limited(meter, &cluster, &selection)).await
-        });
-        Result::Ok(copied.await?)
+        copy(&run, source, has_kind, &selection, &destination, is_json).await
     };
     let pairs = match source.strip_prefix("tikv://") {
         None if kinds.raw || kinds.txn || selection.keyspace.is_some() => {
@@ -128,6 +117,45 @@ pub(super) async fn import(
     };
     let text = format!("imported {pairs} pairs, and found them equal to the source\n");
     Ok(Answer { text, json: json!({ "pairs": pairs }) })
+}
+
+async fn copy(
+    run: &Run<'_>,
+    source: &dyn Source,
+    has_kind: [bool; 2],
+    selection: &Selection,
+    destination: &Destination,
+    is_json: bool,
+) -> Result<u64> {
+    let (cluster, keys) = (run.cluster, selection.keys_into(destination));
+    let name = destination
+        .into_keyspace
+        .as_ref()
+        .or(selection.keyspace.as_ref().filter(|_| cluster.client.keyspace().is_some()));
+    let target = Target::new(
+        &cluster.writing_to(name.map(String::as_str)).await?,
+        &keys,
+        cluster.wall_clock(),
+    );
+    for are_raw in [false, true]
+        .into_iter()
+        .filter(|it| has_kind[usize::from(*it)] && !destination.overwrite && !destination.resume)
+    {
+        target.check_empty(are_raw).await?;
+    }
+    run.begin(None).await?;
+    let copied = with_gauge(is_json, async |meter| {
+        import::import(source, &target, run, run.checkpoint(), &limited(meter, cluster, selection))
+            .await
+    });
+    match copied.await {
+        // Resuming would not mend a copy that differs.
+        ended @ (Ok(_) | Err(skerry_backup::Error::Refused(_))) => {
+            run.end().await?;
+            Ok(ended?)
+        }
+        Err(error) => Err(run.interrupted(&error, "--overwrite")),
+    }
 }
 
 /// Returns whether a file has transactional pairs, and raw ones. A bad line is found before anything is written.

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
 use skerry_backup::create::{Cluster, Created, Options, create};
 use skerry_backup::expire::expire;
+use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::{About, is_raw};
 use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
 use skerry_proto::backuppb::Record;
@@ -108,7 +109,8 @@ async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
             lose_file(app, &repository).await?;
         }
         let began = app.link.shared.time.get();
-        let created = create(&cluster, &repository, options, &Meter::silent()).await;
+        let created =
+            create(&cluster, &repository, &Workers::default(), options, &Meter::silent()).await;
         note_attempt(app, &repository, created.as_ref().err()).await;
         let created = created?;
         count(app, &created);

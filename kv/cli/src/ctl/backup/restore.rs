@@ -6,19 +6,22 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use clap::Args;
 use serde_json::json;
-use skerry_backup::manifest::{Gap, KeyspaceSettings, is_raw};
+use skerry_backup::jobs::Workers;
+use skerry_backup::manifest::{About, Gap, KeyspaceSettings, is_raw};
 use skerry_backup::moment::backup_for;
 use skerry_backup::range::{Keyspace, describe};
 use skerry_backup::restore::{Checked, Contents, PREFIX_BYTES, Restore};
-use skerry_backup::target::{Keys, Target};
+use skerry_backup::target::{Checkpoint, Keys, Target};
 use skerry_backup::{Manifest, Meter, Moment, Repository};
+use skerry_client::Client;
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::time::{Clock, SystemClock};
 
-use super::{Place, keys_of, some_of};
+use super::{Place, keys_of, some_of, with_jobs};
 use crate::backup::{Connected, time_of, ts_before};
 use crate::ctl::Answer;
+use crate::ctl::checkpoint::Run;
 use crate::ctl::gauge::with_gauge;
 use crate::ctl::selection::{Destination, Selection};
 use crate::error::{Error, Result};
@@ -87,19 +90,17 @@ pub(super) async fn run(
     is_json: bool,
 ) -> Result<Answer> {
     let repository = arguments.place.open()?;
-    let (manifest, ts) = match arguments.at {
-        Some(at) => find(&repository, at).await?,
-        None => {
-            let manifest = repository.find(arguments.backup).await?;
-            let ts = manifest.ts;
-            (manifest, ts)
-        }
-    };
-    let (moment, began) = (Moment::new(&repository, &manifest, ts)?, SystemClock.monotonic());
     let cluster = Connected::to(schedulers, dialer()).await?;
+    let run =
+        Run::find(&cluster, repository.location(), &arguments.selection, &arguments.destination)
+            .await?;
+    let (manifest, ts) =
+        choose(&repository, &arguments, run.resumed.and_then(|it| it.moment)).await?;
+    let (moment, began) = (Moment::new(&repository, &manifest, ts)?, SystemClock.monotonic());
+    let workers = cluster.workers(&repository).await?;
     let written = with_gauge(is_json, async |meter| {
         let meter = meter.limited(cluster.client.carrier(), arguments.selection.bytes_per_second());
-        restore(&cluster, &moment, &arguments, &meter).await
+        restore(&run, &workers, &moment, &arguments, &meter).await
     });
     let Restored { pairs, left_out, notes } = written.await?;
     let seconds = (SystemClock.monotonic() - began).as_secs_f64();
@@ -119,16 +120,40 @@ pub(super) async fn run(
         "pairs": pairs, "ts": ts, "backup": manifest.number, "raw_backup": raw_backup, "seconds": seconds,
         "left_out": left_out, "notes": notes,
     });
-    Ok(Answer { text, json })
+    Ok(with_jobs(Answer { text, json }, &workers))
+}
+
+/// Returns the backup and the timestamp to restore. A restore that resumes keeps to those that it began with.
+async fn choose(
+    repository: &Repository,
+    arguments: &Arguments,
+    resumed: Option<(u64, u64)>,
+) -> Result<(Manifest, u64)> {
+    let (manifest, ts) = match (arguments.at, arguments.backup, resumed) {
+        (Some(at), ..) => find(repository, at).await?,
+        (None, None, Some((number, ts))) => (repository.find(Some(number)).await?, ts),
+        (None, number, _) => {
+            let manifest = repository.find(number).await?;
+            let ts = manifest.ts;
+            (manifest, ts)
+        }
+    };
+    match resumed.filter(|began| *began != (manifest.number, ts)) {
+        Some((number, ts)) => Err(Error(format!(
+            "the interrupted restore is of backup {number} at timestamp {ts}; --resume cannot change that"
+        ))),
+        None => Ok((manifest, ts)),
+    }
 }
 
 async fn restore(
-    cluster: &Connected,
+    run: &Run<'_>,
+    workers: &Workers,
     moment: &Moment<'_>,
     arguments: &Arguments,
     meter: &Meter<'_>,
 ) -> Result<Restored> {
-    let Arguments { selection, destination, .. } = arguments;
+    let (Arguments { selection, destination, .. }, cluster) = (arguments, run.cluster);
     let (manifest, keys) = (moment.manifest, selection.keys_into(destination));
     let names =
         target_names(manifest, selection, destination, cluster.client.keyspace().is_some())?;
@@ -136,14 +161,19 @@ async fn restore(
     let keyspaces = Vec::from_iter(names.keys().copied());
     let mut restore = Restore::new(moment, (!is_whole).then_some(&keyspaces), &keys);
     let mut restored = Restored::default();
+    let from = run.checkpoint();
     let contents =
-        check_backup(&mut restore, moment, arguments, &mut restored.left_out, meter).await?;
+        check_backup(&mut restore, from, workers, moment, arguments, &mut restored.left_out, meter)
+            .await?;
 
     let existing = cluster.keyspaces().await?;
     for (keyspace, (_, name)) in &names {
         let Some(contents) = contents.get(keyspace) else { continue };
         check_fit(cluster, contents).await?;
-        if !destination.overwrite && name.is_none_or(|name| existing.keyspaces.contains_key(name)) {
+        if !destination.overwrite
+            && !destination.resume
+            && name.is_none_or(|name| existing.keyspaces.contains_key(name))
+        {
             let target =
                 Target::new(&cluster.writing_to(*name).await?, &keys, cluster.wall_clock());
             for space in &contents.spaces {
@@ -157,7 +187,39 @@ async fn restore(
     if is_successor {
         succeed(cluster, manifest).await?;
     }
-    let mut targets = BTreeMap::new();
+    let clients = restore_keyspaces(
+        cluster,
+        manifest,
+        arguments,
+        names,
+        &existing,
+        is_successor,
+        &mut restored.notes,
+    )
+    .await?;
+    let targets = clients
+        .iter()
+        .map(|(keyspace, client)| (*keyspace, Target::new(client, &keys, cluster.wall_clock())))
+        .collect();
+    run.begin(Some((manifest.number, moment.ts))).await?;
+    let written = restore.run(&targets, run, from, workers, meter).await;
+    restored.pairs = written
+        .map_err(|error| run.interrupted(&error, &format!("--overwrite --at {}", moment.ts)))?;
+    run.end().await?;
+    Ok(restored)
+}
+
+/// Returns a client for each keyspace whose pairs are to be written.
+async fn restore_keyspaces(
+    cluster: &Connected,
+    manifest: &Manifest,
+    Arguments { selection, destination, .. }: &Arguments,
+    names: BTreeMap<Keyspace, Names<'_>>,
+    existing: &About,
+    is_successor: bool,
+    notes: &mut Vec<String>,
+) -> Result<BTreeMap<Keyspace, Client>> {
+    let mut clients = BTreeMap::new();
     for (keyspace, (source, name)) in names {
         let settings = source.and_then(|it| manifest.cluster.keyspace_settings.get(it));
         if let Some((name, settings)) = name.zip(settings) {
@@ -169,33 +231,24 @@ async fn restore(
             let wanted =
                 KeyspaceSettings { state: state.to_string(), config: settings.config.clone() };
             let found = existing.keyspace_settings.get(name);
-            restored
-                .notes
-                .extend(restore_keyspace(cluster, name, wanted, found, is_successor).await?);
+            notes.extend(restore_keyspace(cluster, name, wanted, found, is_successor).await?);
             if is_archived && !is_revived {
-                restored.notes.push(format!(
+                notes.push(format!(
                     "Keyspace {name} was {state}, so only --keyspace restores its pairs."
                 ));
                 continue;
             }
         }
-        targets.insert(
-            keyspace,
-            Target::new(&cluster.writing_to(name).await?, &keys, cluster.wall_clock()),
-        );
+        clients.insert(keyspace, cluster.writing_to(name).await?);
     }
-    restored.pairs = restore.run(&targets, meter).await.map_err(|error| {
-        Error(format!(
-            "{error}; a part is restored, so run the command again with --overwrite --at {}",
-            moment.ts
-        ))
-    })?;
-    Ok(restored)
+    Ok(clients)
 }
 
 /// Checks that the backup has all the selected keys, or lists in `left_out` those that may be skipped.
 async fn check_backup(
     restore: &mut Restore<'_>,
+    from: Checkpoint,
+    workers: &Workers,
     moment: &Moment<'_>,
     arguments: &Arguments,
     left_out: &mut Vec<String>,
@@ -217,7 +270,7 @@ async fn check_backup(
             some_of(left_out.drain(..))
         )));
     }
-    let Checked { contents, damaged } = restore.check(meter).await?;
+    let Checked { contents, damaged } = restore.check(from, workers, meter).await?;
     let mut damaged = Vec::from_iter(damaged.iter().map(|(piece, error)| {
         format!("{}, because {error}", describe(piece.space, piece.bounds(), about))
     }));

@@ -1,0 +1,125 @@
+//! What a store needs to open a repository in an object store. [`crate::jobs`] sends it with every job.
+//!
+//! **Invariant.** It makes a store use nothing of its own: no folder, no file of credentials, and not its machine's
+//! role. Otherwise a caller could send those to an endpoint of its choice.
+
+use bytes::Bytes;
+use object_store::aws::AmazonS3ConfigKey;
+use object_store::azure::AzureConfigKey;
+use object_store::gcp::GoogleConfigKey;
+use serde::{Deserialize, Serialize};
+
+use crate::encryption::Key;
+use crate::error::{Error, Result};
+use crate::repository::{Repository, variables};
+
+/// The rules for one kind of object store.
+struct Scheme {
+    prefix: &'static str,
+    /// The variable that holds the credentials, and the others that may be sent.
+    secret: &'static str,
+    others: &'static [&'static str],
+    /// Whether its client reads the variable of this lower-case name.
+    reads: fn(&str) -> bool,
+}
+
+const SCHEMES: [Scheme; 3] = [
+    Scheme {
+        prefix: "s3://",
+        secret: "AWS_SECRET_ACCESS_KEY",
+        others: &[
+            "AWS_ACCESS_KEY_ID",
+            "AWS_SESSION_TOKEN",
+            "AWS_REGION",
+            "AWS_DEFAULT_REGION",
+            "AWS_ENDPOINT",
+            "AWS_ENDPOINT_URL",
+            "AWS_ALLOW_HTTP",
+            "AWS_VIRTUAL_HOSTED_STYLE_REQUEST",
+            "AWS_SERVER_SIDE_ENCRYPTION",
+            "AWS_SSE_KMS_KEY_ID",
+        ],
+        reads: |name| name.parse::<AmazonS3ConfigKey>().is_ok(),
+    },
+    Scheme {
+        prefix: "gs://",
+        secret: "GOOGLE_SERVICE_ACCOUNT_KEY",
+        others: &[],
+        reads: |name| name.parse::<GoogleConfigKey>().is_ok(),
+    },
+    Scheme {
+        prefix: "az://",
+        secret: "AZURE_STORAGE_ACCOUNT_KEY",
+        others: &["AZURE_STORAGE_ACCOUNT_NAME"],
+        reads: |name| name.parse::<AzureConfigKey>().is_ok(),
+    },
+];
+
+/// It has no `Debug`, so that it cannot be logged.
+#[derive(Serialize, Deserialize)]
+struct Access {
+    location: String,
+    variables: Vec<(String, String)>,
+    key: Option<Vec<u8>>,
+}
+
+impl Access {
+    /// Drops the variables that have no effect, and checks the invariant.
+    fn checked(mut self) -> Result<Access, String> {
+        let scheme = SCHEMES
+            .iter()
+            .find(|it| self.location.starts_with(it.prefix))
+            .ok_or("stores take only s3://, gs:// and az://")?;
+        self.variables.retain(|(name, _)| (scheme.reads)(&name.to_ascii_lowercase()));
+        let mut names = self.variables.iter().map(|(name, _)| name.as_str());
+        if let Some(name) =
+            names.clone().find(|name| *name != scheme.secret && !scheme.others.contains(name))
+        {
+            return Err(format!("stores do not take {name}"));
+        }
+        match names.any(|name| name == scheme.secret) {
+            true => Ok(self),
+            false => Err(format!("stores need {}", scheme.secret)),
+        }
+    }
+}
+
+/// Returns the access that this process has to `repository`, or why stores cannot have it.
+pub(crate) fn encode(repository: &Repository) -> Result<Bytes, String> {
+    let access = Access {
+        location: repository.location().to_string(),
+        variables: variables().collect(),
+        key: repository.key.as_ref().map(|key| key.text.clone()),
+    };
+    Ok(serde_json::to_vec(&access.checked()?).expect("it has no maps").into())
+}
+
+/// Opens the repository that a job names.
+pub fn open(access: &[u8]) -> Result<Repository> {
+    // A parser's error may quote a secret.
+    let malformed = || Error::Refused("the access to the backups is malformed".to_string());
+    let access: Access = serde_json::from_slice(access).map_err(|_| malformed())?;
+    let Access { location, variables, key } = access.checked().map_err(Error::Refused)?;
+    let key = key.map(Key::parse).transpose().map_err(|_| malformed())?;
+    Ok(Repository::open_with(&location, variables)?.with_key(key))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_lends_neither_its_files_nor_its_role() {
+        let refusal = |location: &str, names: &[&str]| {
+            let variables = names.iter().map(|name| (name.to_string(), "x".to_string())).collect();
+            let access = Access { location: location.to_string(), variables, key: None };
+            open(&serde_json::to_vec(&access).unwrap()).err().expect("it is refused").to_string()
+        };
+        let secret = "AWS_SECRET_ACCESS_KEY";
+        assert!(refusal("file:///", &[secret]).contains("only s3://"));
+        assert!(refusal("s3://bucket", &["AWS_REGION", "AWS_PAGER"]).contains(secret));
+        assert!(
+            refusal("s3://bucket", &[secret, "aws_web_identity_token_file"]).contains("token_file")
+        );
+    }
+}

@@ -1,0 +1,233 @@
+//! Has stores write and read the files in an object store, so that the data does not pass through one machine.
+//!
+//! 1. The tool divides its work into *jobs*: write one file, check one piece, or restore one piece.
+//! 2. It sends each to the store that leads its keys, with the [`access`] to the repository.
+//! 3. The store runs the code that the tool would ([`serve`]), as a client of its own cluster. So leaders may move
+//!    meanwhile, and quotas hold.
+//! 4. If that fails for any reason, the tool runs the job itself. It then spares that store for a while.
+//!
+//! **Invariants.**
+//!
+//! 1. A job may run twice. Only the tool writes manifests, so a file whose response was lost is merely spare.
+//! 2. A restore does not end while a job of it may still write ([`Workers::settle`]).
+//!
+//! What it does not do: it sends no job about a folder, which must stay whole on one machine.
+
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use skerry_client::Client;
+use skerry_proto::backuppb::JobRequest;
+use skerry_proto::kvrpcpb::Context;
+use skerry_proto::types::StoreId;
+
+use crate::access;
+use crate::error::{Error, Result};
+use crate::manifest::{FORMAT, File};
+use crate::meter::Meter;
+use crate::pages::Pages;
+use crate::range::keyspace_of;
+use crate::repository::{Repository, folder_of};
+use crate::restore::PieceJob;
+
+/// The jobs that one store runs at once. Each holds a few files in memory.
+pub const STORE_JOBS_MAX: usize = 4;
+/// A store stops a job this long after it has arrived, and the tool waits a little longer.
+pub const JOB_TIMEOUT: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(35);
+/// For how long a store gets no job after it has failed one.
+const SPARED_FOR: Duration = Duration::from_secs(300);
+/// The most jobs in flight, and those that the tool runs at once if there are no stores for them.
+const PARALLEL_MAX: usize = 64;
+const PARALLEL_MIN: usize = 6;
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Job {
+    /// See [`Pages::next_file`].
+    WriteFile {
+        pages: Vec<u8>,
+        keyspace: Option<u32>,
+        ts: u64,
+        holders: Vec<(Vec<u8>, u64)>,
+    },
+    ReadPiece(Box<PieceJob>),
+}
+
+/// The stores that take the jobs of one command. By default there are none.
+#[derive(Default)]
+pub struct Workers {
+    cluster: Option<(Client, JobRequest)>,
+    /// Each with the time until which it is spared.
+    stores: RefCell<BTreeMap<StoreId, Duration>>,
+    /// The stores of which a file was found in the repository.
+    proven: RefCell<BTreeSet<StoreId>>,
+    /// Until then a job whose response was lost may be running.
+    unsettled_until: Cell<Duration>,
+    done: Cell<u64>,
+    trouble: RefCell<Option<String>>,
+}
+
+impl Workers {
+    /// `stores` are those to which secrets may be sent.
+    pub fn new(
+        repository: &Repository,
+        client: &Client,
+        cluster_id: u64,
+        stores: &[StoreId],
+    ) -> Workers {
+        let without =
+            |trouble: Option<String>| Workers { trouble: trouble.into(), ..Workers::default() };
+        let access = match access::encode(repository) {
+            _ if folder_of(repository.location()).is_some() => return without(None),
+            _ if stores.is_empty() => {
+                return without(Some("credentials go to other machines only with TLS".to_string()));
+            }
+            Err(reason) => return without(Some(reason)),
+            Ok(access) => access,
+        };
+        let request = JobRequest {
+            context: Some(Context { cluster_id, ..Context::default() }),
+            access,
+            job: Bytes::new(),
+        };
+        let stores = RefCell::new(stores.iter().map(|store| (*store, Duration::ZERO)).collect());
+        Workers { cluster: Some((client.clone(), request)), stores, ..Workers::default() }
+    }
+
+    /// Returns the number of jobs that stores have done.
+    pub fn done(&self) -> u64 {
+        self.done.get()
+    }
+
+    /// Returns why files of an object store went through this process, if any did.
+    pub fn trouble(&self) -> Option<String> {
+        self.trouble.borrow().clone()
+    }
+
+    pub(crate) fn parallel(&self) -> usize {
+        (STORE_JOBS_MAX * self.stores.borrow().len()).clamp(PARALLEL_MIN, PARALLEL_MAX)
+    }
+
+    /// Returns the stores in turn.
+    pub(crate) fn any(&self, turn: usize) -> Option<StoreId> {
+        let stores = self.stores.borrow();
+        stores.keys().nth(turn.checked_rem(stores.len())?).copied()
+    }
+
+    pub(crate) async fn leader_at(&self, boundary: &[u8]) -> Option<StoreId> {
+        let found = self.cluster.as_ref()?.0.carrier().region(boundary).await;
+        Some(found.ok()?.1?.store())
+    }
+
+    /// Returns the output of a job, or `None` if the caller must run it.
+    pub(crate) async fn run<T: DeserializeOwned>(
+        &self,
+        store: StoreId,
+        job: impl FnOnce() -> Job,
+        meter: &Meter<'_>,
+    ) -> Option<T> {
+        let (client, request) = self.cluster.as_ref()?;
+        let now = client.carrier().now();
+        if *self.stores.borrow().get(&store)? > now {
+            return None;
+        }
+        let job = serde_json::to_vec(&(FORMAT, job())).expect("its maps have text as keys").into();
+        let output = match client
+            .run_backup_job(store, JobRequest { job, ..request.clone() }, RESPONSE_TIMEOUT)
+            .await
+        {
+            Ok(response) if response.error.is_empty() => {
+                serde_json::from_slice(&response.output).map_err(|error| error.to_string())
+            }
+            Ok(response) => Err(response.error),
+            Err(error) => {
+                if let skerry_client::Error::Unknown(_) = error {
+                    self.unsettled_until.update(|until| until.max(now + RESPONSE_TIMEOUT));
+                }
+                Err(error.to_string())
+            }
+        };
+        let (output, bytes): (T, u64) = output.map_err(|reason| self.spare(store, &reason)).ok()?;
+        self.done.update(|done| done + 1);
+        meter.spend(bytes).await;
+        Some(output)
+    }
+
+    /// Reads back the first file of each store: from there, the endpoint's name may lead to another object store.
+    pub(crate) async fn has_written(
+        &self,
+        store: StoreId,
+        file: Option<&File>,
+        repository: &Repository,
+    ) -> bool {
+        let Some(file) = file.filter(|_| !self.proven.borrow().contains(&store)) else {
+            return true;
+        };
+        let found = repository.checked(file).await;
+        match &found {
+            Ok(_) => _ = self.proven.borrow_mut().insert(store),
+            Err(error) => self.spare(store, &error.to_string()),
+        }
+        found.is_ok()
+    }
+
+    /// Waits until the jobs whose responses were lost have ended.
+    pub async fn settle(&self) {
+        if let Some((client, _)) = &self.cluster {
+            client
+                .carrier()
+                .sleep(self.unsettled_until.get().saturating_sub(client.carrier().now()))
+                .await;
+        }
+    }
+
+    fn spare(&self, store: StoreId, reason: &str) {
+        let now = self.cluster.as_ref().map(|(client, _)| client.carrier().now());
+        self.stores.borrow_mut().insert(store, now.unwrap_or_default() + SPARED_FOR);
+        self.trouble.borrow_mut().get_or_insert_with(|| format!("store {}: {reason}", store.get()));
+    }
+}
+
+/// Orders work so that its groups take turns.
+pub(crate) fn in_turns<T, G: Ord>(work: Vec<T>, group_of: impl Fn(&T) -> G) -> Vec<T> {
+    let mut counts = BTreeMap::new();
+    let with_turn =
+        |it| (*counts.entry(group_of(&it)).and_modify(|count| *count += 1).or_insert(0_usize), it);
+    let mut work = Vec::from_iter(work.into_iter().map(with_turn));
+    work.sort_by_key(|(turn, _)| *turn);
+    work.into_iter().map(|(_, it)| it).collect()
+}
+
+/// Step 3: runs a job that has `arrived` at a store, by the clock of `client`. Returns its output.
+pub async fn serve(
+    job: &[u8],
+    arrived: Duration,
+    client: &Client,
+    repository: &Repository,
+) -> Result<Bytes> {
+    let unknown = || Error::Refused("the job is of another release".to_string());
+    let Ok((FORMAT, job)) = serde_json::from_slice(job) else { return Err(unknown()) };
+    let meter = Meter::silent();
+    let output = match job {
+        Job::WriteFile { pages, keyspace, ts, holders } => {
+            let mut pages = Pages::decode(&pages[..]).map_err(|_| unknown())?;
+            let file = pages
+                .next_file(
+                    &client.in_keyspace(keyspace_of(keyspace)),
+                    repository,
+                    ts,
+                    &holders,
+                    &meter,
+                )
+                .await?;
+            serde_json::json!((pages.encode_to_vec(), file))
+        }
+        Job::ReadPiece(job) => job.run(arrived, client, repository, &meter).await?,
+    };
+    Ok(serde_json::json!((output, meter.spent())).to_string().into())
+}

@@ -1,0 +1,87 @@
+//! A store's side of [`skerry_backup::jobs`]: runs each job on a blocking thread, a few at a time.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX, serve};
+use skerry_backup::{Repository, access};
+use skerry_client::grpc::{Grpc, SchedulerClient, Transport};
+use skerry_client::{Client, Options};
+use skerry_kv::server::kv_service::BackupWorker;
+use skerry_proto::backuppb::{JobRequest, JobResponse};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, oneshot};
+
+use super::ATTEMPT_TIMEOUT;
+use crate::error::{Error, Result};
+
+/// A repository, with its secrets, stays in memory for this long after a job, so that the next has its connections.
+const KEPT_FOR: Duration = Duration::from_secs(5);
+
+struct Worker {
+    client: Client,
+    turns: Arc<Semaphore>,
+    /// The last job's access and repository.
+    last: Mutex<Weak<(Bytes, Repository)>>,
+}
+
+pub(crate) fn start(scheduler: Arc<SchedulerClient>) -> BackupWorker {
+    let client = Client::new(Arc::new(Grpc::new(scheduler, Transport::CALLS)), None);
+    let client =
+        client.with_options(Options { attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() });
+    let worker = Arc::new(Worker {
+        client,
+        turns: Semaphore::new(STORE_JOBS_MAX).into(),
+        last: Mutex::default(),
+    });
+    Box::new(move |request| {
+        let job = tokio::time::timeout(JOB_TIMEOUT, Arc::clone(&worker).run(request));
+        Box::pin(async {
+            match job.await.unwrap_or_else(|_| Err(Error("the job has taken too long".to_string())))
+            {
+                Ok(output) => JobResponse { output, ..Default::default() },
+                Err(Error(error)) => JobResponse { error, ..Default::default() },
+            }
+        })
+    })
+}
+
+impl Worker {
+    async fn run(self: Arc<Self>, request: JobRequest) -> Result<Bytes> {
+        let arrived = self.client.carrier().now();
+        let turn = Arc::clone(&self.turns).acquire_owned().await;
+        let (mut sender, receiver) = oneshot::channel();
+        tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            let job = async {
+                let opened = self.open(request.access)?;
+                let output = serve(&request.job, arrived, &self.client, &opened.1).await;
+                tokio::spawn(async move {
+                    tokio::time::sleep(KEPT_FOR).await;
+                    drop(opened);
+                });
+                Ok(output?)
+            };
+            Handle::current().block_on(async {
+                tokio::select! {
+                    biased;
+                    () = sender.closed() => {}
+                    output = job => drop(sender.send(output)),
+                }
+            });
+        });
+        // The client of an object store panics on some settings.
+        receiver.await.map_err(|_| Error("the job has panicked".to_string()))?
+    }
+
+    fn open(&self, access: Bytes) -> Result<Arc<(Bytes, Repository)>> {
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(opened) = last.upgrade().filter(|opened| opened.0 == access) {
+            return Ok(opened);
+        }
+        let opened = Arc::new((access.clone(), access::open(&access)?));
+        *last = Arc::downgrade(&opened);
+        Ok(opened)
+    }
+}
