@@ -133,7 +133,8 @@ impl State {
     ) -> (u16, Vec<u8>) {
         let is_signed =
             headers.get("authorization").is_some_and(|it| it.starts_with("AWS4-HMAC-SHA256"));
-        let Some(key) = path.strip_prefix(&format!("/{BUCKET}")).filter(|_| is_signed) else {
+        // A client that takes this server for a proxy sends a whole URL.
+        let Some((_, key)) = path.split_once(&format!("/{BUCKET}")).filter(|_| is_signed) else {
             return (403, b"<Error><Code>AccessDenied</Code></Error>".to_vec());
         };
         let key = key.trim_start_matches('/').to_string();

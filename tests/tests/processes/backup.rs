@@ -1,5 +1,7 @@
 //! Backups, restores, imports and exports of real clusters, through `skerry ctl`. This file has what the stories share.
 
+mod bulk;
+mod incremental;
 mod load;
 mod mishaps;
 mod moments;
@@ -97,4 +99,11 @@ async fn fill(client: &Client, count: u64) {
             .await
             .expect("a commit");
     }
+}
+
+/// Writes `count` raw pairs of 4,000 bytes.
+async fn fill_raw(client: &Client, count: usize) {
+    let pairs =
+        (0..count).map(|number| (format!("key-{number:05}"), format!("{number:05}").repeat(800)));
+    client.put_many(pairs).await.expect("a put");
 }

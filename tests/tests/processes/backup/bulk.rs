@@ -1,0 +1,153 @@
+//! Restores and imports of some size: they split, ingest and resume. And stores that move the files themselves.
+
+use skerry_proto::etcdserverpb::RangeRequest;
+use skerry_proto::etcdserverpb::kv_client::KvClient;
+use skerry_tests::client::{self, http};
+use skerry_tests::s3::{BUCKET, S3};
+use skerry_tests::wait::until;
+
+use super::*;
+
+fn ingested_tables(process: &Process) -> u64 {
+    let metrics = http(process.addresses().status, "GET", "/metrics").1;
+    let line = metrics.lines().find_map(|line| line.strip_prefix("skerry_ingested_tables_total "));
+    line.expect("it is exported").parse().expect("a count")
+}
+
+/// Runs a command slowly, and kills it once it has saved some progress.
+fn interrupt(at: SocketAddr, words: &str) {
+    let process = command(at, &format!("{words} --rate 1")).start_until("");
+    let saved = async || {
+        let request = RangeRequest {
+            key: "/skerry/restore/".into(),
+            range_end: "/skerry/restore0".into(),
+            ..Default::default()
+        };
+        let pair =
+            KvClient::new(client::channel(at)).range(request).await.ok()?.into_inner().kvs.pop()?;
+        serde_json::from_slice::<Value>(&pair.value).ok()?["checkpoint"]["done"]
+            .as_u64()
+            .filter(|done| *done > 0)
+    };
+    tokio::task::block_in_place(|| {
+        until("it has a checkpoint", || tokio::runtime::Handle::current().block_on(saved()))
+    });
+    process.kill();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
+    let ground = Ground::new();
+    let ((_source, from), folder) = (cluster(&ground, "source"), place(&ground, "backups"));
+    let client = connect(from).await;
+    fill_raw(&client, 20_000).await;
+    fill(&client, 3_000).await;
+    run(from, &format!("backup create {folder} --rate 0"));
+    let expected = (raw_pairs(&client).await, txn_pairs(&client).await);
+    for (name, words) in [
+        ("restored", format!("backup restore {folder}")),
+        ("imported", format!("import tikv://{from} --raw --txn --no-ttl")),
+    ] {
+        let (target, to) = cluster(&ground, name);
+        let regions = || json(to, "region list").as_array().expect("a list").len();
+        let before = regions();
+        run(to, &words);
+        assert!(ingested_tables(&target) >= 10, "{name}");
+        assert_eq!(regions(), before + 1, "{name}");
+        target.kill();
+        let (_target, to) = cluster(&ground, name);
+        let copy = connect(to).await;
+        assert!((raw_pairs(&copy).await, txn_pairs(&copy).await) == expected, "{name}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_with_small_entries_gets_small_batches() {
+    let ground = Ground::new();
+    let config = ground.file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
+    let ((_source, from), (_target, to)) =
+        (cluster(&ground, "source"), started(ground.playground().with("--config", config)));
+    fill(&connect(from).await, 2_000).await;
+    fill_raw(&connect(from).await, 500).await;
+    for (kind, pairs) in [("txn", 2_000), ("raw", 500)] {
+        assert_eq!(json(to, &format!("import tikv://{from} --{kind} --no-ttl"))["pairs"], pairs);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
+    let ground = Ground::new();
+    let ((_source, from), (_target, to), folder) =
+        (cluster(&ground, "source"), cluster(&ground, "target"), place(&ground, "backups"));
+    let keys = Vec::from_iter((1..20).map(|number| format!("key-{:05}", 200 * number)));
+    client::cut(from, &Vec::from_iter(keys.iter().map(String::as_str))).await.expect("the splits");
+    fill_raw(&connect(from).await, 4_000).await;
+    run(from, &format!("backup create {folder} --rate 0"));
+    let (mut expected, restore) =
+        (raw_pairs(&connect(from).await).await, format!("backup restore {folder}"));
+    interrupt(to, &restore);
+    run(from, "raw put key-03999 newer");
+    run(from, &format!("backup create {folder} --rate 0"));
+    run(to, "raw put key-00000 not-written-again");
+    expected.insert("key-00000".into(), "not-written-again".into());
+
+    ctl(to, &format!("{restore} --overwrite")).assert_failed(&["backup 1", "--resume"]);
+    ctl(to, &format!("{restore} --resume --backup 2")).assert_failed(&["is of backup 1"]);
+    ctl(to, &format!("{restore} --restart")).assert_failed(&["keys there already"]);
+    assert_eq!(json(to, &format!("{restore} --resume"))["pairs"], 4_000);
+    assert!(raw_pairs(&connect(to).await).await == expected, "the pairs differ");
+    ctl(to, &format!("{restore} --resume")).assert_failed(&["leave out --resume"]);
+
+    let import = format!("import tikv://{from} --raw --no-ttl --into-prefix copy/");
+    interrupt(to, &import);
+    assert_eq!(json(to, &format!("{import} --resume"))["pairs"], 4_000);
+    interrupt(to, &format!("{import} --overwrite"));
+    run(to, "raw put copy/key-00000 not-written-again");
+    ctl(to, &format!("{import} --resume")).assert_failed(&["key-00000", "differs"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
+    const SECRET: &str = "a-secret-of-this-job";
+    let (ground, s3) = (Ground::new(), S3::start());
+    let launch =
+        |name| ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name));
+    let (process, at) = started(launch("data").environment([("NO_PROXY", "127.0.0.1")]));
+    let key = place(&ground, "key");
+    run(at, &format!("backup keygen {key}"));
+    run(at, "txn put a 1");
+    run(at, "raw put r 2");
+    let with_s3 = |at, words: &str| {
+        let launch = command(at, &format!("--json backup {words} --key-file {key}"))
+            .environment(s3.environment());
+        parsed(launch.environment([("AWS_SECRET_ACCESS_KEY", SECRET)]).run_to_end())
+    };
+    for verb in ["create", "restore --into-keyspace other --into-prefix old/"] {
+        let done = with_s3(at, &format!("{verb} s3://{BUCKET}/one"));
+        assert!(
+            done["store_jobs"].as_u64() >= Some(4) && done["store_trouble"].is_null(),
+            "{done}"
+        );
+    }
+    assert_eq!(
+        contents(&connect(at).await.in_keyspace(1_u32.try_into().ok())).await,
+        "old/a=1 | old/r=2"
+    );
+    assert_eq!(with_s3(at, &format!("create {}", place(&ground, "folder")))["store_jobs"], 0);
+    assert!(!process.stop().stderr.contains(SECRET));
+    let found =
+        std::process::Command::new("grep").args(["-rq", SECRET]).arg(ground.path("data")).status();
+    assert_eq!(found.expect("grep runs").code(), Some(1));
+
+    // This store's requests lead to another server.
+    let elsewhere = S3::start();
+    let [(_, proxy), ..] = elsewhere.environment();
+    let (_process, at) =
+        started(launch("misled").environment([("HTTP_PROXY", &*proxy), ("NO_PROXY", "none")]));
+    for words in [format!("restore s3://{BUCKET}/one"), format!("create s3://{BUCKET}/two")] {
+        let done = with_s3(at, &words);
+        assert!(done["store_trouble"].to_string().contains("it is missing"), "{done}");
+    }
+    assert_eq!(contents(&connect(at).await).await, "a=1 | r=2");
+    assert_eq!(with_s3(at, &format!("verify s3://{BUCKET}/two"))["files"], 2);
+}

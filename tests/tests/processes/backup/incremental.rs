@@ -1,0 +1,61 @@
+//! An incremental backup reads and adds only what has changed, and misses no change that bypasses the log of changes.
+
+use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
+use skerry_tests::client;
+use skerry_tests::wait::until;
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_costs_what_has_changed() {
+    let ground = Ground::new();
+    let ((source, from), (_target, to), folder) =
+        (cluster(&ground, "source"), cluster(&ground, "target"), place(&ground, "backups"));
+    let client = connect(from).await;
+    fill_raw(&client, 5_000).await;
+    fill(&client, 1_000).await;
+    let create = |address| {
+        let made = json(address, &format!("backup create {folder} --rate 0"));
+        ["read_bytes", "new_bytes"].map(|name| made[name].as_u64().expect("a size"))
+    };
+    create(from);
+    assert_eq!(create(from), [0, 0]);
+
+    run(from, "raw put key-03000 changed");
+    run(from, "raw put key-03000+ new");
+    run(from, "raw delete key-03001");
+    run(from, "txn put a-fill-0 changed");
+    let [read, added] = create(from);
+    assert!(read < 3 << 20 && added < 200, "{read} and {added} bytes");
+    assert_eq!(create(from), [0, 0]);
+
+    // A store that restarts has forgotten this write.
+    run(from, "raw put key-00001 changed");
+    source.kill();
+    let (_source, from) = cluster(&ground, "source");
+    assert!(create(from)[0] > 20_000_000);
+    run(to, &format!("backup restore {folder}"));
+    let (client, restored) = (connect(from).await, connect(to).await);
+    assert!(raw_pairs(&restored).await == raw_pairs(&client).await, "the raw pairs differ");
+    assert!(txn_pairs(&restored).await == txn_pairs(&client).await, "the others differ");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_and_destroyed_pairs_leave_the_next_backup() {
+    let ground = Ground::new();
+    let ((process, at), folder) = (cluster(&ground, "data"), place(&ground, "backups"));
+    let pairs = || {
+        let made = json(at, &format!("backup create {folder}"));
+        ["raw_pairs", "transactional_pairs"].map(|it| made[it].clone())
+    };
+    run(at, "txn put b 1");
+    connect(at).await.put_with_ttl("session", "s", 2).await.expect("a put");
+    pairs();
+    until("it has expired", || (!ctl(at, "raw get session").status.success()).then_some(()));
+    assert_eq!(pairs(), [0, 1]);
+
+    let request =
+        UnsafeDestroyRangeRequest { context: None, start_key: "a".into(), end_key: "c".into() };
+    client::store(process.addresses().store).unsafe_destroy_range(request).await.expect("it runs");
+    assert_eq!(pairs(), [0, 0]);
+}
