@@ -55,7 +55,7 @@ pub(super) fn ingest(
                     if !rest.is_empty() {
                         engine.write(std::mem::take(&mut rest), Durability::Buffered)?;
                     }
-                    engine.ingest(family, std::slice::from_ref(&path))?;
+                    engine.ingest_within(family, std::slice::from_ref(&path), &range_of(&pairs))?;
                     Counters::add(&environment.counters.tables_ingested, 1);
                     remove(&path)?;
                     continue;
@@ -99,15 +99,18 @@ fn is_worth_a_table(
     pairs: &Pairs,
     bytes_min: usize,
 ) -> Result<bool> {
-    let Some(((first, _), (last, _))) = pairs.first().zip(pairs.last()) else { return Ok(false) };
     let bytes: usize =
         pairs.iter().map(|(key, value)| PAIR_BYTES_MAX.min(key.len() + value.len())).sum();
-    if bytes < bytes_min || !pairs.is_sorted_by(|one, next| one.0 < next.0) {
+    if pairs.is_empty() || bytes < bytes_min || !pairs.is_sorted_by(|one, next| one.0 < next.0) {
         return Ok(false);
     }
     // RocksDB would stop all writes to flush a memtable that the table overlaps.
-    let range = KeyRange::new(first.clone(), [last, &[0][..]].concat());
-    Ok(engine.buffered_size(family, &range)? == 0)
+    Ok(engine.buffered_size(family, &range_of(pairs))? == 0)
+}
+
+/// Returns the range of at least one pair, in ascending order.
+fn range_of(pairs: &Pairs) -> KeyRange {
+    KeyRange::new(pairs[0].0.clone(), [&pairs[pairs.len() - 1].0, &[0][..]].concat())
 }
 
 fn write_table(

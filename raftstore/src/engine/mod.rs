@@ -248,6 +248,16 @@ pub trait Engine: Send + Sync {
     /// hard-linked or copied; the originals stay.
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()>;
 
+    /// Like [`Engine::ingest`], for tables whose keys all lie in `range`. Scans elsewhere keep their [`empty_ranges`].
+    fn ingest_within(
+        &self,
+        family: ColumnFamily,
+        tables: &[PathBuf],
+        _range: &KeyRange,
+    ) -> Result<()> {
+        self.ingest(family, tables)
+    }
+
     /// Roughly how many bytes `range` occupies, keys and values, within a factor of two for large ranges.
     fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         Ok(self.table_size(family, range)? + self.buffered_size(family, range)?)

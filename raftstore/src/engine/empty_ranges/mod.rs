@@ -20,7 +20,7 @@
 //!
 //! *Checked by* `tests.rs`, and by the simulator's scans.
 //!
-//! What it does not do: it persists nothing, and forgets a family when tables are ingested. It knows no regions and no
+//! What it does not do: it persists nothing, and forgets a family for an ingested snapshot. It knows no regions and no
 //! leaders: it sees every write of its engine.
 
 use std::collections::VecDeque;
@@ -154,9 +154,12 @@ impl EmptyRanges {
         Writing(self, state.begin())
     }
 
-    pub(super) fn begin_ingest(&self, family: ColumnFamily) -> Writing<'_> {
+    pub(super) fn begin_ingest(&self, family: ColumnFamily, range: &KeyRange) -> Writing<'_> {
         let mut state = self.lock();
-        Subject::all_in(family).for_each(|it| state.entries[it.index()].clear());
+        for subject in Subject::all_in(family) {
+            let entries = &mut state.entries[subject.index()];
+            entries.drain(overlapping(entries, &range.start, range.end_or_last()));
+        }
         Writing(self, state.begin())
     }
 

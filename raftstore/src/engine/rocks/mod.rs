@@ -240,11 +240,20 @@ impl Engine for RocksEngine {
     }
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
+        self.ingest_within(family, tables, &KeyRange::default())
+    }
+
+    fn ingest_within(
+        &self,
+        family: ColumnFamily,
+        tables: &[PathBuf],
+        range: &KeyRange,
+    ) -> Result<()> {
         self.sync()?;
         if tables.is_empty() {
             return Ok(());
         }
-        let _writing = self.empty_ranges.begin_ingest(family);
+        let _writing = self.empty_ranges.begin_ingest(family, range);
         table::ingest(&self.database, family, tables)
     }
 

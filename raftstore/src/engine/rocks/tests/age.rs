@@ -129,6 +129,6 @@ fn tombstones_are_passed_twice_and_again_only_after_an_ingestion() {
     let mut table = engine.table_writer(RAW, &path).unwrap();
     table.put(b"b", b"").unwrap();
     table.finish().unwrap();
-    engine.ingest(RAW, &[path]).unwrap();
+    engine.ingest_within(RAW, &[path], &KeyRange::new("b", "c")).unwrap();
     assert!(has_pairs().unwrap());
 }
