@@ -1,5 +1,6 @@
 //! Stores whose data is not in the cache, is deleted, or does not change.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use skerry_client::Client;
@@ -25,8 +26,8 @@ async fn connect(process: &Process) -> Client {
 }
 
 /// Writes raw and transactional pairs that do not compress.
-async fn load(client: &Client, count: u64, bytes: u64) {
-    for first in (0..count).step_by(500) {
+async fn load(client: &Client, keys: Range<u64>, bytes: u64) {
+    for first in keys.step_by(500) {
         let value = |it: u64| {
             Vec::from_iter(
                 (0..bytes / 8).flat_map(|word| splitmix64(it * bytes + word).to_le_bytes()),
@@ -71,20 +72,18 @@ async fn reads_wait_for_the_disk_together_while_the_only_network_thread_serves_c
     let config = ground.file("one.toml", "server.worker-threads = 1");
     let launch = ground.playground().with("--config", config).environment(disk.environment());
     let process = launch.start();
-    load(&connect(&process).await, 7_000, 200).await;
+    load(&connect(&process).await, 0..7_000, 200).await;
     process.stop();
     let process = launch.start();
     let client = connect(&process).await;
-    let cached = async || {
-        for kind in 0..8 {
-            assert!(request(client.clone(), kind, key(20 - 2 * kind)).await.expect("an answer"));
-        }
-    };
-    cached().await;
+    // These are in the memtable. Blocks would not stay cached, because RocksDB rewrites files after a start.
+    load(&client, 9_000..9_500, 8).await;
     disk.hangs_in_reads();
     let cold: JoinSet<_> = (1..=32).map(|it| request(client.clone(), it, key(200 * it))).collect();
     wait::until("all of them read at once", || (disk.hanging_reads() >= 32).then_some(()));
-    cached().await;
+    for kind in 0..8 {
+        assert!(request(client.clone(), kind, key(9_020 - 2 * kind)).await.expect("an answer"));
+    }
     disk.takes(Duration::ZERO);
     assert!(cold.join_all().await.into_iter().all(|it| it.expect("an answer")));
 }
@@ -96,7 +95,7 @@ async fn deleted_data_leaves_the_disk_by_itself_and_later_rounds_let_its_region_
         ground.replicated_playground().with("--config", ground.file("gc.toml", SHORT_LIFE)).start();
     let (client, tables) =
         (connect(&process).await, || metric(&process, "skerry_engine_table_bytes"));
-    load(&client, 1_000, 4_000).await;
+    load(&client, 0..1_000, 4_000).await;
     wait::until("the data is in tables", || (tables() > 3e6).then_some(()));
     client.delete_range(key(50), "").await.expect("a deletion");
     let delete = async || {

@@ -298,10 +298,10 @@ async fn a_service_that_needs_old_versions_keeps_them() {
 /// The GC life time is short, and collection is throttled so that the kills hit it in mid-round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
-    const KEYS: usize = 300;
+    const KEYS: usize = 1_000;
     let ground = Ground::new();
     let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n\
-                  [gc]\npoll-interval-ms = 100\nio-rate = \"16KiB\"\n";
+                  [gc]\npoll-interval-ms = 100\nio-rate = \"80KiB\"\n";
     let launch = launch(&ground, config);
     let process = launch.start();
     let address = process.addresses().scheduler;
@@ -320,7 +320,7 @@ async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
         (store.records("k000").await == 1).then_some(())
     })
     .await;
-    assert!(store.records("k299").await > 1, "it is in the middle");
+    assert!(store.records("k999").await > 1, "it is in the middle");
     process.kill();
 
     let process = launch.start();
