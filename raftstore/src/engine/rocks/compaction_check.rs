@@ -272,6 +272,14 @@ impl RocksEngine {
                 }
             }
             bound.push(byte);
+            // The bound stays in the block that holds the middle, so that a sample there meets a large value.
+            if byte == 0
+                && self.table_size(family, &KeyRange::new(range.start.clone(), bound.clone()))?
+                    > bytes / 2
+            {
+                bound.pop();
+                break;
+            }
         }
         let (bound, KeyRange { start, end }) = (Bytes::from(bound), range.clone());
         let is_inside = below > 0 && range.contains(&bound);
@@ -311,6 +319,9 @@ impl RocksEngine {
         options.set_iterate_upper_bound(range.end_or_last());
         let mut pairs = self.database.raw_iterator_cf_opt(handle(&self.database, family), options);
         let expiry = self.raw_expiry.as_ref().filter(|_| family == ColumnFamily::Raw);
+        // The first block counts for this range, even if its last value lies before it.
+        pairs.seek_for_prev(&range.start);
+        let value_before = pairs.value().map_or(0, <[u8]>::len) as u64;
         let (before, mut found, mut read) = (tombstones_skipped(), Vec::new(), 0);
         pairs.seek(&range.start);
         while found.len() < SAMPLE_PAIRS
@@ -335,7 +346,8 @@ impl RocksEngine {
                 let end = Bytes::copy_from_slice(pairs.key().unwrap_or(&range.end));
                 let passed =
                     self.table_size(family, &KeyRange { start: range.start.clone(), end })?;
-                let explained = 2 * read + UNCERTAIN_BLOCKS * self.config.block_size.bytes();
+                let explained =
+                    2 * read + value_before + UNCERTAIN_BLOCKS * self.config.block_size.bytes();
                 by_count.min(explained as f64 / passed.max(1) as f64)
             }
         };

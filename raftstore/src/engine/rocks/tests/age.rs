@@ -72,11 +72,13 @@ fn the_space_of_deleted_pairs_returns_without_further_writes_if_it_is_worth_it()
 
 #[test]
 fn the_space_of_a_few_large_values_among_many_small_ones_returns() {
-    let (_home, engine) = filled(&ManualClock::at(1_000));
-    let large = || (100..PAIRS).step_by(500).map(key);
+    let (home, engine) = filled(&ManualClock::at(1_000));
+    let large = || (100..PAIRS).step_by(500).map(|it| key(it) + "/large");
     write(&engine, |batch| large().for_each(|key| batch.put(RAW, key, vec![1; 1 << 20])));
     engine.settle(RAW);
+    let tables = files(home.path(), ".sst");
     assert!(left_after_checks(&engine) > 300);
+    assert!(files(home.path(), ".sst").is_subset(&tables), "live values were taken for garbage");
     write(&engine, |batch| large().for_each(|key| batch.delete(RAW, key)));
     assert!(left_after_checks(&engine) < 200);
 }
