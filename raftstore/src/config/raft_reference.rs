@@ -66,7 +66,7 @@ const HEARTBEAT: &str = "Ticks between two heartbeats of a leader.";
 const ELECTION: &str = "Minimum election timeout in ticks; the maximum is twice that. Smaller values replace a dead \
     leader sooner and a slow one too often. Must be the same on every store.";
 const WORKERS: &str =
-    "Raft worker threads; regions are spread over them. 0: one below four cores, otherwise two.";
+    "Raft worker threads; regions are spread over them. 0: one to sixteen, by the cores.";
 const APPLY_WORKERS: &str =
     "Threads that apply committed writes to the data engine. 0: as for `workers`.";
 const BATCH: &str = "Messages that a worker takes at a time.";
