@@ -86,7 +86,6 @@ fn bugs_planted_in_stores_are_found() {
         (Store(NoteForgotten), RAFT.settings, 1),
         (Store(PutInEmptyRange), TRANSACTIONAL.settings, 16),
         (Store(EmptyRangeAtAnyTime), TRANSACTIONAL.settings, 1),
-        (Store(IngestOvertakesBatch), RAFT.settings, 1),
         (Store(RangeDeletionNotLogged), BACKUP.settings, 1),
         (Store(IngestOvertakesBatch), RAFT.settings, 4),
         (Store(LogKept), LASTING.settings, 1),

@@ -9,6 +9,7 @@
 //! | blind write | nothing, but a pessimistic one locks the first | overwrites one to three lists |
 //! | skew | two lists | one of them; now and then it holds the other by a lock |
 //! | removal | a list | removes it |
+//! | drain | all keys, after a removal and at a snapshot from before it | removes all lists |
 //! | index | the first list | that list, and an index entry that it neither reads nor locks |
 //! | prophecy | a list, at a future timestamp | nothing; the read must not push commits into the future |
 //! | share | a list, and a string under a shared lock | the list |
@@ -114,6 +115,7 @@ enum Workload {
     BlindWrite,
     Skew,
     Removal,
+    Drain,
     Index,
     Prophecy,
     Knot,
@@ -168,7 +170,7 @@ pub(super) async fn close(mut app: App, profile: Profile) {
     app.progress.closings.update(|count| count + 1);
 }
 
-/// Runs a transaction that writes nothing. Returns whether it succeeded.
+/// Runs a transaction without a dialect. Returns whether it succeeded.
 async fn attempt(app: &mut App, work: impl AsyncFnOnce(&mut Txn) -> Result<()>) -> bool {
     let Ok(mut txn) = app.begin(Options::default(), Dialect::default()).await else { return false };
     let work = work(&mut txn).await;
@@ -189,7 +191,8 @@ fn choose(chance: &mut Chance, profile: &Profile) -> Workload {
         50..65 => Workload::Append,
         65..85 => Workload::BlindWrite,
         85..95 => Workload::Skew,
-        _ => Workload::Removal,
+        95..98 => Workload::Removal,
+        _ => Workload::Drain,
     }
 }
 
@@ -232,6 +235,7 @@ async fn run(app: &mut App, profile: &Profile, workload: Workload, txn: &mut Txn
     match workload {
         Workload::Audit => return audit(app, profile, txn).await,
         Workload::Scan => return txn.scan(&profile.keys(), app.chance.percent(50)).await,
+        Workload::Drain => return drain(app, profile, txn).await,
         Workload::Prophecy => return prophesy(app, profile, txn).await,
         Workload::Open => open(app, profile, txn).await?,
         Workload::Transfer => transfer(app, profile, txn).await?,
@@ -303,6 +307,21 @@ async fn audit(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
         app.link.count("txn: snapshot read again later");
     }
     Ok(())
+}
+
+/// Empties the lists as a queue's consumer would. Its scans teach the stores to skip them, which `old` must not do.
+async fn drain(app: &mut App, profile: &Profile, old: &Txn) -> Result<()> {
+    let (keys, reverse) = (profile.keys(), app.chance.percent(50));
+    let remove = async |txn: &mut Txn| {
+        profile.lists.iter().for_each(|key| txn.delete(key));
+        Ok(())
+    };
+    if attempt(app, remove).await {
+        for _ in 0..2 {
+            attempt(app, async |txn| txn.scan(&keys, reverse).await).await;
+        }
+    }
+    old.scan(&keys, app.chance.percent(50)).await
 }
 
 /// Reads at a future timestamp. If a store allowed it, later commits would fall below that read, or be invisible.
