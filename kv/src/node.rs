@@ -375,7 +375,7 @@ impl Node {
     fn start_background(&mut self, config: &Config, scopes: Scopes) {
         let (permits, reads) = (self.raw.permits().clone(), Arc::downgrade(self.raw.read_pool()));
         self.replicas.handle().snapshot_rates().watch_load(move || {
-            permits.waiting() > 0 || reads.upgrade().is_some_and(|it| it.has_waiting_clients())
+            permits.has_waiters() || reads.upgrade().is_some_and(|it| it.has_waiting_clients())
         });
         let scrubber = Scrubber {
             own: self.receiver(),

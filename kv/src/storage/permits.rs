@@ -90,21 +90,20 @@ impl Permits {
         self.lock().queue.len()
     }
 
-    /// Waits for a permit for one request of `bytes`.
-    pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Permit {
-        let share = match &self.large {
-            Some(large) if bytes >= LARGE_BYTES => {
-                let weight = if self.lock().small_within > 0 { BESIDE_SMALL_PART } else { 1 };
-                Some(Box::new(large.wait(bytes.saturating_mul(weight)).await))
-            }
-            _ => None,
-        };
-        let mut permit = self.wait(bytes).await;
-        permit.share = share;
-        permit
+    /// Whether a request waits, if only in step 4.
+    pub fn has_waiters(&self) -> bool {
+        self.waiting() > 0 || self.large.as_ref().is_some_and(|large| large.has_waiters())
     }
 
-    async fn wait(self: &Arc<Self>, bytes: usize) -> Permit {
+    /// Step 4. Returns `None` at once unless the write is large.
+    pub async fn acquire_share(&self, bytes: usize) -> Option<Permit> {
+        let large = self.large.as_ref().filter(|_| bytes >= LARGE_BYTES)?;
+        let weight = if self.lock().small_within > 0 { BESIDE_SMALL_PART } else { 1 };
+        Some(large.acquire(bytes.saturating_mul(weight)).await)
+    }
+
+    /// Waits for a permit for one request of `bytes`.
+    pub async fn acquire(self: &Arc<Self>, bytes: usize) -> Permit {
         let bytes = bytes.min(self.bytes_max);
         let guard;
         let granted = {
@@ -157,14 +156,7 @@ impl Permits {
     }
 
     fn permit(self: &Arc<Self>, bytes: usize) -> Permit {
-        Permit {
-            permits: self.clone(),
-            bytes,
-            share: None,
-            kept: None,
-            submitted: None,
-            exceeded_quota: None,
-        }
+        Permit { permits: self.clone(), bytes, kept: None, submitted: None, exceeded_quota: None }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -198,8 +190,6 @@ impl State {
 pub struct Permit {
     permits: Arc<Permits>,
     bytes: usize,
-    /// Its part of the share of large writes.
-    share: Option<Box<Permit>>,
     /// Guards attached by [`Permit::holding`].
     kept: Option<Box<dyn Send>>,
     /// The flag to set when the write is submitted.
@@ -297,12 +287,14 @@ mod tests {
     #[test]
     fn large_writes_leave_room_for_small_ones_and_more_once_those_arrive() {
         let permits = Permits::for_writes(1_000, 128 * LARGE_BYTES);
-        let all_large =
-            || Vec::from_iter(std::iter::from_fn(|| permits.acquire(LARGE_BYTES).now_or_never()));
+        let large =
+            async || (permits.acquire_share(LARGE_BYTES).await, permits.acquire(LARGE_BYTES).await);
+        let all_large = || Vec::from_iter(std::iter::from_fn(|| large().now_or_never()));
         let held = all_large();
         assert_eq!(held.len(), 16);
-        let mut waiting = Box::pin(permits.acquire(LARGE_BYTES));
+        let mut waiting = Box::pin(large());
         assert!(poll(waiting.as_mut()).is_none() && permits.acquire(1).now_or_never().is_some());
+        assert!(permits.has_waiters());
         drop((waiting, held));
         assert_eq!(all_large().len(), 2);
         assert!((0..100).any(|_| all_large().len() == 16), "the small write is forgotten");

@@ -83,7 +83,7 @@ impl LocalStorage {
         writes_max: usize,
     ) -> (Arc<LocalStorage>, Writer) {
         let (queue, writes) = crossbeam_channel::bounded(writes_max);
-        let (permits, queue) = (Permits::new(writes_max, 64 << 20), Some(queue));
+        let (permits, queue) = (Permits::for_writes(writes_max, 64 << 20), Some(queue));
         (
             Arc::new(LocalStorage { permits, queue, ..LocalStorage::new(engine, regions) }),
             Writer(writes),

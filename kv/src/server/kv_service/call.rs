@@ -33,6 +33,8 @@ use crate::txn;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
 const BUDGET_MAX: Duration = Duration::from_secs(60);
+/// A large write then leaves its share to others. It may wait for a latch, or for a region without a quorum.
+const SHARE_TIME_MAX: Duration = Duration::from_millis(500);
 
 /// Replaces tokio's timer, so that the simulator can run the service.
 pub type Timer = Arc<dyn Fn(Duration) -> BoxFuture<'static, ()> + Send + Sync>;
@@ -161,8 +163,9 @@ impl<'a> Call<'a> {
         E: From<Error>,
     {
         let mut deadline = pin!(self.sleep(BUDGET_MAX));
-        let acquire = pin!(permits.acquire(bytes));
-        let permit = tokio::select! {
+        let acquire =
+            pin!(async { (permits.acquire_share(bytes).await, permits.acquire(bytes).await) });
+        let (share, permit) = tokio::select! {
             biased;
             permit = self.timeline.measure(acquire) => permit,
             () = &mut deadline => {
@@ -173,6 +176,12 @@ impl<'a> Call<'a> {
         let names = self.limited.as_ref().map_or(&[][..], Peer::limited_names);
         let permit =
             permit.with_exceeded_quota(self.setup.quotas.exceeded(&self.subject.key, names));
+        let deadline = async {
+            if let Some(_share) = share {
+                self.sleep(SHARE_TIME_MAX).await;
+            }
+            deadline.await;
+        };
         let submitted = Submitted::default();
         let write = pin!(write(permit.notify_on_submit(&submitted)));
         tokio::select! {
@@ -183,7 +192,7 @@ impl<'a> Call<'a> {
                 }
                 result
             }
-            () = &mut deadline => Err(E::from(match submitted.is_true() {
+            () = deadline => Err(E::from(match submitted.is_true() {
                 true => Error::Late("the deadline passed during the write: its outcome is unknown"),
                 false => Error::ServerIsBusy("the deadline passed before the write began"),
             })),

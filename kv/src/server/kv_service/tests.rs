@@ -550,3 +550,21 @@ async fn a_transaction_for_another_store_is_redirected_and_a_bad_one_refused_in_
     let reply = service.kv_prewrite(request).await.expect("a reply").into_inner();
     assert!(reply.errors[0].abort.contains("77"), "{reply:?}");
 }
+
+#[tokio::test]
+async fn a_large_write_that_is_stuck_leaves_its_share_to_others() {
+    let mut world = World::with(Duration::ZERO, 2);
+    world.put("small", "v").await;
+    let mut large = put("large", "");
+    large.get_mut().value = vec![1; 1 << 20].into();
+    let other = async {
+        let share = || world.raw.permits().acquire_share(1 << 20);
+        assert!(futures_util::FutureExt::now_or_never(share()).is_none(), "it has taken no share");
+        share().await
+    };
+    tokio::select! {
+        biased;
+        reply = world.service.raw_put(large) => panic!("it has kept its share until {reply:?}"),
+        _ = other => {}
+    }
+}
