@@ -99,6 +99,22 @@ pub async fn import(
     }
 }
 
+/// Fails if the target has more than `pairs`. An interrupted import may have copied keys that its source has lost.
+pub async fn check_count(
+    target: &Target<'_>,
+    kinds: impl Iterator<Item = bool>,
+    pairs: u64,
+) -> Result<()> {
+    let mut found = 0;
+    for are_raw in kinds {
+        found += target.count(are_raw).await?;
+    }
+    match found > pairs {
+        true => Err(differs(&format!("the copy has {found} pairs, and the source {pairs}"))),
+        false => Ok(()),
+    }
+}
+
 async fn copy(
     source: &dyn Source,
     target: &Target<'_>,

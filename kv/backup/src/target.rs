@@ -31,6 +31,8 @@ const SMALL_BATCH_BYTES: usize = 512 << 10;
 const PAIR_OVERHEAD_BYTES: usize = 128;
 /// A new region is split off after this many bytes: by default too many to be merged, and too few to be split.
 pub(crate) const REGION_BYTES: u64 = 64 << 20;
+/// Keys that one transaction counts. A single one would not outlive garbage collection.
+const COUNTED_TOGETHER: usize = 10_000;
 /// How often a write is tried. The client retries within each try.
 const TRIES: usize = 5;
 
@@ -151,6 +153,22 @@ impl<'a> Target<'a> {
             if are_raw { "raw" } else { "transactional" },
             key.escape_ascii()
         )))
+    }
+
+    /// Counts the raw or transactional pairs in the range to be written.
+    pub(crate) async fn count(&self, are_raw: bool) -> Result<u64> {
+        let (mut scan, mut count) = (
+            Scan { limit: Some(COUNTED_TOGETHER), keys_only: true, ..self.keys.renamed_range() },
+            0,
+        );
+        loop {
+            let page: Vec<_> = match are_raw {
+                true => self.client.stream(&scan).try_collect().await?,
+                false => self.client.begin().await?.stream(&scan).try_collect().await?,
+            };
+            let Some((last, _)) = page.last() else { return Ok(count) };
+            (scan.start, count) = ([last, &[0][..]].concat(), count + page.len() as u64);
+        }
     }
 
     /// Writes pairs whose keys are in the range, and leaves out those that have expired. Returns how many it wrote.

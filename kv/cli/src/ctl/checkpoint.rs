@@ -32,6 +32,9 @@ pub(super) struct Saved {
     /// The number of the backup, and the timestamp in it. An import has none.
     pub(super) moment: Option<(u64, u64)>,
     pub(super) checkpoint: Checkpoint,
+    /// Whether the destination had no keys before the first run.
+    #[serde(default)]
+    pub(super) was_empty: bool,
 }
 
 /// One restore or import.
@@ -63,7 +66,12 @@ impl<'a> Run<'a> {
         let key = format!("/skerry/restore/{}", sha256(name.to_string().as_bytes()));
         let found = match cluster.scheduler.etcd_get(&key).await {
             Err(Failure::Denied(_)) => None,
-            found => found?.filter(|_| !destination.restart),
+            // At once: if this run fails before its first write, a resume would skip what the user has deleted.
+            Ok(Some(_)) if destination.restart => {
+                cluster.scheduler.etcd_delete(&key).await?;
+                None
+            }
+            found => found?,
         };
         let resumed: Option<Saved> = found.map(|it| serde_json::from_slice(&it)).transpose()?;
         match (resumed, destination.resume) {
@@ -88,8 +96,16 @@ impl<'a> Run<'a> {
     }
 
     /// Records the run, before its first write.
-    pub(super) async fn begin(&self, moment: Option<(u64, u64)>) -> Result<()> {
-        let saved = Saved { moment, checkpoint: self.checkpoint() };
+    pub(super) async fn begin(
+        &self,
+        moment: Option<(u64, u64)>,
+        destination: &Destination,
+    ) -> Result<()> {
+        let saved = self.resumed.unwrap_or(Saved {
+            moment,
+            was_empty: !destination.overwrite,
+            ..Saved::default()
+        });
         match self.put(saved).await {
             Ok(()) => self.saved.set(Some((saved, SystemClock.monotonic()))),
             Err(Failure::Denied(_)) => {}

@@ -137,16 +137,24 @@ async fn copy(
         &keys,
         cluster.wall_clock(),
     );
-    for are_raw in [false, true]
-        .into_iter()
-        .filter(|it| has_kind[usize::from(*it)] && !destination.overwrite && !destination.resume)
-    {
+    let kinds = [false, true].into_iter().filter(|it| has_kind[usize::from(*it)]);
+    for are_raw in kinds.clone().filter(|_| !destination.overwrite && !destination.resume) {
         target.check_empty(are_raw).await?;
     }
-    run.begin(None).await?;
+    run.begin(None, destination).await?;
     let copied = with_gauge(is_json, async |meter| {
-        import::import(source, &target, run, run.checkpoint(), &limited(meter, cluster, selection))
-            .await
+        let pairs = import::import(
+            source,
+            &target,
+            run,
+            run.checkpoint(),
+            &limited(meter, cluster, selection),
+        )
+        .await?;
+        if run.resumed.is_some_and(|it| it.was_empty) {
+            import::check_count(&target, kinds, pairs).await?;
+        }
+        Ok(pairs)
     });
     match copied.await {
         // Resuming would not mend a copy that differs.

@@ -201,7 +201,7 @@ async fn restore(
         .iter()
         .map(|(keyspace, client)| (*keyspace, Target::new(client, &keys, cluster.wall_clock())))
         .collect();
-    run.begin(Some((manifest.number, moment.ts))).await?;
+    run.begin(Some((manifest.number, moment.ts)), destination).await?;
     let written = restore.run(&targets, run, from, workers, meter).await;
     restored.pairs = written
         .map_err(|error| run.interrupted(&error, &format!("--overwrite --at {}", moment.ts)))?;
