@@ -16,6 +16,8 @@ use crate::repository::{Repository, size_of_record};
 /// A file ends at the first page that reaches this size. Small enough to hold several in memory; large enough for an
 /// object store.
 const FILE_BYTES: u64 = 8 << 20;
+/// The memory of a record besides its key and value.
+pub(crate) const RECORD_BYTES: u64 = 128;
 /// It also ends after this many pages, so that no file takes long.
 pub(crate) const FILE_PAGES_MAX: usize = 64;
 /// Two full pages. A store reads this much for one changed key, and a manifest has about 80 bytes for it.
@@ -91,7 +93,7 @@ impl Pages {
             };
             meter.spend(page.read_bytes).await;
             let page = self.add(page);
-            bytes += page.iter().map(size_of_record).sum::<u64>();
+            bytes += page.iter().map(|it| size_of_record(it) + RECORD_BYTES).sum::<u64>();
             records.extend(page);
             if self.is_done || bytes >= FILE_BYTES {
                 break;

@@ -24,14 +24,15 @@ use crate::jobs::{Job, Workers, in_turns};
 use crate::manifest::{About, Gap, Manifest, Piece};
 use crate::meter::Meter;
 use crate::moment::Moment;
+use crate::pages::RECORD_BYTES;
 use crate::range::{Keyspace, boundaries, id_of, keyspace_of};
 use crate::repository::Repository;
 use crate::target::{Checkpoint, Keys, Pair, REGION_BYTES, Scheduler, Target, batch_bytes};
 
 /// The regions of steps 2 and 3. Empty ones would be merged again if all were split off at the start.
 const REGIONS_TOGETHER: usize = 32;
-/// A store would not finish a larger piece in the time of a job.
-const JOB_BYTES_MAX: u64 = 64 << 20;
+/// A store has neither the memory nor the time for a larger piece.
+const JOB_BYTES_MAX: u64 = 32 << 20;
 /// The mode and keyspace before a key of API V2.
 pub const PREFIX_BYTES: usize = 4;
 
@@ -145,7 +146,7 @@ impl<'a> Restore<'a> {
         meter.begin("checking files", places.len());
         let check = async |place: usize| {
             let piece = self.steps[place].piece;
-            let by_store = match workers.any(place).filter(|_| bytes_of(piece) <= JOB_BYTES_MAX) {
+            let by_store = match workers.any(place).filter(|_| fits_a_job(piece)) {
                 Some(store) => workers.run(store, || self.job(piece, Vec::new()), meter).await,
                 None => None,
             };
@@ -202,10 +203,18 @@ impl<'a> Restore<'a> {
             scheduler
                 .split_and_scatter(starts.filter_map(|step| step.boundary(targets)).collect())
                 .await;
-            let mut writes = stream::iter(round)
+            let has_failed = Cell::new(false);
+            let mut writes = stream::iter(round.iter().take_while(|_| !has_failed.get()))
                 .map(|step| self.write(step, targets, workers, meter))
                 .buffered(workers.parallel());
-            while let Some(pairs) = writes.try_next().await? {
+            while let Some(pairs) = writes.next().await {
+                let Ok(pairs) = pairs else {
+                    // A job that is still running could overwrite what the next command writes.
+                    has_failed.set(true);
+                    writes.count().await;
+                    workers.settle().await;
+                    return pairs;
+                };
                 reached = Checkpoint { done: reached.done + 1, pairs: reached.pairs + pairs };
                 meter.step();
                 if reached.done <= self.first_damaged {
@@ -235,7 +244,7 @@ impl<'a> Restore<'a> {
             })
         };
         let job = || self.job(step.piece, step.found.iter().filter_map(target_of).collect());
-        if bytes_of(step.piece) <= JOB_BYTES_MAX
+        if fits_a_job(step.piece)
             && let Some(store) = workers.leader_at(&boundary).await
             && let Some(pairs) = workers.run(store, job, meter).await
         {
@@ -412,6 +421,9 @@ fn bytes_of(piece: &Piece) -> u64 {
     piece.files().map(|file| file.bytes).sum()
 }
 
+fn fits_a_job(piece: &Piece) -> bool {
+    bytes_of(piece) + RECORD_BYTES * piece.pairs <= JOB_BYTES_MAX
+}
 #[cfg(test)]
 mod tests {
     use super::*;

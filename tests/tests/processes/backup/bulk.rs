@@ -93,9 +93,12 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
 
     ctl(to, &format!("{restore} --overwrite")).assert_failed(&["backup 1", "--resume"]);
     ctl(to, &format!("{restore} --resume --backup 2")).assert_failed(&["is of backup 1"]);
-    ctl(to, &format!("{restore} --restart")).assert_failed(&["keys there already"]);
     assert_eq!(json(to, &format!("{restore} --resume"))["pairs"], 4_000);
     assert!(raw_pairs(&connect(to).await).await == expected, "the pairs differ");
+    ctl(to, &format!("{restore} --resume")).assert_failed(&["leave out --resume"]);
+
+    interrupt(to, &format!("{restore} --overwrite"));
+    ctl(to, &format!("{restore} --restart")).assert_failed(&["keys there already"]);
     ctl(to, &format!("{restore} --resume")).assert_failed(&["leave out --resume"]);
 
     let import = format!("import tikv://{from} --raw --no-ttl --into-prefix copy/");
@@ -104,6 +107,11 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
     interrupt(to, &format!("{import} --overwrite"));
     run(to, "raw put copy/key-00000 not-written-again");
     ctl(to, &format!("{import} --resume")).assert_failed(&["key-00000", "differs"]);
+
+    let import = import.replace("copy/", "again/");
+    interrupt(to, &import);
+    run(to, "raw put again/no-longer-in-the-source 1");
+    ctl(to, &format!("{import} --resume")).assert_failed(&["the copy has 4001 pairs"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,4 +158,18 @@ async fn stores_move_the_files_of_an_object_store_and_keep_no_secret() {
     }
     assert_eq!(contents(&connect(at).await).await, "a=1 | r=2");
     assert_eq!(with_s3(at, &format!("verify s3://{BUCKET}/two"))["files"], 2);
+}
+
+/// A store holds a few files in memory, where a pair takes far more than its bytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tiny_pairs_fill_a_file_by_their_number() {
+    let ground = Ground::new();
+    let ((_source, at), folder) = (cluster(&ground, "source"), place(&ground, "backups"));
+    connect(at)
+        .await
+        .put_many((0..200_000).map(|it| (format!("k{it:08}"), "v")))
+        .await
+        .expect("a write");
+    run(at, &format!("backup create {folder} --rate 0"));
+    assert!(json(at, &format!("backup verify {folder}"))["files"].as_u64() >= Some(2));
 }
