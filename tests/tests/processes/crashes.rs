@@ -27,6 +27,8 @@ const CLUSTER_POWER_CUTS: u64 = 10;
 const OPERATIONS_MAX: u64 = 1_500;
 /// Clients that write at the same time.
 const WRITERS: u64 = 4;
+/// A value of a table repeats its round and number, in this many bytes.
+const MARK_BYTES: usize = 16;
 /// Keys that are read back at once.
 const KEYS_OF_A_READ: usize = 4_096;
 /// A start-up takes well under two seconds; this is what a starved machine may take.
@@ -39,6 +41,8 @@ struct Ledger {
     pairs: BTreeMap<Bytes, Bytes>,
     /// By writer: the round and number of the last acknowledged write to its counter.
     counters: BTreeMap<u64, (u64, u64)>,
+    /// The mark of the last acknowledged write of [`table_keys`].
+    table: Option<Bytes>,
 }
 
 impl Ledger {
@@ -53,6 +57,12 @@ impl Ledger {
         for (key, value) in &self.pairs {
             assert_eq!(found.get(key), Some(value), "acknowledged and lost {when}: {key:?}");
         }
+        let table = client.batch_get(&table_keys()).await.expect("a ready store answers");
+        let marks = Vec::from_iter(table.into_iter().map(|(_, value)| value.slice(..MARK_BYTES)));
+        assert!(marks.first() >= self.table.as_ref(), "a table was lost {when}: {marks:?}");
+        let is_whole =
+            marks.first().is_none_or(|first| marks == vec![first.clone(); table_keys().len()]);
+        assert!(is_whole, "half a table was kept {when}: {marks:?}");
         for writer in 0..WRITERS {
             let promised = self.counters.get(&writer).copied();
             let counter = counter(client, writer).await;
@@ -67,6 +77,7 @@ impl Ledger {
     fn extend(&mut self, other: Ledger) {
         self.pairs.extend(other.pairs);
         self.counters.extend(other.counters);
+        self.table = self.table.take().max(other.table);
     }
 }
 
@@ -106,6 +117,17 @@ impl Load {
         Load { answers, writers }
     }
 
+    /// Adds a writer of batches that stores ingest as tables. Only its acknowledgements count then.
+    fn with_tables(mut self, client: &RawClient, round: u64) -> Load {
+        self.answers = Arc::default();
+        self.writers.push(tokio::spawn(write_tables(
+            client.clone(),
+            round,
+            Arc::clone(&self.answers),
+        )));
+        self
+    }
+
     /// Waits until `answers` writes were acknowledged or the process has died.
     fn wait_for(&self, process: &mut Process, answers: u64) {
         wait::until("the writers were answered often enough", || {
@@ -120,6 +142,25 @@ impl Load {
             ledger.extend(writer.await.expect("a writer does not panic"));
         }
     }
+}
+
+fn table_keys() -> Vec<Bytes> {
+    (0..9).map(|number| format!("fresh-table/{number}").into()).collect()
+}
+
+async fn write_tables(client: RawClient, round: u64, answers: Arc<AtomicU64>) -> Ledger {
+    let mut ledger = Ledger::default();
+    for number in 1.. {
+        let mark = format!("{round:08}{number:08}");
+        let value = Bytes::from(mark.repeat((256 << 10) / MARK_BYTES));
+        if client.batch_put(table_keys().into_iter().map(|key| (key, value.clone()))).await.is_err()
+        {
+            break;
+        }
+        ledger.table = Some(mark.into());
+        answers.fetch_add(1, Ordering::SeqCst);
+    }
+    ledger
 }
 
 /// Writes until the first failure; counts every acknowledgement in `answers`.
@@ -181,8 +222,11 @@ async fn write_for_a_while(mut process: Process, round: u64, ledger: &mut Ledger
     let scheduler = process.addresses().scheduler;
     // It may already be dead: then there is nothing to write to.
     let Ok(client) = RawClient::connect(scheduler, ApiVersion::V1).await else { return };
-    let load = Load::start(&client, round);
-    load.wait_for(&mut process, 1 + splitmix64(round) % 120);
+    let (load, answers_max) = match round % 4 {
+        1 => (Load::start(&client, round).with_tables(&client, round), 2),
+        _ => (Load::start(&client, round), 120),
+    };
+    load.wait_for(&mut process, 1 + splitmix64(round) % answers_max);
     process.kill();
     load.collect(ledger).await;
 }

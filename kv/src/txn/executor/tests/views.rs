@@ -2,6 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use futures_util::future::BoxFuture;
+use skerry_proto::region::KeyBounds;
+
 use super::*;
 use crate::error::Refusal;
 use crate::storage::answer::{Answer, Sender};
@@ -137,4 +140,23 @@ fn an_export_waits_for_a_range_deletion_in_flight() {
     assert!(poll(&mut exporting).is_none());
     world.finish(deleting).unwrap();
     poll(&mut exporting).expect("it has gone on").unwrap();
+}
+
+/// Or a backup would take a later one-phase commit for deleted.
+#[test]
+fn a_range_deletion_raises_max_ts_above_its_own_timestamp() {
+    struct Log;
+    impl DeletionLog for Log {
+        fn record<'a>(&'a self, _: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<()>> {
+            Box::pin(async { Ok(()) })
+        }
+    }
+    let world = World::new();
+    let store = world.store_over(world.storage.clone()).with_deletion_log(Arc::new(Log));
+    let mut deleting =
+        begin(
+            async move { store.begin_deletion(&Default::default()).await.map(|_| store.max_ts()) },
+        );
+    world.scheduler.answer(70);
+    assert_eq!(poll(&mut deleting).unwrap().unwrap(), Ts::from(70));
 }
