@@ -60,6 +60,9 @@ struct Arguments {
     /// For how long old versions and the cache's pairs stay
     #[arg(long, default_value_t = 30)]
     life_seconds: u64,
+    /// Keep rows of 32 KiB or more in blob files
+    #[arg(long)]
+    blob_files: bool,
     /// Another build of skerry
     #[arg(long)]
     program: Option<PathBuf>,
@@ -198,9 +201,10 @@ fn size_of_files(path: &Path) -> u64 {
 fn start(arguments: &Arguments, ground: &Ground) -> (Process, Vec<Process>) {
     let (memory, life, replicas) =
         (arguments.memory_mib, arguments.life_seconds * 1_000, arguments.stores.min(3));
+    let blobs = if arguments.blob_files { "[rocksdb]\nenable-blob-files = true\n" } else { "" };
     let config = ground.file("age.toml", &format!(
         "[storage]\nmemory-usage-limit = '{memory}MiB'\ndisk-reserve-size = '0B'\n[gc]\npoll-interval-ms = 1000\n\
-         [scheduler]\ngc-life-time-ms = {life}\ngc-interval-ms = {life}\nreplicas-max = {replicas}\n"
+         [scheduler]\ngc-life-time-ms = {life}\ngc-interval-ms = {life}\nreplicas-max = {replicas}\n{blobs}"
     ));
     let program = arguments.program.clone().unwrap_or_else(process::binary);
     let start =

@@ -96,7 +96,8 @@ impl Error {
         if reason.contains("No space left") || reason.contains("Disk quota exceeded") {
             return Error::DiskFull { path: path.to_path_buf(), reason };
         }
-        if reason.contains("Corruption") {
+        // Unlike a table, a blob file is not missed until it is read.
+        if reason.contains("Corruption") || reason.contains(".blob: No such file") {
             return Error::Damaged { what: path.display().to_string(), reason };
         }
         Error::Engine { operation, reason }

@@ -118,11 +118,17 @@ pub(super) struct Clearable {
 
 impl Clearable {
     /// Compacts garbage until `stop`. A running step holds the engine, so it is finished first.
-    async fn compact(&self, stop: impl Future<Output = ()>, logger: &Logger) {
+    async fn compact(&self, room: &Room, stop: impl Future<Output = ()>, logger: &Logger) {
         let (mut stop, mut pause, mut debt) = (pin!(stop), LATER, Duration::ZERO);
         while tokio::time::timeout(pause, &mut stop).await.is_err() {
             let (engine, began) = (Arc::clone(&self.engine), SystemClock.monotonic());
-            let Ok(step) = spawn_blocking(move || engine.compact_garbage()).await else { return };
+            let is_full = room.own() >= DiskRoom::Full;
+            let step = move || {
+                engine
+                    .compact_garbage()
+                    .and_then(|freed| Ok(freed + engine.collect_blobs(is_full)?))
+            };
+            let Ok(step) = spawn_blocking(step).await else { return };
             let freed = step.inspect_err(
                 |error| warn!(logger, "garbage cannot be compacted"; "reason" => %error),
             );
@@ -199,8 +205,8 @@ impl DiskMonitor {
     ) {
         let (clearable, stop, logger) = (Arc::new(clearable), stop.shared(), self.logger.clone());
         tokio::join!(
-            clearable.compact(stop.clone(), &logger),
-            self.watch(room, clearable.clone(), stop)
+            clearable.compact(&room, stop.clone(), &logger),
+            self.watch(room.clone(), clearable.clone(), stop)
         );
     }
 

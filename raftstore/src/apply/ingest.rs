@@ -34,6 +34,8 @@ pub const TABLE_PREFIX: &str = "entry-";
 const FAMILIES: [ColumnFamily; 3] = [ColumnFamily::Default, ColumnFamily::Write, ColumnFamily::Raw];
 /// No pair counts for more towards a table, or every put of a long value would become a file.
 const PAIR_BYTES_MAX: usize = 256 << 10;
+/// A table that is spread over more data than this saves no compaction, and adds a file to level 0.
+const OVERLAP_BYTES_MAX: u64 = 16 << 20;
 
 type Pairs = Vec<(Bytes, Bytes)>;
 
@@ -55,7 +57,11 @@ pub(super) fn ingest(
                     if !rest.is_empty() {
                         engine.write(std::mem::take(&mut rest), Durability::Buffered)?;
                     }
-                    engine.ingest_within(family, std::slice::from_ref(&path), &range_of(&pairs))?;
+                    engine.ingest_within(
+                        family,
+                        std::slice::from_ref(&path),
+                        &[range_of(&pairs)],
+                    )?;
                     Counters::add(&environment.counters.tables_ingested, 1);
                     remove(&path)?;
                     continue;
@@ -105,7 +111,9 @@ fn is_worth_a_table(
         return Ok(false);
     }
     // RocksDB would stop all writes to flush a memtable that the table overlaps.
-    Ok(engine.buffered_size(family, &range_of(pairs))? == 0)
+    let range = range_of(pairs);
+    Ok(engine.table_size(family, &range)? <= OVERLAP_BYTES_MAX
+        && engine.buffered_size(family, &range)? == 0)
 }
 
 /// Returns the range of at least one pair, in ascending order.

@@ -38,8 +38,7 @@ pub const LEVELS: usize = 7;
 pub struct RocksConfig {
     /// Uncompressed blocks of table files in memory, over all families.
     pub block_cache_size: ByteSize,
-    /// Memory of one family's writes before they become a table file; `lock` and `raft` take a
-    /// quarter.
+    /// Memory of one family's writes before they become a table file; `lock` and `raft` take less.
     pub write_buffer_size: ByteSize,
     /// Full and filling write buffers of one family; at the limit, writers wait.
     pub write_buffers_max: u32,
@@ -76,6 +75,8 @@ pub struct RocksConfig {
     pub wal_bytes_per_sync: ByteSize,
     /// Write-ahead logs in all; beyond it the family that holds the oldest is flushed.
     pub wal_total_size_max: ByteSize,
+    /// Whether large transactional values go into blob files.
+    pub enable_blob_files: bool,
     /// Largest compaction; one needs as much free space again while it runs. `None` means 25 files. Set only for small
     /// disks, never from the configuration file.
     #[serde(skip)]
@@ -105,6 +106,7 @@ impl Default for RocksConfig {
             bytes_per_sync: ByteSize::mib(1),
             wal_bytes_per_sync: ByteSize::kib(512),
             wal_total_size_max: ByteSize::mib(256),
+            enable_blob_files: false,
             merge_size_max: Option::None,
         }
     }
@@ -209,6 +211,7 @@ impl RocksConfig {
             knob("bytes-per-sync", quoted(default.bytes_per_sync), FILE_STEP),
             knob("wal-bytes-per-sync", quoted(default.wal_bytes_per_sync), WAL_STEP),
             knob("wal-total-size-max", quoted(default.wal_total_size_max), WAL_TOTAL),
+            knob("enable-blob-files", default.enable_blob_files.to_string(), BLOBS),
         ]
     }
 }
@@ -216,7 +219,7 @@ impl RocksConfig {
 const CACHE: &str = "Memory for blocks read from table files, shared by all column families. It \
     grows with use. The first thing to raise when there is memory to spare.";
 const BUFFER: &str = "Memory for the newest writes of one column family (`default`, `write` and \
-    `raw`; `lock` takes a quarter, `raft` a thirty-second). When it is full it becomes a table file.";
+    `raw`; `lock` takes a sixteenth, `raft` a thirty-second). When it is full it becomes a table file.";
 const BUFFERS: &str = "How many write buffers a column family may have, the one being filled \
     included. Writers wait when all others are still being written out.";
 const TOTAL: &str = "Memory for all write buffers of all column families. Near it the largest is \
@@ -241,6 +244,8 @@ const DEBT_STOP: &str =
     "Bytes awaiting compaction at which writers wait. At least `pending-compaction-slowdown-size`.";
 const FILE_STEP: &str = "Table files are passed to the disk in steps of this size while they are \
     written, which smooths the load. 0 leaves it to the operating system.";
+const BLOBS: &str = "Keeps transactional values of 32 KiB or more out of compactions. See \
+    [large values](sizing.md#large-values).";
 const WAL_STEP: &str = "The same for the write-ahead log. It does not make a write durable.";
 const WAL_TOTAL: &str = "Size of all write-ahead logs, which bounds how much a restart has to replay. At least \
     `write-buffer-size`.";

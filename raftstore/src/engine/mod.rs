@@ -248,12 +248,12 @@ pub trait Engine: Send + Sync {
     /// hard-linked or copied; the originals stay.
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()>;
 
-    /// Like [`Engine::ingest`], for tables whose keys all lie in `range`. Scans elsewhere keep their [`empty_ranges`].
+    /// Like [`Engine::ingest`], for tables whose keys all lie in `ranges`. Scans elsewhere keep their [`empty_ranges`].
     fn ingest_within(
         &self,
         family: ColumnFamily,
         tables: &[PathBuf],
-        _range: &KeyRange,
+        _ranges: &[KeyRange],
     ) -> Result<()> {
         self.ingest(family, tables)
     }
@@ -264,7 +264,7 @@ pub trait Engine: Send + Sync {
     }
 
     /// The approximate size of `range` in table files: compressed, and including overwritten and deleted pairs. Reads
-    /// no pairs. The resolution is a few blocks per file.
+    /// no pairs. The resolution is a few blocks per file. Blobs count uncompressed, from their write on.
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64>;
 
     /// The size of the pairs in `range` that are still in memtables. Scans them all.

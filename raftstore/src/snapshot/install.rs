@@ -38,7 +38,12 @@ pub fn install(
         let tables = stored.tables.iter().filter(|table| table.family == family);
         let paths: Vec<PathBuf> = tables.map(|table| stored.path(table)).collect();
         if !paths.is_empty() {
-            engine.ingest(family, &paths)?;
+            let parts = format::parts(region).into_iter().filter(|part| part.0 == family);
+            engine.ingest_within(
+                family,
+                &paths,
+                &Vec::from_iter(parts.map(|(_, _, range)| range)),
+            )?;
         }
     }
     Ok(())

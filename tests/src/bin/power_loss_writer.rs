@@ -1,7 +1,7 @@
 //! The process whose power `tests/processes/power_loss.rs` cuts: it writes numbered records to one engine, and prints
 //! the last record it found at startup and each one it has acknowledged.
 //!
-//! `power_loss_writer ENGINE DIRECTORY WRITES [--without-sync]`, where ENGINE is `data`, `raft-engine`,
+//! `power_loss_writer ENGINE DIRECTORY WRITES [--without-sync]`, where ENGINE is `data`, `blobs`, `raft-engine`,
 //! `rocks-log`, `moving-log` (the engine changes at every start) or `files`. Each of a few threads checks
 //! its records from earlier runs, then appends more. The records can be checked without knowing the past:
 //!
@@ -46,6 +46,10 @@ fn main() {
     let log = |kind: fn(LogKind) -> LogKind| LogRecords::open(directory, durability, kind);
     match &engine[..] {
         "data" => write_records(&data(), writes, durability),
+        "blobs" => {
+            let config = RocksConfig { enable_blob_files: true, ..rocks(durability) };
+            write_records(&DataRecords::open(directory, config), writes, durability);
+        }
         "raft-engine" => write_records(&log(|_| LogKind::RaftEngine), writes, durability),
         "rocks-log" => write_records(&log(|_| LogKind::Rocksdb), writes, durability),
         "moving-log" => write_records(&log(the_other), writes, durability),
@@ -122,6 +126,7 @@ fn content(thread: u64, number: u64) -> Bytes {
 /// Records in the data engine: two families and a counter.
 struct DataRecords {
     engine: RocksEngine,
+    has_blobs: bool,
     _directory: DataDirectory,
 }
 
@@ -133,7 +138,16 @@ impl DataRecords {
         let engine = RocksEngine::open(&directory.data_path(), &config, None);
         let engine = engine.expect("the data engine opens");
         directory.ensure_identity(identity()).expect("the directory is ours");
-        DataRecords { engine, _directory: directory }
+        DataRecords { engine, has_blobs: config.enable_blob_files, _directory: directory }
+    }
+
+    /// With blob files, every sixteenth value is large enough for them.
+    fn value(&self, thread: u64, number: u64) -> Bytes {
+        let content = content(thread, number);
+        match self.has_blobs && number.is_multiple_of(16) {
+            true => content.repeat((40 << 10) / content.len()).into(),
+            false => content,
+        }
     }
 
     fn key(thread: u64, number: u64) -> Bytes {
@@ -162,7 +176,7 @@ impl Records for DataRecords {
                 found += 1;
                 let expected = DataRecords::key(thread, found);
                 assert_eq!(cursor.key(), &expected[..], "thread {thread}: a hole in {family}");
-                assert!(cursor.value() == content(thread, found), "{expected:?} changed");
+                assert!(cursor.value() == self.value(thread, found), "{expected:?} changed");
                 stands = cursor.next().expect("a step");
             }
             assert_eq!(found, last, "thread {thread}: half a batch in {family}");
@@ -173,7 +187,16 @@ impl Records for DataRecords {
     fn write(&self, thread: u64, number: u64, durability: Durability) {
         let mut batch = WriteBatch::new();
         for family in FAMILIES {
-            batch.put(family, DataRecords::key(thread, number), content(thread, number));
+            batch.put(family, DataRecords::key(thread, number), self.value(thread, number));
+        }
+        if self.has_blobs && number.is_multiple_of(8) {
+            // Garbage, so that the records move to other blob files.
+            let key = |number: u64| format!("garbage/{thread}/{number}");
+            batch.put(ColumnFamily::Default, key(number), self.value(thread, 2 * number));
+            batch.delete(ColumnFamily::Default, key(number.saturating_sub(32)));
+        }
+        if number.is_multiple_of(64) {
+            self.engine.collect_blobs(true).expect("a collection");
         }
         let counter = number.to_be_bytes().to_vec();
         batch.put(ColumnFamily::Raft, DataRecords::counter(thread), counter);

@@ -142,6 +142,40 @@ async fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_op
     story.cluster.assert_alive();
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_with_a_broken_blob_file_is_replaced() {
+    let configuration = format!("{CONFIGURATION}[rocksdb]\nenable-blob-files = true\n");
+    let mut story = Story {
+        cluster: Cluster::start_configured(3, &configuration).await,
+        ledger: Ledger::default(),
+    };
+    story.until_whole().await;
+    let client = skerry_client::Client::connect(&story.cluster.scheduler().to_string())
+        .await
+        .expect("a client");
+    let value = Vec::from_iter((0..50_000).map(|it| skerry_raftstore::time::splitmix64(it) as u8));
+    let mut txn = client.begin().await.expect("a timestamp");
+    txn.put("key 000000", &value[..]).expect("a key");
+    txn.commit().await.expect("a commit");
+    // Once the victim serves a later write of that region, it has applied this one.
+    story.ledger.write(&story.cluster, 0..20, 100).await;
+    story.until_whole().await;
+
+    let id = story.cluster.store_id(VICTIM).await;
+    story.cluster.stop_store(VICTIM);
+    flip(&largest(&story.cluster.directory(VICTIM).join("data"), "blob"));
+    story.cluster.revive(VICTIM);
+    until_async("the store is a new one", async || {
+        story.cluster.store_id(VICTIM).await.filter(|new| Some(*new) != id)
+    })
+    .await;
+    story.until_whole().await;
+    story.until_said("has found no damage");
+    let txn = client.begin().await.expect("a timestamp");
+    assert!(txn.get("key 000000").await.expect("a read") == Some(value));
+    story.cluster.stop();
+}
+
 /// As if faulty memory had changed a value before its checksum was computed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_differs_from_both_others_is_replaced() {

@@ -167,6 +167,11 @@ fn the_data_engine_keeps_what_it_acknowledged() {
 }
 
 #[test]
+fn so_does_it_with_blob_files() {
+    nothing_acknowledged_is_lost("blobs");
+}
+
+#[test]
 fn the_log_on_raft_engine_keeps_what_it_acknowledged() {
     nothing_acknowledged_is_lost("raft-engine");
 }

@@ -341,3 +341,22 @@ fn a_run_of_zeros_in_a_sample_does_not_multiply_the_live_bytes() {
     let bytes = live_bytes(&*case.engine, FAMILY, &KeyRange::new("z", "{")).expect("a read");
     assert!((22 * MIB..28 * MIB).contains(&bytes), "{bytes}");
 }
+
+#[test]
+fn blobs_among_small_values_count_where_they_are() {
+    let mixed = |engine: &dyn Engine| {
+        fill(engine, 0..17_000, ordered);
+        let large = |number| (version(&ordered(number), 2), noise(number, 64 << 10));
+        write(engine, FAMILY, (3_000..3_600).map(large));
+    };
+    let case =
+        rocks(&RocksConfig { enable_blob_files: true, ..RocksConfig::small() }, mixed, |_| ());
+    let (keys, size) = case.run();
+    assert!((50..61).contains(&(size.extent.bytes / MIB)), "{size:?}");
+    let parts = case.parts(FAMILY, &keys);
+    assert!(
+        parts.len() == 3 && parts.iter().all(|it| (15..22).contains(&(it.bytes / MIB))),
+        "{parts:?}"
+    );
+    assert_eq!((case.scans(), case.samples()), (0, 1));
+}

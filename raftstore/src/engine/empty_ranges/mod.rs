@@ -20,7 +20,7 @@
 //!
 //! *Checked by* `tests.rs`, and by the simulator's scans.
 //!
-//! What it does not do: it persists nothing, and forgets a family for an ingested snapshot. It knows no regions and no
+//! What it does not do: it persists nothing, and forgets the range of an ingested table. It knows no regions and no
 //! leaders: it sees every write of its engine.
 
 use std::collections::VecDeque;
@@ -154,11 +154,13 @@ impl EmptyRanges {
         Writing(self, state.begin())
     }
 
-    pub(super) fn begin_ingest(&self, family: ColumnFamily, range: &KeyRange) -> Writing<'_> {
+    pub(super) fn begin_ingest(&self, family: ColumnFamily, ranges: &[KeyRange]) -> Writing<'_> {
         let mut state = self.lock();
         for subject in Subject::all_in(family) {
             let entries = &mut state.entries[subject.index()];
-            entries.drain(overlapping(entries, &range.start, range.end_or_last()));
+            for range in ranges {
+                entries.drain(overlapping(entries, &range.start, range.end_or_last()));
+            }
         }
         Writing(self, state.begin())
     }

@@ -21,9 +21,10 @@ use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use rocksdb::{ErrorKind, ReadOptions};
 
 use super::RocksEngine;
+use super::statistics::number;
 use super::view::{handle, tombstones_skipped};
 use crate::Result;
-use crate::engine::{ColumnFamily, Engine, KeyRange, Operation, WriteBatch};
+use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 
 /// The other two are small, and written so often that RocksDB keeps them compact.
 const FAMILIES: [ColumnFamily; 3] = [ColumnFamily::Default, ColumnFamily::Write, ColumnFamily::Raw];
@@ -33,6 +34,8 @@ const GARBAGE_MIN: f64 = 0.2;
 const CHANGE: u64 = 16;
 /// The spans of a family that one step looks at.
 const SPANS_PER_STEP: usize = 64;
+/// This many spans are about as large as the first level.
+const SPANS_TOGETHER: usize = 4;
 /// A span is halved this many times for its samples.
 const HALVINGS: u32 = 3;
 /// Limits of one sample.
@@ -106,6 +109,14 @@ impl Spans {
         }
     }
 
+    /// Returns a range from `start` on whose tables make one compaction.
+    pub(super) fn few_from(&self, family: ColumnFamily, start: Bytes) -> KeyRange {
+        let end = self.with(family, |spans| {
+            spans.range(start.clone()..).nth(SPANS_TOGETHER).map(|it| it.0.clone())
+        });
+        KeyRange { start, end: end.unwrap_or_default() }
+    }
+
     fn with<T>(
         &self,
         family: ColumnFamily,
@@ -132,20 +143,21 @@ impl RocksEngine {
         for family in FAMILIES {
             self.check_spans(family)?;
             if let Some(range) = self.take_due(family) {
-                let before = self.table_size(family, &range)?;
-                self.compact(family, &range.start, range.end_or_last());
-                freed += before.saturating_sub(self.table_size(family, &range)?);
+                let before = self.size_without_blobs(family, &range);
+                self.compact(handle(&self.database, family), &range.start, range.end_or_last());
+                freed += before.saturating_sub(self.size_without_blobs(family, &range));
             }
         }
         Ok(freed)
     }
 
+    fn size_without_blobs(&self, family: ColumnFamily, range: &KeyRange) -> u64 {
+        self.size_in_tables(handle(&self.database, family), range)
+    }
+
     /// Step 2, for the spans that have waited longest. Those with many deletes get up to half of the places.
     fn check_spans(&self, family: ColumnFamily) -> Result<()> {
-        let size = self
-            .database
-            .property_int_value_cf(handle(&self.database, family), LIVE_SST_FILES_SIZE);
-        let family_bytes = size.map_err(|error| self.failed("a property", error))?.unwrap_or(0);
+        let family_bytes = number(&self.database, family, LIVE_SST_FILES_SIZE)?;
         let (mut deleted, mut others, mut turn) = (Vec::new(), Vec::new(), 0);
         self.spans.with(family, |spans| {
             for (start, span) in spans {
@@ -184,9 +196,9 @@ impl RocksEngine {
         });
         let range = KeyRange { start: start.clone(), end };
         let (bytes, file) =
-            (self.table_size(family, &range)?, self.config.target_file_size.bytes());
+            (self.size_without_blobs(family, &range), self.config.target_file_size.bytes());
         if bytes > 2 * file
-            && let Some(halves) = self.halve(family, &range, bytes)?
+            && let Some(halves) = self.halve(family, &range, bytes)
         {
             let starts = halves.map(|half| half.start);
             self.spans
@@ -249,12 +261,7 @@ impl RocksEngine {
     }
 
     /// Divides a range of `bytes` near its middle, by the indexes alone. The bound is found byte by byte.
-    fn halve(
-        &self,
-        family: ColumnFamily,
-        range: &KeyRange,
-        bytes: u64,
-    ) -> Result<Option<[KeyRange; 2]>> {
+    fn halve(&self, family: ColumnFamily, range: &KeyRange, bytes: u64) -> Option<[KeyRange; 2]> {
         let (mut bound, mut below) = (Vec::new(), 0);
         // A long row of 0xFF creeps up to a block that is too large for either half.
         while below < bytes * 3 / 8
@@ -265,7 +272,8 @@ impl RocksEngine {
             for bit in (0..8).rev() {
                 let end = [&bound[..], &[byte | 1 << bit]].concat();
                 if &end[..] < range.end_or_last() {
-                    let size = self.table_size(family, &KeyRange::new(range.start.clone(), end))?;
+                    let size =
+                        self.size_without_blobs(family, &KeyRange::new(range.start.clone(), end));
                     if size <= bytes / 2 {
                         (byte, below) = (byte | 1 << bit, size);
                     }
@@ -274,7 +282,8 @@ impl RocksEngine {
             bound.push(byte);
             // The bound stays in the block that holds the middle, so that a sample there meets a large value.
             if byte == 0
-                && self.table_size(family, &KeyRange::new(range.start.clone(), bound.clone()))?
+                && self
+                    .size_without_blobs(family, &KeyRange::new(range.start.clone(), bound.clone()))
                     > bytes / 2
             {
                 bound.pop();
@@ -283,7 +292,7 @@ impl RocksEngine {
         }
         let (bound, KeyRange { start, end }) = (Bytes::from(bound), range.clone());
         let is_inside = below > 0 && range.contains(&bound);
-        Ok(is_inside.then(|| [KeyRange::new(start, bound.clone()), KeyRange::new(bound, end)]))
+        is_inside.then(|| [KeyRange::new(start, bound.clone()), KeyRange::new(bound, end)])
     }
 
     fn estimate(
@@ -293,9 +302,9 @@ impl RocksEngine {
         halvings: u32,
         estimate: &mut Estimate,
     ) -> Result<()> {
-        let bytes = self.table_size(family, range)?;
+        let bytes = self.size_without_blobs(family, range);
         if halvings > 0
-            && let Some(halves) = self.halve(family, range, bytes)?
+            && let Some(halves) = self.halve(family, range, bytes)
         {
             return halves
                 .iter()
@@ -345,7 +354,7 @@ impl RocksEngine {
                 // What a range tombstone covers is not counted, but it takes space.
                 let end = Bytes::copy_from_slice(pairs.key().unwrap_or(&range.end));
                 let passed =
-                    self.table_size(family, &KeyRange { start: range.start.clone(), end })?;
+                    self.size_without_blobs(family, &KeyRange { start: range.start.clone(), end });
                 let explained =
                     2 * read + value_before + UNCERTAIN_BLOCKS * self.config.block_size.bytes();
                 by_count.min(explained as f64 / passed.max(1) as f64)

@@ -10,6 +10,7 @@
 //! 5. Ingest syncs the WAL, then hands RocksDB hard links to the tables (`table`).
 //! 6. Ranges with much deleted or expired data are compacted (`compaction_check`), and all tombstones when the disk is
 //!    nearly full (`reclaim`).
+//! 7. Large values may lie in blob files (`blobs`).
 //!
 //! **Invariant.** Power loss drops only a suffix of the batches, across all families (contract, 4): there is one WAL,
 //! RocksDB syncs all but its newest file before a flush, and ingest syncs it first. The only exception is the dropped
@@ -25,8 +26,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
-    ColumnFamilyDescriptor, DB, ErrorKind, FlushOptions, Options, Range, ReadOptions, ReadTier,
-    WriteOptions,
+    BottommostLevelCompaction, ColumnFamily as Handle, ColumnFamilyDescriptor, CompactOptions, DB,
+    ErrorKind, FlushOptions, Options, Range, ReadOptions, ReadTier, WriteOptions,
 };
 
 pub use self::damaged_table::DamagedTable;
@@ -42,6 +43,7 @@ use crate::config::RocksConfig;
 use crate::engine::disk::Disk;
 use crate::{Error, Result};
 
+mod blobs;
 mod compaction_check;
 mod damaged_table;
 mod expiry;
@@ -67,6 +69,7 @@ pub struct RocksEngine {
     open_views: Arc<OpenViews>,
     empty_ranges: Arc<EmptyRanges>,
     spans: compaction_check::Spans,
+    blobs: blobs::Blobs,
     raw_expiry: Option<RawExpiry>,
     read: view::GetOptions,
     buffered: WriteOptions,
@@ -92,30 +95,37 @@ impl RocksEngine {
         torn_wal::drop_holes(directory)?;
         let shared = options::Shared::new(config);
         let database_options = options::database(config, &shared, fresh);
-        if !fresh {
-            refuse_unknown_families(directory, &database_options)?;
-        }
+        let existing =
+            if fresh { Vec::new() } else { existing_families(directory, &database_options)? };
+        let has_blobs =
+            config.enable_blob_files || existing.iter().any(|name| name == blobs::SIZES);
+        let sizes = has_blobs.then(|| {
+            ColumnFamilyDescriptor::new(blobs::SIZES, options::blob_sizes(config, &shared))
+        });
         let families = ColumnFamily::ALL.into_iter().map(|family| {
             let options = options::family(config, family, Some(&shared), raw_expiry.as_ref());
             ColumnFamilyDescriptor::new(family.name(), options)
         });
-        let database = DB::open_cf_descriptors(&database_options, directory, families)
+        let database = DB::open_cf_descriptors(&database_options, directory, families.chain(sizes))
             .map_err(|error| open_failed(directory, &error))?;
         let mut synced = WriteOptions::default();
         synced.set_sync(true);
-        Ok(RocksEngine {
+        let engine = RocksEngine {
             database: Arc::new(database),
             config: config.clone(),
             shared,
             open_views: Arc::default(),
             empty_ranges: EmptyRanges::new(EMPTY_RANGE_STEPS_MIN),
             spans: compaction_check::Spans::new(),
+            blobs: blobs::Blobs::default(),
             raw_expiry,
             read: view::GetOptions::default(),
             buffered: WriteOptions::default(),
             synced,
             damage: WhenDamaged::ReturnError,
-        })
+        };
+        engine.open_blobs()?;
+        Ok(engine)
     }
 
     /// Makes reading a damaged block terminate the process. For stores whose data is replicated.
@@ -132,7 +142,8 @@ impl RocksEngine {
             .map_err(|reason| Error::Engine { operation: "closing the data engine", reason })?;
         self.sync()?;
         let handles = ColumnFamily::ALL.map(|family| handle(&self.database, family));
-        let flushed = self.database.flush_cfs_opt(&handles.each_ref(), &FlushOptions::default());
+        let handles = Vec::from_iter(handles.into_iter().chain(self.blob_sizes(blobs::FAMILY)));
+        let flushed = self.database.flush_cfs_opt(&handles, &FlushOptions::default());
         flushed.map_err(|error| self.failed("flush", error))?;
         self.database.cancel_all_background_work(true);
         Ok(())
@@ -153,8 +164,8 @@ impl RocksEngine {
     #[cfg(test)]
     pub(crate) fn settle(&self, family: ColumnFamily) {
         let (handle, all) = (handle(&self.database, family), None::<&[u8]>);
-        let mut options = rocksdb::CompactOptions::default();
-        options.set_bottommost_level_compaction(rocksdb::BottommostLevelCompaction::Force);
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
         self.database.compact_range_cf_opt(handle, all, all, &options);
     }
 
@@ -181,10 +192,52 @@ impl RocksEngine {
                 Operation::DeleteRange(..) => {}
             }
         }
+        self.record_blobs_of(batch, &mut target)?;
         let _writing = self.empty_ranges.begin_write(batch);
         self.database.write_opt(target, options).map_err(|error| self.failed("write", error))?;
         self.spans.count_deletes(batch);
         Ok(())
+    }
+
+    /// RocksDB uses the index of files that straddle an end of the range, and counts files inside it whole. Memtables
+    /// are excluded.
+    fn size_in_tables(&self, family: &Handle, range: &KeyRange) -> u64 {
+        if range.is_empty() {
+            return 0;
+        }
+        let ranges = [Range::new(&range.start, range.end_or_last())];
+        let sizes = self.database.get_approximate_sizes_cf(family, &ranges);
+        sizes.iter().sum()
+    }
+
+    /// The scan is bounded by the size of the memtables.
+    fn size_in_memtables(&self, family: &Handle, range: &KeyRange) -> Result<u64> {
+        if range.is_empty() {
+            return Ok(0);
+        }
+        let mut options = ReadOptions::default();
+        options.set_read_tier(ReadTier::Memtable);
+        options.set_total_order_seek(true);
+        options.set_iterate_lower_bound(&range.start[..]);
+        options.set_iterate_upper_bound(range.end_or_last());
+        let mut iterator = self.database.raw_iterator_cf_opt(family, options);
+        let mut size = 0;
+        iterator.seek_to_first();
+        while let Some((key, value)) = iterator.item() {
+            size += (key.len() + value.len()) as u64;
+            iterator.next();
+        }
+        iterator.status().map_err(|error| self.failed("buffered size", error))?;
+        Ok(size)
+    }
+
+    /// Compacts the files with keys from `first` to `last` down to the last level.
+    fn compact(&self, family: &Handle, first: &[u8], last: &[u8]) {
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        // Don't block automatic compactions.
+        options.set_exclusive_manual_compaction(false);
+        self.database.compact_range_cf_opt(family, Some(first), Some(last), &options);
     }
 
     fn failed(&self, operation: &'static str, error: rocksdb::Error) -> Error {
@@ -221,7 +274,8 @@ impl Engine for RocksEngine {
             return Ok(());
         }
         let last = key_below(range.end_or_last());
-        if range.start[..] <= last[..] {
+        // RocksDB would not count the blobs of a dropped table as garbage.
+        if range.start[..] <= last[..] && self.blob_sizes(family).is_none() {
             let handle = handle(&self.database, family);
             let dropped =
                 self.database.delete_file_in_range_cf(handle, &range.start[..], &last[..]);
@@ -240,54 +294,31 @@ impl Engine for RocksEngine {
     }
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
-        self.ingest_within(family, tables, &KeyRange::default())
+        self.ingest_within(family, tables, &[KeyRange::default()])
     }
 
     fn ingest_within(
         &self,
         family: ColumnFamily,
         tables: &[PathBuf],
-        range: &KeyRange,
+        ranges: &[KeyRange],
     ) -> Result<()> {
         self.sync()?;
         if tables.is_empty() {
             return Ok(());
         }
-        let _writing = self.empty_ranges.begin_ingest(family, range);
-        table::ingest(&self.database, family, tables)
+        let _writing = self.empty_ranges.begin_ingest(family, ranges);
+        table::ingest(&self.database, family, tables)?;
+        ranges.iter().try_for_each(|range| self.record_blobs_in(family, range))
     }
 
-    /// RocksDB uses the index of files that straddle an end of the range, and counts files inside it whole. Memtables
-    /// are excluded.
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        if range.is_empty() {
-            return Ok(0);
-        }
-        let ranges = [Range::new(&range.start, range.end_or_last())];
-        let sizes = self.database.get_approximate_sizes_cf(handle(&self.database, family), &ranges);
-        Ok(sizes.iter().sum())
+        Ok(self.size_in_tables(handle(&self.database, family), range)
+            + self.blob_size(family, range)?)
     }
 
-    /// The scan is bounded by the size of the memtables.
     fn buffered_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
-        if range.is_empty() {
-            return Ok(0);
-        }
-        let mut options = ReadOptions::default();
-        options.set_read_tier(ReadTier::Memtable);
-        options.set_total_order_seek(true);
-        options.set_iterate_lower_bound(&range.start[..]);
-        options.set_iterate_upper_bound(range.end_or_last());
-        let handle = handle(&self.database, family);
-        let mut iterator = self.database.raw_iterator_cf_opt(handle, options);
-        let mut size = 0;
-        iterator.seek_to_first();
-        while let Some((key, value)) = iterator.item() {
-            size += (key.len() + value.len()) as u64;
-            iterator.next();
-        }
-        iterator.status().map_err(|error| self.failed("buffered size", error))?;
-        Ok(size)
+        self.size_in_memtables(handle(&self.database, family), range)
     }
 
     fn checkpoint(&self, path: &Path) -> Result<()> {
@@ -334,12 +365,14 @@ fn is_fresh(directory: &Path) -> Result<bool> {
     }
 }
 
-/// A family that this version does not know would be left out of every write and every view.
-fn refuse_unknown_families(directory: &Path, options: &Options) -> Result<()> {
+/// Fails for a family that this version does not know, which would be left out of every write and every view.
+fn existing_families(directory: &Path, options: &Options) -> Result<Vec<String>> {
     let names = DB::list_cf(options, directory).map_err(|error| open_failed(directory, &error))?;
-    let known = |name: &String| ColumnFamily::ALL.iter().any(|family| family.name() == name);
+    let known = |name: &String| {
+        name == blobs::SIZES || ColumnFamily::ALL.iter().any(|family| family.name() == name)
+    };
     match names.iter().find(|name| !known(name)) {
-        None => Ok(()),
+        None => Ok(names),
         Some(name) => Err(Error::DirectoryMismatch {
             path: directory.to_path_buf(),
             reason: format!(

@@ -5,6 +5,7 @@ use rocksdb::{
     Options, SliceTransform, WriteBufferManager,
 };
 
+use super::blobs;
 use super::expiry::{ExpiryFilters, RawExpiry};
 use crate::config::{ByteSize, Compression, RocksConfig};
 use crate::engine::{ColumnFamily, TIMESTAMP_BYTES};
@@ -133,6 +134,19 @@ pub(super) fn family(
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(BUFFER_FILTER_RATIO);
         }
+        // Ingested tables hold their values themselves, until a compaction moves them.
+        blobs::FAMILY => {
+            if let Some(shared) = shared {
+                options.set_enable_blob_files(config.enable_blob_files);
+                options.set_min_blob_size(blobs::BLOB_BYTES_MIN as u64);
+                options.set_blob_file_size(2 * config.write_buffer_size.bytes());
+                options.set_blob_compression_type(compression(config.bottommost_compression));
+                options.set_blob_cache(&shared.block_cache);
+                // It does nothing until `blobs` raises the cutoff.
+                options.set_enable_blob_gc(true);
+                options.set_blob_gc_age_cutoff(0.0);
+            }
+        }
         _ => {}
     }
     if let (ColumnFamily::Raw, Some(expiry)) = (family, raw_expiry) {
@@ -140,6 +154,20 @@ pub(super) fn family(
         options.set_periodic_compaction_seconds(RAW_REWRITE_SECONDS);
     }
     options
+}
+
+/// Options of [`blobs::SIZES`]. Each entry is an uncompressed block, so that the size of a range is exact.
+pub(super) fn blob_sizes(config: &RocksConfig, shared: &Shared) -> Options {
+    let config = RocksConfig {
+        block_size: ByteSize((blobs::BLOB_BYTES_MIN / blobs::SCALE) as u64),
+        compression_per_level: config.compression_per_level.map(|_| Compression::None),
+        bottommost_compression: Compression::None,
+        // Every estimate scans the memtable.
+        write_buffer_size: ByteSize::kib(512),
+        level_base_size: ByteSize::mib(4),
+        ..config.clone()
+    };
+    family(&config, ColumnFamily::Raw, Some(shared), None)
 }
 
 /// Strips the timestamp from a key of family `write`. That family's bloom filters use this prefix.

@@ -7,8 +7,8 @@
 //!
 //! What it does not do: data that is still visible to a view stays, along with its tombstone.
 
+use rocksdb::LiveFile;
 use rocksdb::properties::NUM_DELETES_ACTIVE_MEM_TABLE;
-use rocksdb::{BottommostLevelCompaction, CompactOptions, LiveFile};
 
 use super::RocksEngine;
 use super::view::handle;
@@ -28,20 +28,10 @@ impl RocksEngine {
         let densest = all.max_by_key(|(_, file)| density(file));
         if let Some((family, file)) = densest {
             let key = file.start_key.as_deref().unwrap_or_default();
-            self.compact(family, key, key);
+            self.compact(handle(&self.database, family), key, key);
             return Ok(true);
         }
         self.flush_deletions()
-    }
-
-    /// Compacts the files with keys from `first` to `last` down to the last level.
-    pub(super) fn compact(&self, family: ColumnFamily, first: &[u8], last: &[u8]) {
-        let mut options = CompactOptions::default();
-        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
-        // Don't block automatic compactions.
-        options.set_exclusive_manual_compaction(false);
-        let handle = handle(&self.database, family);
-        self.database.compact_range_cf_opt(handle, Some(first), Some(last), &options);
     }
 
     /// Flushes the memtables that contain tombstones. Returns whether there were any.

@@ -1,16 +1,18 @@
 //! RocksDB statistics, for `/metrics` and for diagnosing slow writes.
 
-use rocksdb::DB;
 use rocksdb::properties::{
     ACTUAL_DELAYED_WRITE_RATE, BACKGROUND_ERRORS, CUR_SIZE_ALL_MEM_TABLES, ESTIMATE_NUM_KEYS,
     ESTIMATE_PENDING_COMPACTION_BYTES, IS_WRITE_STOPPED, NUM_RUNNING_COMPACTIONS,
     NUM_RUNNING_FLUSHES, PropName, TOTAL_SST_FILES_SIZE, num_files_at_level,
 };
+use rocksdb::{CStrLike, DB};
 
 use super::options::Shared;
 use super::view::handle;
 use crate::engine::ColumnFamily;
 use crate::{Error, Result};
+
+pub(super) const LIVE_BLOB_FILES_SIZE: &str = "rocksdb.live-blob-file-size";
 
 /// The engine at one moment. Cheap enough for every scrape: counters that RocksDB keeps anyway.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,7 +39,7 @@ pub struct Statistics {
 pub struct FamilyStatistics {
     pub family: ColumnFamily,
     pub memtable_bytes: u64,
-    /// Includes files that only a view still needs.
+    /// Includes blob files, and tables that only a view still needs.
     pub table_bytes: u64,
     /// Too many of these slow writes down.
     pub level0_files: u64,
@@ -63,18 +65,19 @@ pub(super) fn collect(database: &DB, shared: &Shared, views: usize) -> Result<St
 }
 
 fn of_family(database: &DB, family: ColumnFamily) -> Result<FamilyStatistics> {
+    let blob_bytes = number(database, family, LIVE_BLOB_FILES_SIZE)?;
     let number = |name: &PropName| number(database, family, name);
     Ok(FamilyStatistics {
         family,
         memtable_bytes: number(CUR_SIZE_ALL_MEM_TABLES)?,
-        table_bytes: number(TOTAL_SST_FILES_SIZE)?,
+        table_bytes: number(TOTAL_SST_FILES_SIZE)? + blob_bytes,
         level0_files: number(&num_files_at_level(0))?,
         pending_compaction_bytes: number(ESTIMATE_PENDING_COMPACTION_BYTES)?,
         estimated_keys: number(ESTIMATE_NUM_KEYS)?,
     })
 }
 
-fn number(database: &DB, family: ColumnFamily, name: &PropName) -> Result<u64> {
+pub(super) fn number(database: &DB, family: ColumnFamily, name: impl CStrLike) -> Result<u64> {
     let value = database.property_int_value_cf(handle(database, family), name);
     let value = value.map_err(|error| Error::engine("a property", database.path(), error))?;
     Ok(value.unwrap_or(0))

@@ -12,6 +12,7 @@ use crate::engine::Cursor;
 use crate::time::{ManualClock, last_words};
 
 mod age;
+mod blobs;
 mod durable;
 mod settings;
 

@@ -12,7 +12,7 @@ fn key(number: usize) -> String {
     format!("a common prefix/{number:08}")
 }
 
-fn write(engine: &RocksEngine, fill: impl FnOnce(&mut WriteBatch)) {
+pub(super) fn write(engine: &RocksEngine, fill: impl FnOnce(&mut WriteBatch)) {
     let mut batch = WriteBatch::new();
     fill(&mut batch);
     engine.write(batch, Durability::Buffered).unwrap();
@@ -23,6 +23,8 @@ fn filled(clock: &ManualClock) -> (TempDir, RocksEngine) {
     let config = RocksConfig {
         target_file_size: ByteSize::mib(1),
         block_size: ByteSize::kib(4),
+        // Raw values are to stay in the tables, where they expire.
+        enable_blob_files: true,
         bottommost_compression: Compression::None,
         ..RocksConfig::small()
     };
@@ -131,6 +133,6 @@ fn tombstones_are_passed_twice_and_again_only_after_an_ingestion() {
     let mut table = engine.table_writer(RAW, &path).unwrap();
     table.put(b"b", b"").unwrap();
     table.finish().unwrap();
-    engine.ingest_within(RAW, &[path], &KeyRange::new("b", "c")).unwrap();
+    engine.ingest_within(RAW, &[path], &[KeyRange::new("b", "c")]).unwrap();
     assert!(has_pairs().unwrap());
 }

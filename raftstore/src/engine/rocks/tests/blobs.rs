@@ -1,0 +1,164 @@
+//! Large values in blob files: their sizes, their space, and their damage.
+
+use super::*;
+use crate::config::{ByteSize, Compression};
+use crate::engine::cache_only;
+
+const VALUES: ColumnFamily = ColumnFamily::Default;
+const VALUE_BYTES: u64 = 64 << 10;
+const COUNT: u64 = 100;
+
+fn key(number: u64) -> String {
+    format!("{number:03}")
+}
+
+fn value(number: u64) -> Vec<u8> {
+    vec![number as u8; VALUE_BYTES as usize]
+}
+
+fn start(home: &TempDir, enable_blob_files: bool) -> RocksEngine {
+    let config = RocksConfig {
+        enable_blob_files,
+        bottommost_compression: Compression::None,
+        target_file_size: ByteSize::mib(1),
+        level_base_size: ByteSize::mib(1),
+        ..RocksConfig::small()
+    };
+    RocksEngine::open(home.path(), &config, None).unwrap()
+}
+
+/// Each file has values from all over the key range.
+fn filled(enable_blob_files: bool) -> (TempDir, RocksEngine) {
+    let home = tempfile::tempdir().unwrap();
+    let engine = start(&home, enable_blob_files);
+    for number in (0..COUNT).map(|it| it * 37 % COUNT) {
+        age::write(&engine, |batch| batch.put(VALUES, key(number), value(number)));
+    }
+    engine.settle(VALUES);
+    (home, engine)
+}
+
+fn delete(engine: &RocksEngine, numbers: std::ops::Range<u64>) {
+    age::write(engine, |batch| numbers.for_each(|it| batch.delete(VALUES, key(it))));
+}
+
+fn ingest(engine: &RocksEngine, range: KeyRange, numbers: std::ops::Range<u64>) {
+    let path = engine.database.path().join("table");
+    let mut table = engine.table_writer(VALUES, &path).unwrap();
+    table.delete_range(&range).unwrap();
+    numbers.for_each(|it| table.put(key(it).as_bytes(), &value(it)).unwrap());
+    table.finish().unwrap();
+    engine.ingest_within(VALUES, &[path], &[range]).unwrap();
+}
+
+#[track_caller]
+fn assert_size(engine: &RocksEngine, start: u64, end: u64, values: u64) {
+    let size =
+        engine.table_size(VALUES, &KeyRange::new(key(start), key(end))).unwrap() / VALUE_BYTES;
+    assert!((values..=values + values / 5).contains(&size), "{size} instead of {values}");
+}
+
+/// Returns the number of values for which blob files take space, once the collection has come to rest.
+fn collected(engine: &RocksEngine, is_disk_full: bool) -> u64 {
+    for _ in 0..20 {
+        engine.collect_blobs(is_disk_full).unwrap();
+    }
+    let tables = files(engine.database.path(), ".sst");
+    engine.collect_blobs(is_disk_full).unwrap();
+    assert!(files(engine.database.path(), ".sst").is_subset(&tables), "it does not rest");
+    engine.statistics().unwrap().families[0].table_bytes / VALUE_BYTES
+}
+
+#[test]
+fn compactions_leave_blobs_alone_until_there_is_much_garbage_or_no_space() {
+    let (home, engine) = filled(true);
+    let blobs = files(home.path(), ".blob");
+    delete(&engine, 0..15);
+    assert_eq!((collected(&engine, false), files(home.path(), ".blob")), (COUNT, blobs));
+    assert!(collected(&engine, true) <= 88);
+    let blobs = files(home.path(), ".blob");
+    engine.settle(VALUES);
+    assert!(!blobs.is_empty() && files(home.path(), ".blob") == blobs);
+}
+
+#[test]
+fn the_space_of_blobs_returns_however_they_are_deleted_and_after_a_restart() {
+    fn most() -> KeyRange {
+        KeyRange::new(key(0), key(90))
+    }
+    let cases: [fn(&RocksEngine); 4] = [
+        |engine| delete(engine, 0..90),
+        |engine| age::write(engine, |batch| batch.delete_range(VALUES, most())),
+        |engine| engine.destroy_range(VALUES, &most()).unwrap(),
+        |engine| ingest(engine, most(), 0..0),
+    ];
+    for delete in cases {
+        let (home, engine) = filled(true);
+        delete(&engine);
+        drop(engine);
+        let engine = start(&home, true);
+        assert!(collected(&engine, false) <= 13);
+        assert_size(&engine, 0, 90, 0);
+        for number in 0..COUNT {
+            assert!(
+                engine.get(VALUES, key(number).as_bytes()).unwrap()
+                    == (number >= 90).then(|| value(number).into())
+            );
+        }
+    }
+}
+
+#[test]
+fn a_range_has_the_size_of_its_own_blobs_wherever_they_came_from() {
+    for (before, after) in [(true, true), (false, true), (true, false)] {
+        let (home, engine) = filled(before);
+        drop(engine);
+        let engine = start(&home, after);
+        ingest(&engine, KeyRange::new(key(200), key(300)), 200..210);
+        age::write(&engine, |batch| {
+            batch.put(VALUES, key(300), value(0));
+            (300..999).for_each(|it| batch.delete(VALUES, key(it)));
+        });
+        engine.settle(VALUES);
+        assert_size(&engine, 20, 50, 30);
+        // Without blob files for them, these count twice.
+        assert_size(&engine, 200, 300, if after { 10 } else { 20 });
+        engine.database.flush_cf(engine.blob_sizes(VALUES).unwrap()).unwrap();
+        assert_size(&engine, 300, 999, 0);
+    }
+}
+
+#[test]
+fn a_view_keeps_its_blobs_and_they_are_cached_like_blocks() {
+    let (_home, engine) = filled(true);
+    let view = engine.view();
+    delete(&engine, 0..COUNT);
+    assert_eq!(collected(&engine, false), COUNT);
+    let get = |number| view.get(VALUES, key(number).as_bytes());
+    assert!(get(1).unwrap().unwrap() == value(1));
+    assert!(cache_only::run(|| get(1)).is_some() && cache_only::run(|| get(2)).is_none());
+    assert!(cache_only::run(|| view.cursor(VALUES, &KeyRange::default())?.seek(b"003")).is_none());
+}
+
+#[test]
+fn a_blob_file_that_is_changed_short_or_missing_is_damage() {
+    type Harm = fn(&Path, Vec<u8>) -> std::io::Result<()>;
+    let harms: [Harm; 3] = [
+        |path, mut bytes| {
+            bytes[1_000] ^= 1;
+            fs::write(path, bytes)
+        },
+        |path, bytes| fs::write(path, &bytes[..1_000]),
+        |path, _| fs::remove_file(path),
+    ];
+    for harm in harms {
+        let (home, engine) = filled(true);
+        drop(engine);
+        let path = home.path().join(files(home.path(), ".blob").pop_first().unwrap());
+        harm(&path, fs::read(&path).unwrap()).unwrap();
+        let read = RocksEngine::open(home.path(), &RocksConfig::small(), None).and_then(|engine| {
+            (0..COUNT).try_for_each(|it| engine.get(VALUES, key(it).as_bytes()).map(drop))
+        });
+        assert!(matches!(read, Err(Error::Damaged { .. })), "{read:?}");
+    }
+}
