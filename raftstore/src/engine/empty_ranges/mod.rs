@@ -39,7 +39,8 @@ mod tests;
 
 /// Memory for the entries of one [`Subject`]: several thousand.
 const BYTES_MAX: usize = 1 << 20;
-/// A range that puts keep cutting is not empty any more, and is dropped before it crumbles.
+/// After this many cuts a range only shrinks, so that puts cannot fill the cache with its parts. It keeps its start,
+/// where a queue has its consumed items.
 const CUTS_MAX: u8 = 3;
 /// The most ranges that one cursor skips. A longer scan opens new cursors.
 const SKIPS_MAX: usize = 32;
@@ -295,12 +296,13 @@ fn overlapping(entries: &[Entry], start: &[u8], end: &[u8]) -> std::ops::Range<u
 fn cut(entries: &mut Vec<Entry>, subject: Subject, key: &[u8]) {
     let at = entries.partition_point(|it| it.end <= key);
     let Some(old) = entries.get(at).filter(|it| it.start <= key) else { return };
-    let (unit, cuts) = (subject.unit(key), old.cuts + 1);
+    let (unit, cuts) = (subject.unit(key), old.cuts.saturating_add(1));
     let parts = [
         Entry { end: Bytes::copy_from_slice(unit), cuts, ..old.clone() },
         Entry { start: [unit, subject.end_suffix()].concat().into(), cuts, ..old.clone() },
     ];
-    entries.splice(at..=at, parts.into_iter().filter(|it| it.start < it.end && cuts <= CUTS_MAX));
+    let kept = parts.into_iter().take(if cuts <= CUTS_MAX { 2 } else { 1 });
+    entries.splice(at..=at, kept.filter(|it| it.start < it.end));
 }
 
 /// Drops the entries that were used least recently, if there are too many.

@@ -106,6 +106,19 @@ fn a_queue_costs_little_even_for_a_view_that_lags() {
 }
 
 #[test]
+fn puts_into_an_emptied_queue_leave_few_entries_and_the_one_for_its_consumed_items() {
+    let (engine, all) = (MemoryEngine::new(), KeyRange::default());
+    let write =
+        |number, time| engine.write(change(number, Some(time)), Durability::Buffered).unwrap();
+    (0..500).for_each(|number| write(number, 1));
+    let passed = || scan(&*engine.view(), &all, 1, false).1;
+    assert!(passed() >= 500 && passed() >= 500);
+    (500..550).rev().for_each(|number| write(number, 9));
+    assert!(engine.view().empty_ranges().unwrap().cache.lock().entries[RAW as usize].len() <= 4);
+    assert!(passed() <= 50);
+}
+
+#[test]
 fn the_cache_has_a_limit() {
     let cache = EmptyRanges::new(0);
     for number in 0..200 {
