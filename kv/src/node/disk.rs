@@ -135,6 +135,10 @@ impl Clearable {
             let took = SystemClock.monotonic().saturating_sub(began);
             let earned = Duration::from_secs_f64(freed.unwrap_or(0) as f64 / BYTES_FOR_A_SECOND);
             debt = (debt + took * COMPACTION_PART).saturating_sub(pause + earned * COMPACTION_PART);
+            if is_full {
+                // Clients wait for the space, and the first steps may free none.
+                debt = Duration::ZERO;
+            }
             pause = debt.saturating_sub(COMPACTION_BURST).max(took).max(LATER);
         }
     }

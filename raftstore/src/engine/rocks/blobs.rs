@@ -12,9 +12,10 @@
 //! **Invariant.** No read depends on [`SIZES`]: a wrong entry only makes an estimate wrong.
 //!
 //! What it does not do: raw values stay in the tables, because the filter for expiry would read every blob in every
-//! compaction. A corrupt blob file has no key range, so the store heals as a whole.
+//! compaction. After corruption in a blob file or in either family, the store heals as a whole.
 
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
@@ -25,8 +26,8 @@ use rocksdb::properties::LIVE_SST_FILES_SIZE;
 use super::RocksEngine;
 use super::statistics::{LIVE_BLOB_FILES_SIZE, number};
 use super::view::handle;
-use crate::Result;
 use crate::engine::{ColumnFamily, Engine, KEYS_END, KeyRange, Operation, WriteBatch};
+use crate::{Error, Result};
 
 /// Its keys have a timestamp, so a short value does not replace a long one.
 pub(super) const FAMILY: ColumnFamily = ColumnFamily::Default;
@@ -167,13 +168,11 @@ impl RocksEngine {
         let part = if is_disk_full { GARBAGE_PART_WHEN_FULL } else { GARBAGE_PART };
 
         // A pass rewrites all tables, so it moves as many bytes of blobs too. Those need as much free space.
-        let live = blobs.saturating_sub(garbage).max(1);
+        let live = blobs.saturating_sub(garbage);
         let moved = tables.min(live / part).max(self.config.level_base_size.bytes());
-        // RocksDB rounds the number of files down.
-        let one_file = 1.5 / property("rocksdb.num-blob-files")? as f64;
         let has_garbage = garbage > (tables + blobs) / part;
         let age_cutoff =
-            if has_garbage { (moved as f64 / live as f64).max(one_file).min(1.0) } else { 0.0 };
+            if has_garbage { age_cutoff_for(self.database.path(), moved)? } else { 0.0 };
         let values = handle(&self.database, FAMILY);
         if age_cutoff != collection.age_cutoff {
             let option = ("blob_garbage_collection_age_cutoff", &*age_cutoff.to_string());
@@ -185,7 +184,7 @@ impl RocksEngine {
 
         // Without moves, a pass costs only the tables. So it is due long before the deleted blobs are worth moves.
         let deleted = self.blobs.deleted.load(Relaxed);
-        let is_due = has_garbage || deleted > (tables + blobs / 4) / part && blobs > 0;
+        let is_due = has_garbage || deleted > (tables + blobs / 4) / part;
         let Some((start, seen)) =
             collection.pass.take().or(is_due.then(|| (Bytes::new(), deleted)))
         else {
@@ -198,14 +197,30 @@ impl RocksEngine {
         }
         if range.end.is_empty() {
             let left = self.blobs.deleted.fetch_sub(seen, Relaxed) - seen;
+            // A compaction returns no error. If it has met corruption, the next write fails.
             self.database
                 .put_cf(sizes, KEYS_END, left.to_be_bytes())
-                .map_err(|error| self.failed("write", error))?;
+                .map_err(|error| self.damage.judge("write", self.database.path(), error))?;
         } else {
             collection.pass = Some((range.end, seen));
         }
         Ok(blobs.saturating_sub(property(LIVE_BLOB_FILES_SIZE)?))
     }
+}
+
+/// Returns the share of the blob files, by their number, that takes in the oldest `bytes` and at least one file.
+pub(super) fn age_cutoff_for(directory: &Path, bytes: u64) -> Result<f64> {
+    let entries =
+        std::fs::read_dir(directory).map_err(|error| Error::directory(directory, error))?;
+    let files = BTreeSet::from_iter(entries.flatten().filter_map(|entry| {
+        let number: u64 = entry.file_name().to_str()?.strip_suffix(".blob")?.parse().ok()?;
+        Some((number, entry.metadata().ok()?.len()))
+    }));
+    let fitting = files
+        .iter()
+        .scan(bytes, |left, (_, size)| left.checked_sub(*size).map(|rest| *left = rest));
+    // RocksDB rounds down.
+    Ok(((fitting.count().max(1) as f64 + 0.5) / files.len() as f64).min(1.0))
 }
 
 fn padding(value: &[u8]) -> Vec<u8> {

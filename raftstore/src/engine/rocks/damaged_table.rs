@@ -44,7 +44,9 @@ impl RocksEngine {
         let named =
             files.into_iter().find(|file| text.contains(&format!("{directory}{}", file.name)));
         Ok(named.filter(|file| file.level > 0).and_then(|file| {
-            let mut families = ColumnFamily::DATA.into_iter();
+            // RocksDB would not count the blobs of a dropped table as garbage.
+            let mut families =
+                ColumnFamily::DATA.into_iter().filter(|family| self.blob_sizes(*family).is_none());
             let family = families.find(|family| family.name() == file.column_family_name)?;
             let name = file.name.trim_start_matches('/').to_string();
             Some(DamagedTable { name, family, first: file.start_key?, last: file.end_key? })

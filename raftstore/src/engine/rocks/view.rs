@@ -74,7 +74,12 @@ pub(super) enum WhenDamaged {
 }
 
 impl WhenDamaged {
-    fn judge(self, operation: &'static str, path: &Path, error: rocksdb::Error) -> Error {
+    pub(super) fn judge(
+        self,
+        operation: &'static str,
+        path: &Path,
+        error: rocksdb::Error,
+    ) -> Error {
         if error.kind() == ErrorKind::Incomplete && cache_only::is_on() {
             return cache_only::miss();
         }

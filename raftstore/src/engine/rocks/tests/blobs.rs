@@ -162,3 +162,19 @@ fn a_blob_file_that_is_changed_short_or_missing_is_damage() {
         assert!(matches!(read, Err(Error::Damaged { .. })), "{read:?}");
     }
 }
+
+#[test]
+fn many_small_files_do_not_make_a_step_move_more() {
+    let home = tempfile::tempdir().unwrap();
+    for number in 0..100 {
+        fs::write(
+            home.path().join(format!("{number}.blob")),
+            vec![0; if number < 10 { 1_000 } else { 1 }],
+        )
+        .unwrap();
+    }
+    let files = |bytes| {
+        (crate::engine::rocks::blobs::age_cutoff_for(home.path(), bytes).unwrap() * 100.0) as u64
+    };
+    assert_eq!([1, 3_500, 20_000].map(files), [1, 3, 100]);
+}
