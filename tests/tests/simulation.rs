@@ -123,7 +123,8 @@ const TRANSACTIONAL: Kind = Kind {
     settings: transactional,
     usual: 60,
     // A snapshot for a replica that a split had just replaced.
-    kept: &[439],
+    // 49,153: a reported lock wait ended before the checker saw it.
+    kept: &[49_153, 439],
     is_thin: |summary| summary.isolated.committed < 25 || summary.faults < 10,
     events: &[
         "txn: flushed again",

@@ -19,6 +19,7 @@ use skerry_kv::txn::deadlock::Detector;
 use skerry_kv::txn::deadlock_reporter::{
     DeadlockReporter, DetectorTransport, Pause, ReportedWaits,
 };
+use skerry_kv::txn::lock_waits::{DeadlockWatcher, Edge, Waiting, Watch};
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::keys::region_key;
 use skerry_raftstore::time::Clock;
@@ -92,12 +93,13 @@ struct Connection {
 }
 
 impl Deadlocks {
-    pub(super) fn new(clock: Arc<dyn Clock>, scopes: Scopes) -> (Deadlocks, DeadlockReporter) {
+    pub(super) fn new(clock: Arc<dyn Clock>, scopes: Scopes) -> (Deadlocks, impl DeadlockWatcher) {
         let messages = Arc::new(SimTransport { clock, said: Mutex::default() });
         let reporter = DeadlockReporter::new(messages.clone());
         let detector = Detector::new(scopes);
         let watched = reporter.watched();
-        (Deadlocks { messages, watched, detector, conn: Connection::default() }, reporter)
+        let watcher = RecordingWatcher { reporter, messages: messages.clone() };
+        (Deadlocks { messages, watched, detector, conn: Connection::default() }, watcher)
     }
 
     /// Takes the pending reports and timers.
@@ -116,6 +118,23 @@ impl Deadlocks {
 pub(super) struct Outgoing {
     messages: Vec<DeadlockRequest>,
     pauses: Vec<(Duration, Sender<()>)>,
+    /// The waits that have begun. One may be reported and end before the world next looks at the queues.
+    pub(super) begun: Vec<Edge>,
+}
+
+/// Fills [`Outgoing::begun`].
+struct RecordingWatcher {
+    reporter: DeadlockReporter,
+    messages: Arc<SimTransport>,
+}
+
+impl DeadlockWatcher for RecordingWatcher {
+    fn watch(&self, waiting: Waiting) -> Watch {
+        let Waiting { waiter, key, tag, .. } = waiting.clone();
+        let edge = waiting.holder().map(|holder| Edge { waiter, holder, key, tag, waited_ms: 0 });
+        self.messages.said.lock().expect("no holder panics").begun.extend(edge);
+        self.reporter.watch(waiting)
+    }
 }
 
 /// Queues a store's outgoing reports and timers for the world.

@@ -92,6 +92,8 @@ impl World {
         for observation in observed {
             self.check_observation(node, observation)?;
         }
+        let now = self.now;
+        self.txns().cycles.saw(&outgoing.begun, now);
         self.note_waits(node);
         self.send_outgoing(node, outgoing);
         for (client, delivery) in ended {
