@@ -134,26 +134,28 @@ pub(super) fn family(
             options.set_memtable_whole_key_filtering(true);
             options.set_memtable_prefix_bloom_ratio(BUFFER_FILTER_RATIO);
         }
-        // Ingested tables hold their values themselves, until a compaction moves them.
-        blobs::FAMILY => {
-            if let Some(shared) = shared {
-                options.set_enable_blob_files(config.enable_blob_files);
-                options.set_min_blob_size(blobs::BLOB_BYTES_MIN as u64);
-                options.set_blob_file_size(2 * config.write_buffer_size.bytes());
-                options.set_blob_compression_type(compression(config.bottommost_compression));
-                options.set_blob_cache(&shared.block_cache);
-                // It does nothing until `blobs` raises the cutoff.
-                options.set_enable_blob_gc(true);
-                options.set_blob_gc_age_cutoff(0.0);
-            }
-        }
         _ => {}
+    }
+    if let (blobs::FAMILY, Some(shared)) = (family, shared) {
+        set_blob_files(&mut options, config, shared);
     }
     if let (ColumnFamily::Raw, Some(expiry)) = (family, raw_expiry) {
         options.set_compaction_filter_factory(ExpiryFilters::new(expiry.clone()));
         options.set_periodic_compaction_seconds(RAW_REWRITE_SECONDS);
     }
     options
+}
+
+/// Not for ingested tables, which hold their values themselves until a compaction moves them.
+fn set_blob_files(options: &mut Options, config: &RocksConfig, shared: &Shared) {
+    options.set_enable_blob_files(config.enable_blob_files);
+    options.set_min_blob_size(blobs::BLOB_BYTES_MIN as u64);
+    options.set_blob_file_size(2 * config.write_buffer_size.bytes());
+    options.set_blob_compression_type(compression(config.bottommost_compression));
+    options.set_blob_cache(&shared.block_cache);
+    // It does nothing until `blobs` raises the cutoff.
+    options.set_enable_blob_gc(true);
+    options.set_blob_gc_age_cutoff(0.0);
 }
 
 /// Options of [`blobs::SIZES`]. Each entry is an uncompressed block, so that the size of a range is exact.
