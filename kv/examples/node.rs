@@ -56,7 +56,7 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine as _, WriteBatch};
 use skerry_raftstore::keys;
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RequestContext};
-use skerry_raftstore::outside::SchedulerClient;
+use skerry_raftstore::outside::ReportSink;
 use skerry_raftstore::reply::{Outcome, Refusal, Reply};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
@@ -195,7 +195,7 @@ fn config() -> RaftConfig {
 /// Ignores region reports and split requests, so the region never splits.
 struct NoScheduler;
 
-impl SchedulerClient for NoScheduler {
+impl ReportSink for NoScheduler {
     fn report(&self, _reports: Vec<RegionReport>) {}
 
     fn ask_splits(&self, _asks: Vec<SplitAsk>) {}

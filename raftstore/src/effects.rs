@@ -25,7 +25,7 @@ pub struct Effects {
     pub log: Vec<LogTask>,
     /// To apply workers.
     pub apply: Vec<ApplyMessage>,
-    /// To the store actor.
+    /// To the store worker.
     pub store: Vec<StoreMessage>,
     /// To raft workers, each to the one that owns the region.
     pub workers: Vec<WorkerMessage>,

@@ -40,7 +40,7 @@ pub struct Environment {
     /// Delegates for lease reads on callers' threads.
     pub registry: Arc<Registry>,
     /// Tracks snapshot files and which are in use.
-    pub snapshots: Arc<snapshot::Manager>,
+    pub snapshots: Arc<snapshot::SnapManager>,
     /// Rate limits for building, sending and receiving snapshots.
     pub snapshot_rates: Arc<snapshot::RateLimits>,
     pub clock: Arc<dyn Clock>,

@@ -8,7 +8,7 @@
 //! | raft worker | apply worker | [`ApplyMessage`] |
 //! | apply worker | raft worker | [`Applied`] |
 //! | apply worker | log writer | [`LogTask`], passed on |
-//! | raft worker | store actor | [`StoreMessage`] |
+//! | raft worker | store worker | [`StoreMessage`] |
 //! | raft worker, apply worker | background | [`BackgroundTask`] |
 //!
 //! **Invariant.** Asynchronous work carries the unique [`PeerSerial`] of the replica that requested it, so that a
@@ -417,7 +417,7 @@ pub enum Change {
     },
 }
 
-/// To the store actor.
+/// To the store worker.
 #[derive(Debug)]
 pub enum StoreMessage {
     /// A message for a region that has no replica here.

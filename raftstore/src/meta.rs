@@ -1,6 +1,6 @@
 //! Store-wide region metadata, under one mutex: the regions here, their ranges, and those about to be created.
 //!
-//! Raft workers use it when a region is created, changes its range or is destroyed. The store actor uses it when a
+//! Raft workers use it when a region is created, changes its range or is destroyed. The store worker uses it when a
 //! message is for an unknown region. It is not on the read or write path.
 //!
 //! **Invariants.**

@@ -16,7 +16,7 @@ pub trait Transport: Send + Sync {
 }
 
 /// Sends reports and requests to the scheduler.
-pub trait SchedulerClient: Send + Sync {
+pub trait ReportSink: Send + Sync {
     fn report(&self, reports: Vec<RegionReport>);
 
     /// Requests ids for splits. Each split comes back as a command.

@@ -26,7 +26,7 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine};
 use skerry_raftstore::keys;
 use skerry_raftstore::message::{Command, CommandKind, RequestContext};
-use skerry_raftstore::outside::{SchedulerClient, Transport};
+use skerry_raftstore::outside::{ReportSink, Transport};
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
@@ -239,7 +239,7 @@ impl Transport for World {
     }
 }
 
-impl SchedulerClient for World {
+impl ReportSink for World {
     fn report(&self, reports: Vec<RegionReport>) {
         let mut known = self.reports.write().expect("no holder panics");
         for report in reports {

@@ -215,7 +215,7 @@ impl Reporter {
 /// Adapts a shared [`Reporter`] to raftstore's scheduler interface.
 pub struct ReportTo(pub Arc<Reporter>);
 
-impl outside::SchedulerClient for ReportTo {
+impl outside::ReportSink for ReportTo {
     fn report(&self, reports: Vec<RegionReport>) {
         for report in reports {
             let keys = self.0.cuts_missing(&report.region);

@@ -94,7 +94,7 @@ impl Transport for Alone {
     fn send(&self, _: Vec<RaftMessage>) {}
 }
 
-impl outside::SchedulerClient for Alone {
+impl outside::ReportSink for Alone {
     fn report(&self, _: Vec<RegionReport>) {}
     fn ask_splits(&self, _: Vec<SplitAsk>) {}
 }

@@ -10,7 +10,7 @@
 //! restart ([`crate::store::recover`]).
 //!
 //! Removing files too early only costs a transfer: the sender reports that they are missing, and the receiver checks
-//! for them before it accepts ([`snapshot::Manager::has`](crate::snapshot::Manager::has)).
+//! for them before it accepts ([`snapshot::SnapManager::has`](crate::snapshot::SnapManager::has)).
 
 use std::collections::BTreeMap;
 

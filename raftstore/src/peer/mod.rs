@@ -41,7 +41,7 @@ use self::lease::Lease;
 use self::log::ReplicaLog;
 use self::propose::Writes;
 use self::read::ReadIndexQueue;
-use self::storage::PeerStorage;
+use self::peer_storage::PeerStorage;
 use crate::Result;
 use crate::effects::Effects;
 use crate::environment::{Counters, Environment};
@@ -78,7 +78,7 @@ mod sleep;
 mod snapshot;
 mod split;
 mod step;
-mod storage;
+mod peer_storage;
 mod turns;
 mod urgent;
 

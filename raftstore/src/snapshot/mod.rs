@@ -9,7 +9,7 @@
 //!    then does raft get the message. [`copy`] does both within one process.
 //! 3. [`install`] verifies again, clears the parts that have no table, and loads one family at a time. Every table
 //!    starts with a deletion of its own range, so the engine clears and loads atomically.
-//! 4. [`Manager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimit`] throttles
+//! 4. [`SnapManager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimit`] throttles
 //!    disk and network use.
 //!
 //! ```text
@@ -26,14 +26,14 @@
 //! * Two snapshots with the same [`SnapshotId`] hold the same data, though not the same bytes.
 //!
 //! What it does not do: it does not decide when a snapshot is needed or may be accepted. It starts no thread, uses no
-//! network, and reads only the clock given to a rate limit. Only [`Manager::open`] creates the directory.
+//! network, and reads only the clock given to a rate limit. Only [`SnapManager::open`] creates the directory.
 
 use std::fmt;
 
 pub use self::build::build;
 pub use self::format::VERSION;
 pub use self::install::install;
-pub use self::manager::{Activity, Busy, Counts, Limits, Manager, Registration};
+pub use self::snap_manager::{Activity, Busy, Counts, Limits, SnapManager, Registration};
 pub use self::message::{carry, is_snapshot, of_message};
 pub use self::rate::{RateLimit, RateLimits, SLOWDOWN};
 pub use self::transfer::{CHUNK_BYTES_MAX, Incoming, Outgoing, copy};
@@ -42,7 +42,7 @@ mod build;
 mod disk;
 pub mod format;
 mod install;
-mod manager;
+mod snap_manager;
 mod message;
 mod rate;
 #[cfg(test)]

@@ -124,7 +124,7 @@ pub struct Incoming {
 impl Incoming {
     /// Starts receiving snapshot `id` with the file list `data`, refusing an invalid list. A valid existing copy is
     /// reused ([`Incoming::is_complete`]); leftovers of an earlier attempt are removed. Only one transfer per `id` may
-    /// run at a time, which [`super::Manager`] ensures.
+    /// run at a time, which [`super::SnapManager`] ensures.
     pub fn begin(directory: &Path, id: SnapshotId, data: &RaftSnapshotData) -> Result<Incoming> {
         let acceptable = format::tables(id, data);
         let tables = acceptable.map_err(|reason| refused(format!("snapshot {id}"), reason))?;

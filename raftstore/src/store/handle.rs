@@ -9,8 +9,8 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, Term};
 
 use super::inbox::Urgency;
-use super::queues::{Queues, bytes_waiting};
-use super::{Offer, offered, worker};
+use super::router::{Router, bytes_waiting};
+use super::{Offer, offered, raft_worker};
 use crate::behind::LagTracker;
 use crate::environment::{Counters, Environment};
 use crate::extent::{Estimate, Extent};
@@ -24,50 +24,50 @@ use crate::stored::StoredReplicas;
 /// The interface to a running store. Cheap to clone.
 #[derive(Clone)]
 pub struct StoreHandle {
-    pub(super) queues: Arc<Queues>,
+    pub(super) router: Arc<Router>,
 }
 
 /// A handle that does not keep the store alive, for components that the store itself owns.
 #[derive(Clone)]
 pub struct WeakStoreHandle {
-    queues: Weak<Queues>,
+    router: Weak<Router>,
 }
 
 impl WeakStoreHandle {
     /// The store, if it still runs.
     pub fn upgrade(&self) -> Option<StoreHandle> {
-        self.queues.upgrade().map(|queues| StoreHandle { queues })
+        self.router.upgrade().map(|router| StoreHandle { router })
     }
 }
 
 impl StoreHandle {
     pub fn downgrade(&self) -> WeakStoreHandle {
-        WeakStoreHandle { queues: Arc::downgrade(&self.queues) }
+        WeakStoreHandle { router: Arc::downgrade(&self.router) }
     }
 
     /// Submits a command from a client or the scheduler, or refuses it if the queue is full. Its bytes count against
     /// its permit, not the queue.
     pub fn command(&self, command: Command) {
-        let owner = self.queues.environment.worker_of(command.context.region_id);
+        let owner = self.router.environment.worker_of(command.context.region_id);
         // Only one log write runs at a time, so proposals that arrive during one can wait and share the next.
         let urgency = match command.kind {
             CommandKind::Write { .. } => Urgency::Deferrable,
             CommandKind::Read { .. } | CommandKind::Admin { .. } => Urgency::Urgent,
         };
         let message = WorkerMessage::Command(Box::new(command));
-        let offered = self.queues.workers[owner].offer(message, 0, urgency);
+        let offered = self.router.workers[owner].offer(message, 0, urgency);
         if let Err(WorkerMessage::Command(command)) = offered {
-            worker::refuse(command.kind, Refusal::Busy("too many commands are queued"));
+            raft_worker::refuse(command.kind, Refusal::Busy("too many commands are queued"));
         }
     }
 
     /// Delivers messages from another store, waking each worker once. Messages that don't fit in the queue are dropped
     /// and counted; raft retransmits them.
     pub fn receive(&self, messages: impl IntoIterator<Item = RaftMessage>) {
-        let Queues { environment, workers, .. } = &*self.queues;
+        let Router { environment, workers, .. } = &*self.router;
         let mut parts: Vec<Vec<_>> = workers.iter().map(|_| Vec::new()).collect();
         for message in messages {
-            if let Some(alive) = worker::alive(&message) {
+            if let Some(alive) = raft_worker::alive(&message) {
                 parts.iter_mut().for_each(|part| part.push((alive(), size_of::<WorkerMessage>())));
                 continue;
             }
@@ -76,110 +76,110 @@ impl StoreHandle {
             parts[owner].push((WorkerMessage::Raft(Box::new(message)), bytes));
         }
         for (worker, part) in workers.iter().zip(parts).filter(|(_, part)| !part.is_empty()) {
-            self.queues.count_dropped(worker.offer_all(part));
+            self.router.count_dropped(worker.offer_all(part));
         }
     }
 
     /// Reports that a message to a peer could not be sent.
     pub fn unreachable(&self, region_id: RegionId, to_peer: PeerId) {
-        let owner = self.queues.environment.worker_of(region_id);
+        let owner = self.router.environment.worker_of(region_id);
         let message = WorkerMessage::Unreachable { region_id, to_peer };
-        let _ = self.queues.workers[owner].offer(message, 0, Urgency::Urgent);
+        let _ = self.router.workers[owner].offer(message, 0, Urgency::Urgent);
     }
 
     /// Reports whether a snapshot reached its destination.
     pub fn snapshot_sent(&self, region_id: RegionId, to_peer: PeerId, arrived: bool) {
-        let owner = self.queues.environment.worker_of(region_id);
+        let owner = self.router.environment.worker_of(region_id);
         let message = WorkerMessage::SnapshotSent { region_id, to_peer, arrived };
-        self.queues.workers[owner].push([message]);
+        self.router.workers[owner].push([message]);
     }
 
     /// Returns a reader that serves reads on the caller's thread.
     pub fn reader(&self) -> LocalReader {
-        let Environment { registry, engine, clock, .. } = &self.queues.environment;
+        let Environment { registry, engine, clock, .. } = &self.router.environment;
         LocalReader::new(registry.clone(), engine.clone(), clock.clone())
     }
 
     /// The replicas' state as stored in the engines.
     pub fn stored(&self) -> Arc<dyn StoredReplicas> {
-        Arc::new(self.queues.environment.clone())
+        Arc::new(self.router.environment.clone())
     }
 
     /// Sets the guard with which leaders here prepare transactional follower reads. Only the first call has effect.
     pub fn guard_reads(&self, guard: Arc<dyn ReadGuard>) {
-        let _ = self.queues.environment.read_guard.set(guard);
+        let _ = self.router.environment.read_guard.set(guard);
     }
 
     /// Starts a search for the region's middle key, to split it there.
     pub fn halve(&self, region: Arc<metapb::Region>) {
         let size = Estimate::default();
-        self.queues.background.push([BackgroundTask::CheckSplit { region, halve: true, size }]);
+        self.router.background.push([BackgroundTask::CheckSplit { region, halve: true, size }]);
     }
 
     /// Makes every leader on this store report to the scheduler now, including sleeping ones if `sleepers`.
     pub fn report(&self, sleepers: bool) {
         let report = || WorkerMessage::Report { sleepers };
-        self.queues.workers.iter().for_each(|worker| worker.push([report()]));
+        self.router.workers.iter().for_each(|worker| worker.push([report()]));
     }
 
-    pub fn snapshots(&self) -> Arc<snapshot::Manager> {
-        self.queues.environment.snapshots.clone()
+    pub fn snapshots(&self) -> Arc<snapshot::SnapManager> {
+        self.router.environment.snapshots.clone()
     }
 
     /// Decides whether to receive the files of a snapshot that another store offers.
     pub fn judge_snapshot(&self, offered: &RaftMessage) -> crate::Result<Offer> {
-        offered::judge(&self.queues.environment, offered)
+        offered::judge(&self.router.environment, offered)
     }
 
     /// The rate limits for building, sending and receiving snapshots.
     pub fn snapshot_rates(&self) -> Arc<snapshot::RateLimits> {
-        self.queues.environment.snapshot_rates.clone()
+        self.router.environment.snapshot_rates.clone()
     }
 
     /// Sleeps on the caller's thread, for [`StoreHandle::snapshot_rates`]. Returns false if the store stops first.
     pub fn pause(&self, time: Duration) -> bool {
-        time.is_zero() || self.queues.stopping.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
+        time.is_zero() || self.router.stopping.recv_timeout(time) == Err(RecvTimeoutError::Timeout)
     }
 
     /// Returns the amount read from followers since the last call.
     pub fn take_follower_reads(&self) -> Extent {
-        self.queues.environment.follower_reads.take()
+        self.router.environment.follower_reads.take()
     }
 
     /// Remote replicas that lag far behind leaders on this store.
     pub fn behind(&self) -> Arc<LagTracker> {
-        self.queues.environment.behind.clone()
+        self.router.environment.behind.clone()
     }
 
     /// How long the disk has had pending work without completing any.
     pub fn disk_silence(&self) -> Duration {
-        let Environment { disk, config, .. } = &self.queues.environment;
+        let Environment { disk, config, .. } = &self.router.environment;
         Duration::from_millis(disk.silent_ticks() * config.tick_ms)
     }
 
     /// The average latency of recent log syncs.
     pub fn sync_time(&self) -> Duration {
-        self.queues.environment.disk.sync_time()
+        self.router.environment.disk.sync_time()
     }
 
     pub fn counters(&self) -> Arc<Counters> {
-        self.queues.environment.counters.clone()
+        self.router.environment.counters.clone()
     }
 
     /// Returns the local replica and its term, if it leads the region.
     pub fn led(&self, region_id: RegionId) -> Option<(metapb::Peer, Term)> {
-        let delegate = self.queues.environment.registry.get(region_id)?;
+        let delegate = self.router.environment.registry.get(region_id)?;
         Some((delegate.peer, Term::new(delegate.term)))
     }
 
     /// The number of replicas here that lead their regions.
     pub fn leader_count(&self) -> usize {
-        self.queues.environment.registry.count()
+        self.router.environment.registry.count()
     }
 
     /// The regions with a replica on this store.
     pub fn regions(&self) -> Vec<Arc<metapb::Region>> {
-        let meta = self.queues.environment.meta.lock().expect("no holder panics");
+        let meta = self.router.environment.meta.lock().expect("no holder panics");
         meta.regions().cloned().collect()
     }
 }

@@ -1,6 +1,6 @@
 //! The actors of one store, driven by threads ([`threads`]) or step by step, as in the simulator.
 //!
-//! Each actor has a queue (`queues`). [`Store::turn`] runs one actor on a bounded batch and dispatches its effects to
+//! Each actor has a queue (`router`). [`Store::turn`] runs one actor on a bounded batch and dispatches its effects to
 //! other actors' queues, other stores and the scheduler. Nothing happens between turns, and turns are deterministic:
 //! two runs with the same turns are identical.
 //!
@@ -9,7 +9,7 @@
 //! | raft worker | `workers` | commands, messages, ticks, results |
 //! | log writer | 1 | log tasks |
 //! | apply worker | `apply-workers` | committed entries |
-//! | store actor | 1 | messages for unknown regions |
+//! | store worker | 1 | messages for unknown regions |
 //! | background | 1 | slow work |
 //! | snapshot builder | 1 | snapshots to build |
 
@@ -21,13 +21,13 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
 use slog::Logger;
 
-use self::actor::StoreActor;
+use self::store_worker::StoreWorker;
 use self::handle::StoreHandle;
 use self::inbox::Wakeable;
 pub use self::offered::Offer;
 use self::outbox::Outbox;
-use self::queues::Queues;
-use self::worker::RaftWorker;
+use self::router::Router;
+use self::raft_worker::RaftWorker;
 use crate::apply::ApplyWorker;
 use crate::background::{Background, SnapshotBuilder};
 use crate::config::RaftConfig;
@@ -46,7 +46,7 @@ use crate::time::Clock;
 use crate::worker_ticks::WorkerTicks;
 use crate::{Result, snapshot};
 
-mod actor;
+mod store_worker;
 pub mod bootstrap;
 mod handle;
 mod inbox;
@@ -57,14 +57,14 @@ mod offered;
 mod outbox;
 #[cfg(feature = "planted-bugs")]
 mod planted;
-mod queues;
+mod router;
 pub mod recover;
 pub mod repair;
 #[cfg(test)]
 mod tests;
 pub mod threads;
 mod watchdog;
-mod worker;
+mod raft_worker;
 
 /// The arguments of [`Store::open`].
 pub struct StoreParts {
@@ -88,7 +88,7 @@ pub struct Store {
     outbox: Arc<Outbox>,
     workers: Vec<RaftWorker>,
     appliers: Vec<ApplyWorker>,
-    actor: StoreActor,
+    store_worker: StoreWorker,
     background: Background,
     /// Used only by the planted bug `TicksMadeUp`.
     #[cfg(feature = "planted-bugs")]
@@ -104,7 +104,7 @@ impl Store {
         // Only a store that has its machine to itself gets more workers, from its configuration.
         let config = parts.config.for_cores(crate::time::cores().min(4));
         let incarnation = recover::next_incarnation(parts.engine.as_ref())?;
-        let snapshots = snapshot::Manager::open(&parts.snapshots, snapshot_limits(&config))?;
+        let snapshots = snapshot::SnapManager::open(&parts.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();
         let snapshot_rates = snapshot::RateLimits::new(&parts.clock, rate);
         let environment = Environment {
@@ -133,26 +133,26 @@ impl Store {
         let count = environment.config.workers;
         let (stop_ticking, stopping) = bounded(1);
         let outbox = Arc::new(Outbox::default());
-        let queues = Arc::new(Queues::new(&environment, stopping, outbox.clone()));
+        let router = Arc::new(Router::new(&environment, stopping, outbox.clone()));
         let store = Store {
             workers: (0..count).map(|it| RaftWorker::new(&environment, it, count)).collect(),
-            appliers: queues.appliers.iter().map(|_| ApplyWorker::new(&environment)).collect(),
-            actor: StoreActor::new(&environment),
+            appliers: router.appliers.iter().map(|_| ApplyWorker::new(&environment)).collect(),
+            store_worker: StoreWorker::new(&environment),
             background: Background::new(&environment),
             #[cfg(feature = "planted-bugs")]
             ticked_at: environment.clock.monotonic(),
-            handle: StoreHandle { queues },
+            handle: StoreHandle { router },
             outbox,
             stop_ticking,
         };
         let workers = found.into_iter().map(|new| WorkerMessage::Create(Box::new(new))).collect();
-        store.handle.queues.dispatch(Effects { workers, ..Effects::default() });
+        store.handle.router.dispatch(Effects { workers, ..Effects::default() });
         Ok(store)
     }
 
     /// Lets damage that the store's threads meet raise the alarm of this process ([`crate::damage`]).
     pub fn with_alarm(self) -> Store {
-        self.handle.queues.raises_alarm.store(true, std::sync::atomic::Ordering::Relaxed);
+        self.handle.router.raises_alarm.store(true, std::sync::atomic::Ordering::Relaxed);
         self
     }
 
@@ -167,50 +167,50 @@ impl Store {
     }
 
     fn inbox_of(&self, actor: Actor) -> &dyn Wakeable {
-        let queues = &self.handle.queues;
+        let router = &self.handle.router;
         match actor {
-            Actor::Worker(number) => &queues.workers[number],
-            Actor::LogWriter => &queues.log,
-            Actor::Applier(number) => &queues.appliers[number],
-            Actor::Store => &queues.store,
-            Actor::Background => &queues.background,
-            Actor::Builder => &queues.builds,
+            Actor::Worker(number) => &router.workers[number],
+            Actor::LogWriter => &router.log,
+            Actor::Applier(number) => &router.appliers[number],
+            Actor::Store => &router.store,
+            Actor::Background => &router.background,
+            Actor::Builder => &router.builds,
         }
     }
 
     /// Runs an actor on one batch. An error is fatal to the store.
     pub fn turn(&mut self, actor: usize) -> Result<()> {
         let actor = self.locate(actor);
-        let queues = &self.handle.queues;
-        let batch = queues.environment.config.batch_messages_max;
+        let router = &self.handle.router;
+        let batch = router.environment.config.batch_messages_max;
         let mut effects = Effects::default();
         match actor {
             Actor::Worker(number) => {
-                let messages = queues.workers[number].take_now(batch);
-                queues.taken_by_worker(number, &messages);
+                let messages = router.workers[number].take_now(batch);
+                router.taken_by_worker(number, &messages);
                 self.workers[number].round(messages, &mut effects)?;
-                queues.workers[number].want_notes(self.workers[number].awaits_results());
+                router.workers[number].want_notes(self.workers[number].awaits_results());
             }
             Actor::LogWriter => {
-                let tasks = queues.log.take_now(usize::MAX);
-                log_writer::round(&queues.environment, tasks, &mut effects)?;
+                let tasks = router.log.take_now(usize::MAX);
+                log_writer::round(&router.environment, tasks, &mut effects)?;
             }
             Actor::Applier(number) => {
-                let tasks = queues.appliers[number].take_now(batch);
+                let tasks = router.appliers[number].take_now(batch);
                 self.appliers[number].round(tasks, &mut effects)?;
             }
             Actor::Store => {
-                self.actor.round(queues.store.take_now(usize::MAX), &mut effects)?;
+                self.store_worker.round(router.store.take_now(usize::MAX), &mut effects)?;
             }
             Actor::Background => {
                 // Time stands still during a turn, so run slow tasks one at a time.
-                let tasks = queues.background.take_now(1);
-                queues.taken_by_background(&tasks);
+                let tasks = router.background.take_now(1);
+                router.taken_by_background(&tasks);
                 self.background.round(tasks, &mut effects)?;
             }
             Actor::Builder => {
-                for order in queues.builds.take_now(1) {
-                    SnapshotBuilder::new(&queues.environment).build(
+                for order in router.builds.take_now(1) {
+                    SnapshotBuilder::new(&router.environment).build(
                         order,
                         &mut |_| {},
                         &mut effects,
@@ -218,7 +218,7 @@ impl Store {
                 }
             }
         }
-        queues.dispatch(effects);
+        router.dispatch(effects);
         self.inbox_of(actor).rest();
         Ok(())
     }
@@ -235,9 +235,9 @@ impl Store {
         }
     }
 
-    /// Queues a tick.
+    /// Router a tick.
     pub fn tick(&mut self) {
-        self.handle.queues.tick();
+        self.handle.router.tick();
         planted!(TicksMadeUp, planted::replay_missed_ticks(self));
     }
 
@@ -248,7 +248,7 @@ impl Store {
 
     #[cfg(test)]
     fn environment(&self) -> &Environment {
-        &self.handle.queues.environment
+        &self.handle.router.environment
     }
 
     /// Delivers a message from another store. A snapshot's files must have arrived already.
@@ -264,7 +264,7 @@ impl Store {
     /// Takes the commands that wait for a raft worker, so that a test can respond in its place.
     pub fn take_commands(&mut self) -> Vec<Command> {
         let mut commands = Vec::new();
-        for worker in &self.handle.queues.workers {
+        for worker in &self.handle.router.workers {
             for message in worker.drain() {
                 match message {
                     WorkerMessage::Command(command) => commands.push(*command),
@@ -306,7 +306,7 @@ impl Store {
     pub fn stop(mut self) {
         self.workers.iter_mut().for_each(RaftWorker::stop);
         self.appliers.iter_mut().for_each(ApplyWorker::stop);
-        self.handle.queues.refuse_all();
+        self.handle.router.refuse_all();
     }
 }
 

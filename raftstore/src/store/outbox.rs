@@ -5,7 +5,7 @@ use std::sync::{Mutex, MutexGuard};
 use skerry_proto::raft_serverpb::RaftMessage;
 
 use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
-use crate::outside::{SchedulerClient, Transport};
+use crate::outside::{ReportSink, Transport};
 
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<Output>);
@@ -30,7 +30,7 @@ impl Transport for Outbox {
     }
 }
 
-impl SchedulerClient for Outbox {
+impl ReportSink for Outbox {
     fn report(&self, reports: Vec<RegionReport>) {
         self.open().reports.extend(reports);
     }

@@ -4,11 +4,11 @@ use super::Store;
 use crate::message::WorkerMessage;
 
 pub(super) fn replay_missed_ticks(store: &mut Store) {
-    let queues = &store.handle.queues;
-    let now = queues.environment.clock.monotonic();
+    let router = &store.handle.router;
+    let now = router.environment.clock.monotonic();
     let since = now.saturating_sub(std::mem::replace(&mut store.ticked_at, now));
-    let due = since.as_millis() / u128::from(queues.environment.config.tick_ms);
+    let due = since.as_millis() / u128::from(router.environment.config.tick_ms);
     if due > 1 {
-        queues.workers.iter().for_each(|worker| worker.push((1..due).map(|_| WorkerMessage::Tick)));
+        router.workers.iter().for_each(|worker| worker.push((1..due).map(|_| WorkerMessage::Tick)));
     }
 }

@@ -30,7 +30,7 @@ use crate::state::{gone, put_region_state, region_state, tombstone};
 impl StoreHandle {
     /// Lists all replicas and tombstones, as the engines have them. Blocks on the disk.
     pub fn inventory(&self) -> Result<Inventory> {
-        let environment = &self.queues.environment;
+        let environment = &self.router.environment;
         let states = region_states(&*environment.engine)?;
         let listed = states.into_iter().map(|state| describe(environment, state));
         let mut replicas = listed.collect::<Result<Vec<Replica>>>()?;
@@ -47,14 +47,14 @@ impl StoreHandle {
 
     /// Starts an order. One that no longer fits the store is ignored. Blocks on the disk.
     pub fn rebuild(&self, order: Order) -> Result<()> {
-        let environment = &self.queues.environment;
+        let environment = &self.router.environment;
         let message = match order.kind {
             Some(order::Kind::Replace(order)) => Some(WorkerMessage::Replace(Box::new(order))),
             Some(order::Kind::Create(region)) => create_empty(environment, Arc::new(region))?,
             Some(order::Kind::Bury(id)) => return bury(environment, RegionId::new(id)),
             None => None,
         };
-        self.queues.dispatch(Effects { workers: Vec::from_iter(message), ..Effects::default() });
+        self.router.dispatch(Effects { workers: Vec::from_iter(message), ..Effects::default() });
         Ok(())
     }
 
@@ -66,7 +66,7 @@ impl StoreHandle {
         first: u64,
         bytes_max: u64,
     ) -> Result<Option<(u64, u64)>> {
-        let log = &self.queues.environment.log;
+        let log = &self.router.environment.log;
         let Some(bounds) = log.bounds(region_id.get())?.filter(|it| it.last >= first) else {
             return Ok(None);
         };

@@ -25,19 +25,19 @@ use std::time::Duration;
 use crossbeam_channel::{RecvTimeoutError, Sender};
 
 use super::Store;
-use super::actor::StoreActor;
+use super::store_worker::StoreWorker;
 pub use super::handle::{StoreHandle, WeakStoreHandle};
 use super::inbox::{Hold, Inbox};
 use super::log_writer;
-use super::queues::Queues;
+use super::router::Router;
 use super::watchdog::Watchdog;
-use super::worker::RaftWorker;
+use super::raft_worker::RaftWorker;
 use crate::apply::{self, ApplyWorker};
 use crate::background::{Background, SnapshotBuilder};
 use crate::damage;
 use crate::effects::Effects;
 use crate::message::{ApplyMessage, LogTask, WorkerMessage};
-use crate::outside::{SchedulerClient, Transport};
+use crate::outside::{ReportSink, Transport};
 use crate::time::{fatal, spawn};
 
 /// Owns a store's threads, and is used to stop them.
@@ -49,7 +49,7 @@ pub struct RunningStore {
 
 /// The actors that more than one thread may run. Their locks are never contended (invariant 2).
 struct Actors {
-    queues: Arc<Queues>,
+    router: Arc<Router>,
     workers: Vec<Mutex<RaftWorker>>,
     /// For each raft worker, locked by its thread that is on an errand.
     errands: Vec<Mutex<()>>,
@@ -67,22 +67,22 @@ impl Store {
     pub fn run(
         self,
         transport: Arc<dyn Transport>,
-        scheduler: Arc<dyn SchedulerClient>,
+        scheduler: Arc<dyn ReportSink>,
     ) -> RunningStore {
-        let Store { handle, stop_ticking, workers, appliers, actor, background, .. } = self;
-        let queues = Arc::into_inner(handle.queues).expect("a store is used after it runs");
+        let Store { handle, stop_ticking, workers, appliers, store_worker, background, .. } = self;
+        let router = Arc::into_inner(handle.router).expect("a store is used after it runs");
         let actors = Arc::new(Actors {
-            queues: Arc::new(Queues { transport, scheduler, ..queues }),
+            router: Arc::new(Router { transport, scheduler, ..router }),
             errands: workers.iter().map(|_| Mutex::default()).collect(),
             workers: workers.into_iter().map(Mutex::new).collect(),
             appliers: appliers.into_iter().map(Mutex::new).collect(),
         });
         let mut threads = vec![
             actors.spawn("log-writer", Actors::run_log_writer),
-            actors.spawn("store-actor", |actors| actors.queues.run_store_actor(actor)),
-            actors.spawn("background", |actors| actors.queues.run_background(background)),
-            actors.spawn("snapshot-build", |actors| actors.queues.run_builder()),
-            actors.spawn("store-tick", |actors| actors.queues.run_clock()),
+            actors.spawn("store-worker", |actors| actors.router.run_store_worker(store_worker)),
+            actors.spawn("background", |actors| actors.router.run_background(background)),
+            actors.spawn("snapshot-build", |actors| actors.router.run_builder()),
+            actors.spawn("store-tick", |actors| actors.router.run_clock()),
         ];
         for number in (0..actors.workers.len()).flat_map(|number| [number, number]) {
             threads.push(actors.spawn(&format!("raft-{number}"), move |it| it.run_worker(number)));
@@ -106,27 +106,27 @@ impl Actors {
     }
 
     fn run_log_writer(&self) {
-        self.queues.serve(&self.queues.log, usize::MAX, |tasks| self.write_log(tasks));
+        self.router.serve(&self.router.log, usize::MAX, |tasks| self.write_log(tasks));
     }
 
     fn run_applier(&self, number: usize) {
-        let batch = self.queues.environment.config.batch_messages_max;
-        self.queues.serve(&self.queues.appliers[number], batch, |tasks| self.apply(number, tasks));
+        let batch = self.router.environment.config.batch_messages_max;
+        self.router.serve(&self.router.appliers[number], batch, |tasks| self.apply(number, tasks));
     }
 
     fn write_log(&self, tasks: Vec<LogTask>) -> Effects {
-        self.queues.perform(|effects| log_writer::round(&self.queues.environment, tasks, effects))
+        self.router.perform(|effects| log_writer::round(&self.router.environment, tasks, effects))
     }
 
     fn apply(&self, number: usize, tasks: Vec<ApplyMessage>) -> Effects {
-        self.queues.perform(|effects| locked(&self.appliers[number]).round(tasks, effects))
+        self.router.perform(|effects| locked(&self.appliers[number]).round(tasks, effects))
     }
 
     fn run_worker(&self, number: usize) {
-        let (queues, inbox) = (&self.queues, &self.queues.workers[number]);
+        let (router, inbox) = (&self.router, &self.router.workers[number]);
         let mut hold = None;
-        while let Some(messages) = queues.take_for_worker(number, &mut hold) {
-            let effects = queues.perform(|effects| {
+        while let Some(messages) = router.take_for_worker(number, &mut hold) {
+            let effects = router.perform(|effects| {
                 let mut worker = locked(&self.workers[number]);
                 worker.round(messages, effects)?;
                 inbox.want_notes(worker.awaits_results());
@@ -135,7 +135,7 @@ impl Actors {
             // Take the other actor's hold before it gets its work, or its own thread would be woken.
             let away = self.errands[number].try_lock().ok().filter(|_| !inbox.is_due());
             let errand = away.and_then(|away| Some((self.find_errand(&effects)?, away)));
-            queues.dispatch(effects);
+            router.dispatch(effects);
             if let Some((errand, _away)) = errand {
                 drop(hold);
                 hold = self.run_errand(errand, inbox);
@@ -146,11 +146,11 @@ impl Actors {
     /// Returns the turn of an idle actor for which `effects` has work. The log comes first: a commit waits for it.
     fn find_errand(&self, effects: &Effects) -> Option<Errand<'_>> {
         if !effects.log.is_empty() {
-            return self.queues.log.try_hold().map(Errand::Log);
+            return self.router.log.try_hold().map(Errand::Log);
         }
         let region_id = apply::region_of(effects.apply.first()?);
-        let number = self.queues.environment.apply_worker_of(region_id);
-        self.queues.appliers[number].try_hold().map(|hold| Errand::Apply(number, hold))
+        let number = self.router.environment.apply_worker_of(region_id);
+        self.router.appliers[number].try_hold().map(|hold| Errand::Apply(number, hold))
     }
 
     /// Runs one round of another actor. Returns the hold of the raft worker's `inbox`, unless its other thread has it.
@@ -159,19 +159,19 @@ impl Actors {
         errand: Errand<'_>,
         inbox: &'a Inbox<WorkerMessage>,
     ) -> Option<Hold<'a, WorkerMessage>> {
-        let batch = self.queues.environment.config.batch_messages_max;
+        let batch = self.router.environment.config.batch_messages_max;
         let effects = match &errand {
             Errand::Log(hold) => self.write_log(hold.take(usize::MAX)),
             Errand::Apply(number, hold) => self.apply(*number, hold.take(batch)),
         };
         // Before the results arrive, so that they do not wake the other thread.
         let hold = inbox.try_hold();
-        self.queues.dispatch(effects);
+        self.router.dispatch(effects);
         hold
     }
 }
 
-impl Queues {
+impl Router {
     /// Runs an actor's rounds until its queue is closed.
     fn serve<T>(&self, inbox: &Inbox<T>, batch: usize, mut round: impl FnMut(Vec<T>) -> Effects) {
         let mut hold = None;
@@ -190,9 +190,9 @@ impl Queues {
         effects
     }
 
-    fn run_store_actor(&self, mut actor: StoreActor) {
+    fn run_store_worker(&self, mut store_worker: StoreWorker) {
         self.serve(&self.store, usize::MAX, |messages| {
-            self.perform(|effects| actor.round(messages, effects))
+            self.perform(|effects| store_worker.round(messages, effects))
         });
     }
 
@@ -234,18 +234,18 @@ impl Queues {
 
 impl RunningStore {
     pub fn handle(&self) -> StoreHandle {
-        StoreHandle { queues: self.actors.queues.clone() }
+        StoreHandle { router: self.actors.router.clone() }
     }
 
     /// Stops the threads and replies to all pending requests.
     pub fn stop(self) {
         let RunningStore { actors, stop_ticking, threads } = self;
         drop(stop_ticking);
-        actors.queues.close();
+        actors.router.close();
         threads.into_iter().for_each(|thread| thread.join().expect("a panic ends the process"));
         actors.workers.iter().for_each(|worker| locked(worker).stop());
         actors.appliers.iter().for_each(|applier| locked(applier).stop());
-        actors.queues.refuse_all();
+        actors.router.refuse_all();
     }
 }
 

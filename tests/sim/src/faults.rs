@@ -60,7 +60,7 @@ pub enum Part {
     LogWriter,
     /// Apply workers.
     Appliers,
-    /// The store actor.
+    /// The store worker.
     Store,
     /// Background tasks.
     Background,

@@ -20,7 +20,7 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::keys::{apply_state, data_key, region_key, region_state};
 use skerry_raftstore::snapshot::{
-    Activity, CHUNK_BYTES_MAX, Limits, Manager, Side, SnapshotId, build, copy, install,
+    Activity, CHUNK_BYTES_MAX, Limits, SnapManager, Side, SnapshotId, build, copy, install,
 };
 use skerry_sim::lab::inspect::SOON;
 use skerry_sim::lab::{Setup, run};
@@ -248,7 +248,7 @@ fn test_snap_file() {
 
         let limits = Limits { generating: 1, sending: 1, receiving: 1, applying: 1 };
         let manager = |name: &str| {
-            Manager::open(&home.path().join(name), limits).expect("a directory can be made")
+            SnapManager::open(&home.path().join(name), limits).expect("a directory can be made")
         };
         let (sender, receiver) = (manager("from"), manager("to"));
         let region = region("b", "c");
@@ -260,7 +260,7 @@ fn test_snap_file() {
         assert!(data.file_size < CHUNK_BYTES_MAX as u64 * 16, "a small snapshot");
 
         copy(sender.directory(), receiver.directory(), ID, &data).expect("both can be used");
-        let total = |manager: &Manager| manager.total_bytes().expect("a directory is read");
+        let total = |manager: &SnapManager| manager.total_bytes().expect("a directory is read");
         assert_eq!(total(&receiver), total(&sender));
         install(receiver.directory(), ID, &region, &*target).expect("the files are whole");
         assert_eq!(content(&*target), content(&*source));

@@ -4,7 +4,7 @@ use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::extent::Estimate;
-use skerry_raftstore::outside::SchedulerClient as _;
+use skerry_raftstore::outside::ReportSink;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_raftstore::store::{Store, StoreParts};

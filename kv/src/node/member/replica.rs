@@ -14,7 +14,7 @@ use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, LogKind};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::environment::Counters;
-use skerry_raftstore::outside::SchedulerClient;
+use skerry_raftstore::outside::ReportSink;
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_raftstore::store::{Store, StoreParts};
 use skerry_raftstore::time::{Clock, SystemClock, entropy, splitmix64};
@@ -147,7 +147,7 @@ struct Reports {
     news: Arc<Notify>,
 }
 
-impl SchedulerClient for Reports {
+impl ReportSink for Reports {
     fn report(&self, mut reports: Vec<RegionReport>) {
         if let Some(report) = reports.pop() {
             *self.last.lock().expect("no holder panics") = Some(report);

@@ -4,9 +4,9 @@ use super::*;
 
 const LIMITS: Limits = Limits { generating: 1, sending: 2, receiving: 2, applying: 1 };
 
-fn manager() -> (TempDir, Arc<Manager>) {
+fn manager() -> (TempDir, Arc<SnapManager>) {
     let home = tempfile::tempdir().expect("temporary directory");
-    let manager = Manager::open(&home.path().join("a/snapshots"), LIMITS).expect("open");
+    let manager = SnapManager::open(&home.path().join("a/snapshots"), LIMITS).expect("open");
     (home, manager)
 }
 
@@ -14,13 +14,13 @@ fn id(region_id: u64) -> SnapshotId {
     SnapshotId { region_id, ..ID }
 }
 
-fn touch(manager: &Manager, names: &[&str]) {
+fn touch(manager: &SnapManager, names: &[&str]) {
     for name in names {
         std::fs::write(manager.directory().join(name), b"12345").expect("write");
     }
 }
 
-fn names(manager: &Manager) -> Vec<String> {
+fn names(manager: &SnapManager) -> Vec<String> {
     let entries = std::fs::read_dir(manager.directory()).expect("list");
     let name = |entry: std::fs::DirEntry| entry.file_name().to_string_lossy().into_owned();
     let mut names: Vec<String> = entries.map(|entry| name(entry.expect("entry"))).collect();
@@ -106,7 +106,7 @@ fn unneeded_files_are_collected_and_foreign_files_are_left_alone() {
     assert_eq!(manager.collect(&needed).expect("collect"), [(id(2), Side::Sender)]);
     assert_eq!(manager.collect(&needed).expect("collect"), []);
     // A new process knows of no activity of the former one.
-    let again = Manager::open(manager.directory(), LIMITS).expect("open");
+    let again = SnapManager::open(manager.directory(), LIMITS).expect("open");
     again.collect(&|_, _| false).expect("collect");
     assert_eq!(names(&again), ["notes.txt"]);
     assert_eq!(again.total_bytes().expect("size"), 0);
@@ -147,8 +147,8 @@ fn a_snapshot_that_is_worked_on_survives_a_collection_in_every_activity() {
     for kind in KINDS {
         let (sender, receiver) = (Store::holding(kind, &neighbourhood("new")), Store::new(kind));
         let limits = Limits { generating: 1, sending: 1, receiving: 1, applying: 1 };
-        let at_sender = Manager::open(&sender.snapshots(), limits).expect("open");
-        let at_receiver = Manager::open(&receiver.snapshots(), limits).expect("open");
+        let at_sender = SnapManager::open(&sender.snapshots(), limits).expect("open");
+        let at_receiver = SnapManager::open(&receiver.snapshots(), limits).expect("open");
         let collect = || {
             at_sender.collect(&|_, _| false).expect("collect");
             at_receiver.collect(&|_, _| false).expect("collect");

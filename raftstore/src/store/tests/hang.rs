@@ -122,7 +122,7 @@ fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
     cluster.run(20);
     let store = &cluster.machines[&4].store;
     assert!(store.inspect()[0].is_installing, "it waits for the data engine");
-    assert_eq!(store.handle.queues.log.take_now(1).len(), 0);
+    assert_eq!(store.handle.router.log.take_now(1).len(), 0);
     cluster.hanging = None;
     cluster.run(20);
     assert!(!cluster.machines[&4].store.inspect()[0].is_installing);

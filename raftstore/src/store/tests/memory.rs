@@ -71,7 +71,7 @@ fn a_region_that_holds_old_files_of_the_log_gives_them_up_for_a_store_that_is_aw
     for _ in 0..2 {
         // First, truncate the entries that all replicas have.
         let store = &mut cluster.machine(leader).store;
-        store.handle.queues.workers[0].push([WorkerMessage::CutLog { region_id }]);
+        store.handle.router.workers[0].push([WorkerMessage::CutLog { region_id }]);
         cluster.run(2);
     }
     let (_, status) = cluster.leader(1);

@@ -94,7 +94,7 @@ const ENTRY: u64 = VALUE.0 + 1_024;
 
 /// The region and size of each entry queued for the log writer, in order.
 pub(super) fn about_to_append(store: &Store) -> Vec<(u64, u64)> {
-    store.handle.queues.log.look(|tasks| {
+    store.handle.router.log.look(|tasks| {
         let appends = tasks.flat_map(|task| &task.operations).filter_map(|operation| {
             let LogOperation::Append(region_id, entries) = operation else { return None };
             Some(entries.iter().map(|entry| (*region_id, entry.data.len() as u64)))
@@ -156,7 +156,7 @@ fn a_slow_data_engine_holds_no_more_in_memory_than_the_credit_of_a_worker() {
             ApplyMessage::Apply(task) => task.entries.iter().map(|it| it.data.len() as u64).sum(),
             _ => 0,
         };
-        let appliers = store.handle.queues.appliers.iter();
+        let appliers = store.handle.router.appliers.iter();
         appliers.map(|queue| queue.look(|waiting| waiting.map(bytes_of).sum::<u64>())).sum()
     });
     assert!((LIMIT.0..LIMIT.0 + ENTRY).contains(&most), "{most} of 4 MiB");

@@ -87,10 +87,10 @@ fn a_split_check_does_not_wait_for_a_snapshot_that_is_built() {
         size: Default::default(),
     };
     cluster.hang(1, |actor| matches!(actor, Actor::Builder));
-    let queues = cluster.machine(1).store.handle.queues.clone();
-    queues.dispatch(Effects { builds: vec![order], background: vec![check], ..Effects::default() });
+    let router = cluster.machine(1).store.handle.router.clone();
+    router.dispatch(Effects { builds: vec![order], background: vec![check], ..Effects::default() });
     cluster.settle();
-    assert_eq!((queues.builds.drain().len(), queues.background.drain().len()), (1, 0));
+    assert_eq!((router.builds.drain().len(), router.background.drain().len()), (1, 0));
 }
 
 /// Builds a snapshot of region 1 and returns the total pause. The clock advances only during pauses.

@@ -14,7 +14,7 @@ pub(super) fn assert_promises_are_kept(machine: &Machine) {
         let promised = (task.commit_index, Some(task.commit_term));
         assert_eq!((task.commit_index, term), promised, "the log has another entry still");
     };
-    let appliers = &machine.store.handle.queues.appliers;
+    let appliers = &machine.store.handle.router.appliers;
     appliers.iter().for_each(|queue| queue.look(|waiting| waiting.for_each(assert_task)));
 }
 
@@ -125,10 +125,10 @@ fn an_answer_for_a_former_replica_is_not_taken_for_the_present_ones() {
     let worker = store.environment().worker_of(region_id);
     store.turn(worker).expect("its entry is on its way to the disk");
     let persisted = Persisted { region_id, serial, number: 1_000 };
-    store.handle.queues.workers[0].push([WorkerMessage::Persisted(vec![persisted])]);
+    store.handle.router.workers[0].push([WorkerMessage::Persisted(vec![persisted])]);
     let applied = Applied::nothing(region_id, serial);
-    store.handle.queues.workers[0].push([WorkerMessage::Applied(vec![applied])]);
-    store.handle.queues.workers[0].push([WorkerMessage::SnapshotInstalled { region_id, serial }]);
+    store.handle.router.workers[0].push([WorkerMessage::Applied(vec![applied])]);
+    store.handle.router.workers[0].push([WorkerMessage::SnapshotInstalled { region_id, serial }]);
     store.turn(worker).expect("it works");
     let now = store.inspect().remove(0);
     assert_eq!((now.commit, now.applied), (before.commit, before.applied));

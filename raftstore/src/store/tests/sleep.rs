@@ -132,7 +132,7 @@ fn a_leader_wakes_when_a_member_falls_silent_and_reports_it() {
     assert!(!cluster.sleepers().contains(&leader));
     let report = WorkerMessage::Report { sleepers: false };
     cluster.machine(leader).store.take_reports();
-    cluster.machine(leader).store.handle.queues.workers[0].push([report]);
+    cluster.machine(leader).store.handle.router.workers[0].push([report]);
     cluster.run(1);
     let reports = cluster.machine(leader).store.take_reports();
     assert_eq!(reports[0].down[0].0, PeerId::new(10 + lost));
@@ -218,7 +218,7 @@ fn a_new_scheduler_gets_reports_of_sleeping_regions_and_the_same_one_only_of_awa
     cluster.machine(leader).store.take_reports();
     for (sleepers, reports) in [(false, 0), (true, 1)] {
         let order = WorkerMessage::Report { sleepers };
-        cluster.machine(leader).store.handle.queues.workers[0].push([order]);
+        cluster.machine(leader).store.handle.router.workers[0].push([order]);
         cluster.settle();
         assert_eq!(cluster.machine(leader).store.take_reports().len(), reports);
         assert_eq!(cluster.sleepers(), [1, 2, 3]);
@@ -292,7 +292,7 @@ fn a_log_that_shall_be_cut_wakes_no_follower() {
     let leader = cluster.leader(1).0;
     let mut order = |store: u64| {
         let message = WorkerMessage::CutLog { region_id: RegionId::new(1) };
-        cluster.machine(store).store.handle.queues.workers[0].push([message]);
+        cluster.machine(store).store.handle.router.workers[0].push([message]);
         cluster.settle();
         cluster.sleepers()
     };

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::outside::{SchedulerClient, Transport};
+use crate::outside::{ReportSink, Transport};
 use crate::time::spawn;
 
 /// A stub for the network and the scheduler.
@@ -13,7 +13,7 @@ impl Transport for Alone {
     fn send(&self, _: Vec<RaftMessage>) {}
 }
 
-impl SchedulerClient for Alone {
+impl ReportSink for Alone {
     fn report(&self, _: Vec<RegionReport>) {}
     fn ask_splits(&self, _: Vec<SplitAsk>) {}
 }

@@ -10,7 +10,7 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use slog::Logger;
 
-use super::super::queues::MESSAGES_WAITING_MAX;
+use super::super::router::MESSAGES_WAITING_MAX;
 use super::*;
 use crate::config::{ByteSize, RaftConfig};
 use crate::credits::Credit;
@@ -49,7 +49,7 @@ impl Transport for Outside {
     }
 }
 
-impl SchedulerClient for Outside {
+impl ReportSink for Outside {
     fn report(&self, _: Vec<RegionReport>) {
         self.note("reports");
     }
@@ -64,7 +64,7 @@ impl SchedulerClient for Outside {
 }
 
 /// The queues of a store without regions and without threads. A raft worker would take one message at a time.
-fn queues(outside: &Arc<Outside>) -> Arc<Queues> {
+fn router(outside: &Arc<Outside>) -> Arc<Router> {
     let home = tempfile::tempdir().expect("a directory");
     let config = RaftConfig {
         workers: WORKERS,
@@ -85,45 +85,45 @@ fn queues(outside: &Arc<Outside>) -> Arc<Queues> {
         logger: Logger::root(slog::Discard, slog::o!()),
     };
     let store = Store::open(parts).expect("the store opens");
-    let environment = &store.handle().queues.environment;
-    Arc::new(Queues::new(environment, crossbeam_channel::never(), outside.clone()))
+    let environment = &store.handle().router.environment;
+    Arc::new(Router::new(environment, crossbeam_channel::never(), outside.clone()))
 }
 
 /// For each raft worker a region that it owns.
-fn regions(queues: &Queues) -> [RegionId; WORKERS] {
+fn regions(router: &Router) -> [RegionId; WORKERS] {
     std::array::from_fn(|worker| {
         let mut all = (1..).map(RegionId::new);
-        all.find(|region_id| queues.environment.worker_of(*region_id) == worker).expect("some")
+        all.find(|region_id| router.environment.worker_of(*region_id) == worker).expect("some")
     })
 }
 
 /// A burst of ticks would let followers vote during the leader's lease. No ticks at all would stall the store.
 #[test]
 fn a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not() {
-    let queues = queues(&Arc::default());
-    let tick = || (0..2 * background::TICKS).for_each(|_| queues.tick());
-    queues.workers[0].push([WorkerMessage::Report { sleepers: false }]);
+    let router = router(&Arc::default());
+    let tick = || (0..2 * background::TICKS).for_each(|_| router.tick());
+    router.workers[0].push([WorkerMessage::Report { sleepers: false }]);
     tick();
-    assert_eq!(queues.take_for_worker(0, &mut None).expect("it is open").len(), 1, "the report");
+    assert_eq!(router.take_for_worker(0, &mut None).expect("it is open").len(), 1, "the report");
     tick();
-    let tasks = queues.background.drain();
-    queues.taken_by_background(&tasks);
+    let tasks = router.background.drain();
+    router.taken_by_background(&tasks);
     assert_eq!(tasks.len(), 1);
     for number in 0..WORKERS {
-        let taken = queues.take_for_worker(number, &mut None).expect("it is open");
+        let taken = router.take_for_worker(number, &mut None).expect("it is open");
         assert!(matches!(taken[..], [WorkerMessage::Tick]), "{taken:?}");
-        assert_eq!(queues.workers[number].drain().len(), 0, "there was one tick");
+        assert_eq!(router.workers[number].drain().len(), 0, "there was one tick");
     }
     tick();
-    let left: Vec<usize> = queues.workers.iter().map(|queue| queue.drain().len()).collect();
-    assert_eq!((left, queues.background.drain().len()), (vec![1; WORKERS], 1));
+    let left: Vec<usize> = router.workers.iter().map(|queue| queue.drain().len()).collect();
+    assert_eq!((left, router.background.drain().len()), (vec![1; WORKERS], 1));
 }
 
 #[test]
 fn what_an_actor_wants_reaches_all_that_shall_do_it() {
     let outside = Arc::default();
-    let queues = queues(&outside);
-    let (regions, peer, serial) = (regions(&queues), metapb::Peer::default(), PeerSerial(1));
+    let router = router(&outside);
+    let (regions, peer, serial) = (regions(&router), metapb::Peer::default(), PeerSerial(1));
     let report = RegionReport {
         region: metapb::Region::default(),
         leader: peer,
@@ -138,7 +138,7 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
     let applied = |region_id: &RegionId| Applied::nothing(*region_id, serial);
     let rouse = |region_id: &RegionId| WorkerMessage::Rouse { region_id: *region_id };
     let snapshot = |region_id: &RegionId| ApplyMessage::Snapshot { region_id: *region_id, serial };
-    queues.dispatch(Effects {
+    router.dispatch(Effects {
         send: vec![RaftMessage::default()],
         reports: vec![report],
         split_asks: vec![SplitAsk { region: Arc::default(), peer, keys: Vec::new() }],
@@ -152,8 +152,8 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
     });
     let told = std::mem::take(&mut *outside.0.lock().expect("no holder panics"));
     assert_eq!(told, ["messages", "reports", "splits", "members"]);
-    assert_eq!((queues.store.drain().len(), queues.background.drain().len()), (1, 1));
-    for (queue, region) in queues.workers.iter().zip(regions) {
+    assert_eq!((router.store.drain().len(), router.background.drain().len()), (1, 1));
+    for (queue, region) in router.workers.iter().zip(regions) {
         let waiting = queue.drain();
         let [WorkerMessage::Applied(applied), WorkerMessage::Rouse { region_id }] = &waiting[..]
         else {
@@ -162,9 +162,9 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
         assert_eq!((applied.len(), applied[0].region_id, *region_id), (1, region, region));
     }
     let mut snapshots = 0;
-    for (number, queue) in queues.appliers.iter().enumerate() {
+    for (number, queue) in router.appliers.iter().enumerate() {
         for task in queue.drain() {
-            assert_eq!(queues.environment.apply_worker_of(apply::region_of(&task)), number);
+            assert_eq!(router.environment.apply_worker_of(apply::region_of(&task)), number);
             snapshots += 1;
         }
     }
@@ -174,12 +174,12 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
 /// If a worker expected more results than arrive, deferred writes would stay in its queue.
 #[test]
 fn every_task_of_the_log_is_expected_back_once() {
-    let queues = queues(&Arc::default());
-    let regions = regions(&queues);
+    let router = router(&Arc::default());
+    let regions = regions(&router);
     let task = |region_id: &RegionId| LogTask::new(*region_id, PeerSerial(1), 1, Vec::new());
     let log = regions.iter().chain(&regions).map(task).collect();
-    queues.dispatch(Effects { log, ..Effects::default() });
-    assert_eq!(queues.log.drain().len(), 4);
+    router.dispatch(Effects { log, ..Effects::default() });
+    assert_eq!(router.log.drain().len(), 4);
     let report = |region_id: &RegionId| Persisted {
         region_id: *region_id,
         serial: PeerSerial(1),
@@ -189,10 +189,10 @@ fn every_task_of_the_log_is_expected_back_once() {
         persisted: regions.iter().map(report).collect(),
         ..Effects::default()
     };
-    queues.dispatch(report(&regions));
-    queues.dispatch(report(&regions));
+    router.dispatch(report(&regions));
+    router.dispatch(report(&regions));
     for region in regions {
-        let again = AssertUnwindSafe(|| queues.dispatch(report(&[region])));
+        let again = AssertUnwindSafe(|| router.dispatch(report(&[region])));
         catch_unwind(again).expect_err("nothing is expected any more");
     }
 }
@@ -202,7 +202,7 @@ fn every_task_of_the_log_is_expected_back_once() {
 fn fails_to_write() {
     let reason = "the disk is gone".to_string();
     let failed = |_: &mut Effects| Err(Error::Engine { operation: "a write", reason });
-    queues(&Arc::default()).perform(failed);
+    router(&Arc::default()).perform(failed);
 }
 
 /// Later work would depend on a write that never happened.
@@ -214,33 +214,33 @@ fn an_actor_that_fails_ends_the_process() {
 
 #[test]
 fn what_others_send_finds_limited_room_and_the_rest_is_counted() {
-    let queues = queues(&Arc::default());
-    let handle = StoreHandle { queues: queues.clone() };
-    let [region_id, _] = regions(&queues);
+    let router = router(&Arc::default());
+    let handle = StoreHandle { router: router.clone() };
+    let [region_id, _] = regions(&router);
     let content = vec![0; 1_000].into();
     let message =
         RaftMessage { region_id: region_id.get(), message: content, ..RaftMessage::default() };
-    let dropped = || queues.environment.counters.messages_dropped.load(Ordering::Relaxed);
+    let dropped = || router.environment.counters.messages_dropped.load(Ordering::Relaxed);
     let most = ROOM.length() / 1_000;
     handle.receive(vec![message.clone(); 100]);
-    let waiting = queues.workers[0].drain().len();
+    let waiting = router.workers[0].drain().len();
     assert!((most / 2..=most).contains(&waiting), "{waiting} of 100");
     assert_eq!(dropped(), 100 - waiting as u64);
 
     // Likewise for messages to unknown regions. Internal messages are always accepted.
     let unknown = (0..100).map(|_| StoreMessage::Unknown(Box::new(message.clone())));
     let store = unknown.chain([StoreMessage::Unpark(region_id)]).collect();
-    queues.dispatch(Effects { store, ..Effects::default() });
-    let mut left = queues.store.drain();
+    router.dispatch(Effects { store, ..Effects::default() });
+    let mut left = router.store.drain();
     assert!(matches!(left.pop(), Some(StoreMessage::Unpark(_))));
     assert_eq!((left.len(), dropped()), (waiting, 2 * (100 - waiting as u64)));
 }
 
 #[test]
 fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
-    let queues = queues(&Arc::default());
-    let handle = StoreHandle { queues: queues.clone() };
-    let (regions, to) = (regions(&queues), PeerId::new(7));
+    let router = router(&Arc::default());
+    let handle = StoreHandle { router: router.clone() };
+    let (regions, to) = (regions(&router), PeerId::new(7));
     for region_id in regions {
         handle.snapshot_sent(region_id, to, false);
         handle.unreachable(region_id, to);
@@ -253,7 +253,7 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
     };
     let from_peer = Some(metapb::Peer { store_id: 2, ..metapb::Peer::default() });
     handle.receive([RaftMessage { from_peer, extra_msg: Some(beacon), ..RaftMessage::default() }]);
-    for (queue, region) in queues.workers.iter().zip(regions) {
+    for (queue, region) in router.workers.iter().zip(regions) {
         let told = queue.drain();
         let [
             WorkerMessage::SnapshotSent { region_id: sent, to_peer, arrived: false },
@@ -268,14 +268,14 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
         assert_eq!((store_id.get(), beacon.incarnation), (2, 3));
     }
     handle.halve(Arc::default());
-    let asked = queues.background.drain();
+    let asked = router.background.drain();
     assert!(matches!(asked[..], [BackgroundTask::CheckSplit { halve: true, .. }]), "{asked:?}");
 }
 
 #[test]
 fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
-    let queues = queues(&Arc::default());
-    let [region_id, _] = regions(&queues);
+    let router = router(&Arc::default());
+    let [region_id, _] = regions(&router);
     let replies = Replies::new();
     let (told, answers) = sync_channel::<(&str, Outcome<Written>)>(3);
     let reply = |name: &'static str| {
@@ -302,16 +302,16 @@ fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
         proposals: vec![proposal],
         credit: Credit::default(),
     };
-    queues.appliers[0].push([ApplyMessage::Apply(Box::new(task))]);
-    let handle = StoreHandle { queues: queues.clone() };
+    router.appliers[0].push([ApplyMessage::Apply(Box::new(task))]);
+    let handle = StoreHandle { router: router.clone() };
     handle.command(write("waiting"));
-    queues.workers[0].push((0..MESSAGES_WAITING_MAX).map(|_| WorkerMessage::Tick));
+    router.workers[0].push((0..MESSAGES_WAITING_MAX).map(|_| WorkerMessage::Tick));
     handle.command(write("too late"));
     let (name, outcome) = answers.try_recv().expect("a full queue refuses at once");
     assert!(matches!((name, outcome), ("too late", Outcome::Refused(Refusal::Busy(_)))));
 
     let (workers, errands, appliers) = Default::default();
-    let actors = Arc::new(Actors { queues, workers, errands, appliers });
+    let actors = Arc::new(Actors { router, workers, errands, appliers });
     RunningStore { actors, stop_ticking: bounded(1).0, threads: Vec::new() }.stop();
     let (name, outcome) = answers.try_recv().expect("it is answered");
     assert!(matches!((name, outcome), ("waiting", Outcome::Refused(Refusal::Busy(_)))));

@@ -1,9 +1,9 @@
 //! Tracks snapshot activities, limits their concurrency, and removes unneeded files.
 //!
-//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`Manager::begin`]) and holds
+//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`SnapManager::begin`]) and holds
 //!    the [`Registration`] until done. If the limit is reached or the region is already in that activity, the caller
 //!    gets [`Busy`] and retries later.
-//! 2. [`Manager::collect`] removes the files of every snapshot that is neither registered nor needed by the caller:
+//! 2. [`SnapManager::collect`] removes the files of every snapshot that is neither registered nor needed by the caller:
 //!    unfinished, unsent, already installed, or left by an earlier process.
 //!
 //! **Invariant.** Files of a registered snapshot are not collected, and a snapshot that is being collected cannot be
@@ -111,7 +111,7 @@ pub enum Busy {
 
 /// The registry of one store and its snapshot directory; shared by all threads.
 #[derive(Debug)]
-pub struct Manager {
+pub struct SnapManager {
     directory: PathBuf,
     limits: Limits,
     /// No I/O or callback runs under this lock.
@@ -127,13 +127,13 @@ struct Registry {
     collecting: BTreeSet<(SnapshotId, Side)>,
 }
 
-impl Manager {
+impl SnapManager {
     /// Opens `directory`, creating it if needed. Files left by an earlier process stay until collected.
-    pub fn open(directory: &Path, limits: Limits) -> Result<Arc<Manager>> {
+    pub fn open(directory: &Path, limits: Limits) -> Result<Arc<SnapManager>> {
         let created = files::create_directory(directory);
         created.map_err(|error| crate::Error::directory(directory, error))?;
         let registry = Mutex::default();
-        Ok(Arc::new(Manager { directory: directory.to_path_buf(), limits, registry }))
+        Ok(Arc::new(SnapManager { directory: directory.to_path_buf(), limits, registry }))
     }
 
     pub fn directory(&self) -> &Path {
@@ -143,7 +143,7 @@ impl Manager {
     /// Registers an activity until the returned guard is dropped. A region runs each activity at most once at a time,
     /// except sending, which may have several receivers. A snapshot cannot be received while it is being installed.
     pub fn begin(
-        self: &Arc<Manager>,
+        self: &Arc<SnapManager>,
         id: SnapshotId,
         activity: Activity,
     ) -> std::result::Result<Registration, Busy> {
@@ -193,7 +193,7 @@ impl Manager {
     }
 
     /// Whether a snapshot is complete and safe from collection. The caller must first ensure that the `needed` callback
-    /// of [`Manager::collect`] returns true for it.
+    /// of [`SnapManager::collect`] returns true for it.
     pub fn has(&self, id: SnapshotId, side: Side) -> bool {
         // Order matters: a collection that already called `needed` removes the list before it unmarks.
         !self.registry().collecting.contains(&(id, side))
@@ -262,7 +262,7 @@ impl Registry {
 
 /// Snapshots that cannot be registered while this is held.
 struct Marked<'a> {
-    manager: &'a Manager,
+    manager: &'a SnapManager,
     snapshots: BTreeSet<(SnapshotId, Side)>,
 }
 
@@ -276,7 +276,7 @@ impl Drop for Marked<'_> {
 /// A guard for an activity in progress. Dropping it ends the activity.
 #[derive(Debug)]
 pub struct Registration {
-    manager: Arc<Manager>,
+    manager: Arc<SnapManager>,
     ticket: u64,
     id: SnapshotId,
     activity: Activity,

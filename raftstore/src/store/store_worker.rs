@@ -1,4 +1,4 @@
-//! The store actor. It handles messages for regions that have no replica on this store.
+//! The store worker. It handles messages for regions that have no replica on this store.
 //!
 //! Such a message may create a replica (the region was assigned to this store), be late (the replica has been removed)
 //! or be early (the split that creates the replica is not applied yet). It is checked against the region's stored
@@ -25,13 +25,13 @@ use crate::message::{NewPeer, Origin, StoreMessage, WorkerMessage};
 use crate::peer::tombstone_for;
 use crate::state::region_state;
 
-pub(super) struct StoreActor {
+pub(super) struct StoreWorker {
     environment: Environment,
 }
 
-impl StoreActor {
-    pub(super) fn new(environment: &Environment) -> StoreActor {
-        StoreActor { environment: environment.clone() }
+impl StoreWorker {
+    pub(super) fn new(environment: &Environment) -> StoreWorker {
+        StoreWorker { environment: environment.clone() }
     }
 
     pub(super) fn round(

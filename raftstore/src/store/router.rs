@@ -1,6 +1,6 @@
 //! The queues of a store's actors, and the routing between them.
 //!
-//! An actor produces [`Effects`]; [`Queues::dispatch`] routes each to another actor, the network or the scheduler.
+//! An actor produces [`Effects`]; [`Router::dispatch`] routes each to another actor, the network or the scheduler.
 //! Threads ([`super::threads`]) and the simulator ([`super::Store`]) use the same queues and wake-up rules
 //! ([`super::inbox`]), so simulation can detect a lost wake-up.
 //!
@@ -15,7 +15,7 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::RegionId;
 
 use super::inbox::{Capacity, Hold, Inbox, Urgency};
-use super::worker;
+use super::raft_worker;
 use crate::apply;
 use crate::background;
 use crate::effects::Effects;
@@ -24,12 +24,12 @@ use crate::message::{
     Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
     WorkerMessage,
 };
-use crate::outside::{SchedulerClient, Transport};
+use crate::outside::{ReportSink, Transport};
 
-/// The queue length at which a raft worker or the store actor refuses external messages.
+/// The queue length at which a raft worker or the store worker refuses external messages.
 pub(super) const MESSAGES_WAITING_MAX: usize = 40_960;
 
-pub(super) struct Queues {
+pub(super) struct Router {
     pub(super) environment: Environment,
     pub(super) workers: Vec<Inbox<WorkerMessage>>,
     /// Whether a tick waits in the queue of each raft worker.
@@ -47,21 +47,21 @@ pub(super) struct Queues {
     /// Nothing is ever sent here; it closes when the store stops.
     pub(super) stopping: Receiver<()>,
     pub(super) transport: Arc<dyn Transport>,
-    pub(super) scheduler: Arc<dyn SchedulerClient>,
+    pub(super) scheduler: Arc<dyn ReportSink>,
 }
 
-impl Queues {
-    pub(super) fn new<O: Transport + SchedulerClient + 'static>(
+impl Router {
+    pub(super) fn new<O: Transport + ReportSink + 'static>(
         environment: &Environment,
         stopping: Receiver<()>,
         outside: Arc<O>,
-    ) -> Queues {
+    ) -> Router {
         let config = &environment.config;
         let from_outside = Capacity {
             messages: MESSAGES_WAITING_MAX,
             bytes: config.messages_waiting_size_max.length(),
         };
-        Queues {
+        Router {
             workers: (0..config.workers).map(|_| Inbox::new(from_outside)).collect(),
             ticks_waiting: (0..config.workers).map(|_| AtomicBool::new(false)).collect(),
             ticks: AtomicU64::new(0),
@@ -86,7 +86,7 @@ impl Queues {
         }
         self.expect_persisted(&effects.log);
         push_all(&self.log, effects.log);
-        effects.store.into_iter().for_each(|message| self.to_store_actor(message));
+        effects.store.into_iter().for_each(|message| self.to_store_worker(message));
         push_all(&self.background, effects.background);
         push_all(&self.builds, effects.builds);
         let applier_of =
@@ -115,7 +115,7 @@ impl Queues {
             },
         );
         for message in effects.workers {
-            let region_id = worker::region_of(&message).expect("for one region");
+            let region_id = raft_worker::region_of(&message).expect("for one region");
             self.workers[self.environment.worker_of(region_id)].push([message]);
         }
         if !effects.reports.is_empty() {
@@ -158,8 +158,8 @@ impl Queues {
         }
     }
 
-    /// Queues a message for the store actor. Messages from other stores are dropped if the queue is full.
-    fn to_store_actor(&self, message: StoreMessage) {
+    /// Router a message for the store worker. Messages from other stores are dropped if the queue is full.
+    fn to_store_worker(&self, message: StoreMessage) {
         match message {
             StoreMessage::Unknown(message) => {
                 let bytes = bytes_waiting(&message);
@@ -178,7 +178,7 @@ impl Queues {
         Counters::add(&self.environment.counters.messages_dropped, count as u64);
     }
 
-    /// Queues a tick for each actor that is due one, unless its previous tick is still queued.
+    /// Router a tick for each actor that is due one, unless its previous tick is still queued.
     pub(super) fn tick(&self) {
         let passed = 1 + self.ticks.fetch_add(1, Ordering::Relaxed);
         if passed.is_multiple_of(background::TICKS)
@@ -212,7 +212,7 @@ impl Queues {
         }
     }
 
-    /// Like [`Queues::taken_by_worker`], for the background actor.
+    /// Like [`Router::taken_by_worker`], for the background actor.
     pub(super) fn taken_by_background(&self, tasks: &[BackgroundTask]) {
         if tasks.iter().any(|task| matches!(task, BackgroundTask::Tick)) {
             self.background_tick_waiting.store(false, Ordering::Relaxed);
@@ -221,7 +221,7 @@ impl Queues {
 
     /// Refuses or abandons the requests still queued after the actors have stopped.
     pub(super) fn refuse_all(&self) {
-        self.workers.iter().flat_map(Inbox::drain).for_each(worker::refuse_command);
+        self.workers.iter().flat_map(Inbox::drain).for_each(raft_worker::refuse_command);
         self.appliers.iter().flat_map(Inbox::drain).for_each(apply::abandon);
     }
 
