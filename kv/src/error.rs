@@ -154,7 +154,7 @@ pub enum WireError {
     /// As a gRPC status: not done, and this store will not do it.
     Unavailable(String),
     /// As a gRPC status: not done, the store's data could not be read.
-    Damaged(String),
+    Corrupted(String),
 }
 
 /// A store is a client of the scheduler, and its own client errors stop it only at startup.
@@ -187,7 +187,7 @@ impl Error {
             Error::Unknown(_) => WireError::Unknown(text),
             Error::Late(_) => WireError::Late(text),
             Error::Stopping | Error::Startup(_) => WireError::Unavailable(text),
-            Error::Store(_) => WireError::Damaged(text),
+            Error::Store(_) => WireError::Corrupted(text),
             other => match other.region_error() {
                 Some(region_error) => WireError::Region(Box::new(region_error)),
                 None => WireError::Text(text),

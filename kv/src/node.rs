@@ -59,7 +59,7 @@ use crate::server::{self, Services, status};
 use crate::storage::{ApiVersion, Storage};
 use crate::txn::{SafePoints, TxnStore};
 
-pub mod damage;
+pub mod corruption;
 mod disk;
 mod generation;
 mod hand_over;

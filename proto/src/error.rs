@@ -1,4 +1,4 @@
-//! Decoding errors. The caller must refuse the request or report damage, depending on where the bytes came from.
+//! Decoding errors. The caller must refuse the request or report corruption, depending on where the bytes came from.
 
 use thiserror::Error;
 

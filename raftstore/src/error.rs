@@ -59,8 +59,8 @@ pub enum Error {
     },
 
     /// Fatal: bytes on disk are not what was written there.
-    #[error("{what} is damaged: {reason}")]
-    Damaged {
+    #[error("{what} is corrupted: {reason}")]
+    Corrupted {
         /// File, region or record.
         what: String,
         /// What was expected and what was found.
@@ -98,7 +98,7 @@ impl Error {
         }
         // Unlike a table, a blob file is not missed until it is read.
         if reason.contains("Corruption") || reason.contains(".blob: No such file") {
-            return Error::Damaged { what: path.display().to_string(), reason };
+            return Error::Corrupted { what: path.display().to_string(), reason };
         }
         Error::Engine { operation, reason }
     }

@@ -7,7 +7,7 @@
 //! | --- | --- | --- |
 //! | [`error`] | the one error enum of the crate | nothing |
 //! | [`time`] | the only access to clocks, randomness and threads | `error` |
-//! | [`damage`] | how a store ends when it meets damaged data | `error`, `time` |
+//! | [`corruption`] | how a store ends when it meets corrupted data | `error`, `time` |
 //! | [`format`](mod@format) | the numbers of the data formats | nothing |
 //! | [`keys`] | the table of local keys and the prefix of user data | nothing |
 //! | [`config`] | engine and replication settings, with descriptions and limits | `error` |
@@ -37,7 +37,7 @@ pub mod changes;
 pub mod config;
 mod context;
 pub mod credits;
-pub mod damage;
+pub mod corruption;
 pub mod disk;
 pub mod effects;
 pub mod engine;

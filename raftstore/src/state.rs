@@ -72,7 +72,7 @@ pub fn put_new_region(batch: &mut WriteBatch, region: &metapb::Region) {
 /// Returns `None` if this store has never had the region's data or tombstone.
 pub fn region_state(engine: &dyn Engine, region_id: RegionId) -> Result<Option<RegionLocalState>> {
     let stored = engine.get(ColumnFamily::Raft, &keys::region_state(region_id.get()))?;
-    stored.map(RegionLocalState::decode).transpose().map_err(|error| Error::Damaged {
+    stored.map(RegionLocalState::decode).transpose().map_err(|error| Error::Corrupted {
         what: format!("the state of {region_id}"),
         reason: error.to_string(),
     })
@@ -100,7 +100,7 @@ pub fn local_state(hard_state: &HardState, last_index: u64) -> RaftLocalState {
 /// The hard state in a stored raft state.
 pub fn hard_state(region_id: RegionId, state: &RaftLocalState) -> Result<HardState> {
     HardState::parse_from_bytes(&state.hard_state)
-        .map_err(|error| damaged(region_id, format!("its raft state: {error}")))
+        .map_err(|error| corrupted(region_id, format!("its raft state: {error}")))
 }
 
 /// Converts a region's peers to a raft configuration.
@@ -129,11 +129,11 @@ pub fn conf_state(region: &metapb::Region) -> ConfState {
 }
 
 /// The error for a corrupt raft log.
-pub(crate) fn damaged(region_id: RegionId, reason: String) -> Error {
+pub(crate) fn corrupted(region_id: RegionId, reason: String) -> Error {
     let reason = format!(
         "{reason}; put its current files back, or empty the data directory and let it join anew"
     );
-    Error::Damaged { what: format!("the raft log of {region_id}"), reason }
+    Error::Corrupted { what: format!("the raft log of {region_id}"), reason }
 }
 
 #[cfg(test)]

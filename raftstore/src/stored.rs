@@ -78,7 +78,7 @@ fn read<T: Message + Default>(
     key: &[u8],
 ) -> Result<Option<T>> {
     let decoded = view.get(ColumnFamily::Raft, key)?.map(T::decode).transpose();
-    decoded.map_err(|error| Error::Damaged {
+    decoded.map_err(|error| Error::Corrupted {
         what: format!("the state of {region_id}"),
         reason: error.to_string(),
     })

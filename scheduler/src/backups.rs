@@ -48,7 +48,7 @@ pub struct Status {
     /// The number and timestamp of the last backup that was completed, and when it began.
     pub last_backup: Option<(u64, u64)>,
     pub last_backup_ms: Option<u64>,
-    /// When a backup last found earlier ones damaged or gone.
+    /// When a backup last found earlier ones corrupted or gone.
     pub repaired_ms: Option<u64>,
 }
 
@@ -130,7 +130,7 @@ impl Schedule {
             changes files there.";
         let is_recent = last.repaired_ms.is_some_and(|at| at.abs_diff(now_ms) < 86_400_000);
         is_recent.then(|| {
-            (Level::Warning, format!("Earlier backups in {url} are damaged"), advice.into())
+            (Level::Warning, format!("Earlier backups in {url} are corrupted"), advice.into())
         })
     }
 }

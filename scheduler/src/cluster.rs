@@ -68,7 +68,7 @@ pub mod alarms;
 mod batch_scan;
 pub mod collection;
 pub mod control;
-pub mod damage;
+pub mod corruption;
 pub mod etcd;
 pub mod explain;
 pub mod failover;
@@ -168,8 +168,8 @@ pub struct Cluster {
     etcd_keys: EtcdKeys,
     /// Empty for a scheduler that has always been the only one.
     roster: Roster,
-    /// Stores that have lately given up damaged replicas. Not persisted.
-    damages: BTreeMap<StoreId, damage::Damage>,
+    /// Stores that have lately given up corrupted replicas. Not persisted.
+    corruptions: BTreeMap<StoreId, corruption::Corruption>,
 }
 
 impl Cluster {
@@ -217,7 +217,7 @@ impl Cluster {
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
             roster: Roster::default(),
-            damages: BTreeMap::new(),
+            corruptions: BTreeMap::new(),
         };
         cluster.install(rows, now);
         cluster.ids.skip_to_bound();

@@ -347,7 +347,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         }
         _ => None,
     };
-    Ok(change.ok_or_else(|| EngineError::Damaged {
+    Ok(change.ok_or_else(|| EngineError::Corrupted {
         what: format!("scheduler row {}", key.escape_ascii()),
         reason: "neither key nor value is known to this version of the program".to_string(),
     })?)
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_rows_are_refused_by_name() {
+    fn corrupted_rows_are_refused_by_name() {
         let rows: [(&[u8], &[u8]); 5] = [
             (b"cr", b"[]"),
             (b"t", b"short"),
@@ -482,7 +482,7 @@ mod tests {
             let mut batch = WriteBatch::new();
             batch.put(ColumnFamily::Raft, key.to_vec(), value.to_vec());
             engine.write(batch, Durability::Synced).expect("write");
-            let refused = Storage::new(engine).load().expect_err("this row is damaged").to_string();
+            let refused = Storage::new(engine).load().expect_err("this row is corrupted").to_string();
             assert!(refused.contains(&key.escape_ascii().to_string()), "{refused}");
         }
     }

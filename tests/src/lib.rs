@@ -12,7 +12,7 @@
 //! | a cluster keeps its guarantees when stores are killed | a process test | `tests/chaos.rs` |
 //! | old versions are collected | a process test | `tests/processes/gc.rs` |
 //! | deadlocks are detected | a process test | `tests/processes/deadlocks.rs` |
-//! | damaged files are found and not served | a process test | `tests/processes/damage.rs` |
+//! | corrupted files are found and not served | a process test | `tests/processes/corruption.rs` |
 //! | the main ways through the binary work, after every edit | one of ten short tests | `tests/smoke.rs` |
 //! | the binary behaves: flags, messages, signals, `kill -9` | a process test | `tests/processes/program.rs` |
 //! | many clusters start and stop at once on free ports | a process test | `tests/processes/starts.rs` |
@@ -35,7 +35,7 @@
 //!
 //! The modules here serve process tests: [`process`] starts the binary, [`client`] and [`commands`] talk to it,
 //! [`power_loss`] cuts its power, [`slow_disk`] delays its syncs (both by [`preload`]), [`chaos`] runs a cluster of
-//! processes, [`director`] places its replicas, [`proxy`] partitions its stores, [`damage`] corrupts their files,
+//! processes, [`director`] places its replicas, [`proxy`] partitions its stores, [`corruption`] corrupts their files,
 //! [`small_disk`] fills up, [`terminal`] is a pseudo-terminal, [`python`] installs the Python client, and [`wait`] is
 //! the only clock. A process test costs a second and is sensitive to machine load, so write one only where nothing
 //! cheaper will do.
@@ -44,7 +44,7 @@ pub mod browser;
 pub mod chaos;
 pub mod client;
 pub mod commands;
-pub mod damage;
+pub mod corruption;
 pub mod director;
 pub mod go;
 pub mod local_cluster;

@@ -134,7 +134,7 @@ pub async fn create(
         began: (cluster.client().timestamp().await?, cluster.client().carrier().now()),
         deleted: RefCell::default(),
     };
-    draft.drop_damaged(repository, options.verified_within, meter).await?;
+    draft.drop_corrupted(repository, options.verified_within, meter).await?;
     run.hold_versions(&mut draft, options.is_scheduled).await?;
     let cut = run.read_all(&mut draft).await?;
     draft.progress_ts = run.now();
@@ -152,7 +152,7 @@ pub async fn create(
     Ok(Created { manifest, is_resumed, read_bytes: meter.spent(), new_bytes, raw_pause: cut.pause })
 }
 
-/// Returns the number of the next backup, and the newest manifest that is not damaged.
+/// Returns the number of the next backup, and the newest manifest that is not corrupted.
 async fn follow(repository: &Repository, cluster_id: u64) -> Result<(u64, Option<Manifest>)> {
     let Some(&last) = repository.numbers().await?.last() else { return Ok((1, None)) };
     let previous = repository.newest_whole(last).await?;

@@ -33,7 +33,7 @@ pub(crate) struct Draft {
     pieces: BTreeMap<(Space, Bytes), Piece>,
     retired: Vec<Piece>,
     gaps: Vec<Gap>,
-    damaged: Vec<String>,
+    corrupted: Vec<String>,
     verified_to: String,
     /// See [`Manifest::progress_ts`].
     pub(crate) progress_ts: u64,
@@ -70,7 +70,7 @@ impl Draft {
 
     pub(crate) fn resumed(unfinished: Manifest) -> Draft {
         let Manifest { number, cluster_id, since, is_full, pieces, retired, .. } = unfinished;
-        let Manifest { gaps, damaged, verified_to, progress_ts, .. } = unfinished;
+        let Manifest { gaps, corrupted, verified_to, progress_ts, .. } = unfinished;
         let mut draft = Draft {
             number,
             cluster_id,
@@ -79,7 +79,7 @@ impl Draft {
             pieces: BTreeMap::new(),
             retired,
             gaps,
-            damaged,
+            corrupted,
             verified_to,
             progress_ts,
             unsaved: Manifest::default(),
@@ -90,8 +90,8 @@ impl Draft {
         draft
     }
 
-    /// Gives up the pieces that have a damaged file, so that their ranges are read anew. See [`verify_in_turn`].
-    pub(crate) async fn drop_damaged(
+    /// Gives up the pieces that have a corrupted file, so that their ranges are read anew. See [`verify_in_turn`].
+    pub(crate) async fn drop_corrupted(
         &mut self,
         repository: &Repository,
         parts: u64,
@@ -99,11 +99,11 @@ impl Draft {
     ) -> Result<()> {
         planted!(LostFileOverlooked, return Ok(()));
         let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files).collect();
-        let damaged =
+        let corrupted =
             verify_in_turn(repository, files, parts, &mut self.verified_to, meter).await?;
-        self.pieces.retain(|_, piece| piece.files().all(|file| !damaged.contains(&file.name)));
-        self.since = self.since.filter(|_| damaged.is_empty());
-        self.damaged.extend(damaged);
+        self.pieces.retain(|_, piece| piece.files().all(|file| !corrupted.contains(&file.name)));
+        self.since = self.since.filter(|_| corrupted.is_empty());
+        self.corrupted.extend(corrupted);
         Ok(())
     }
 
@@ -200,7 +200,7 @@ impl Draft {
             pieces: self.pieces.values().cloned().collect(),
             retired: self.retired.clone(),
             gaps: self.gaps.clone(),
-            damaged: self.damaged.clone(),
+            corrupted: self.corrupted.clone(),
             verified_to: self.verified_to.clone(),
             progress_ts: self.progress_ts,
             ..Manifest::default()

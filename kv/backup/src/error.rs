@@ -13,8 +13,8 @@ pub enum Error {
     Storage(String),
 
     /// A file of a backup is not what was written.
-    #[error("{file} is damaged: {reason}")]
-    Damaged { file: String, reason: String },
+    #[error("{file} is corrupted: {reason}")]
+    Corrupted { file: String, reason: String },
 
     /// These keys were deleted with all their versions before they could be read.
     #[error("a range deletion has removed {0} while they were being read; try again")]

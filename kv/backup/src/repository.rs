@@ -168,21 +168,21 @@ impl Repository {
         let path = manifest_path(number);
         match self.read_manifest(&path).await? {
             Some(found) if found.number != number => {
-                Err(self.damaged(&path, &format!("it belongs to backup {}", found.number)))
+                Err(self.corrupted(&path, &format!("it belongs to backup {}", found.number)))
             }
             found => Ok(found),
         }
     }
 
-    /// Like [`Repository::manifest`], but takes a damaged manifest for a missing one.
+    /// Like [`Repository::manifest`], but takes a corrupted manifest for a missing one.
     pub(crate) async fn whole_manifest(&self, number: u64) -> Result<Option<Manifest>> {
         match self.manifest(number).await {
-            Err(Error::Damaged { .. }) => Ok(None),
+            Err(Error::Corrupted { .. }) => Ok(None),
             other => other,
         }
     }
 
-    /// Returns the newest manifest that is not damaged, of backup `number` or an earlier one.
+    /// Returns the newest manifest that is not corrupted, of backup `number` or an earlier one.
     pub async fn newest_whole(&self, number: u64) -> Result<Option<Manifest>> {
         for number in self.numbers().await?.into_iter().rev().filter(|it| *it <= number) {
             if let Some(manifest) = self.whole_manifest(number).await? {
@@ -235,10 +235,10 @@ impl Repository {
         Ok(())
     }
 
-    /// Returns the progress of an interrupted backup. A damaged record of it only costs that progress.
+    /// Returns the progress of an interrupted backup. A corrupted record of it only costs that progress.
     pub(crate) async fn unfinished(&self) -> Result<Option<Manifest>> {
         let read = async |increment| match self.read_manifest(&unfinished_path(increment)).await {
-            Err(Error::Damaged { .. }) => Ok(None),
+            Err(Error::Corrupted { .. }) => Ok(None),
             other => other,
         };
         let Some(mut all) = read(0).await? else { return Ok(None) };
@@ -281,9 +281,9 @@ impl Repository {
         let (path, content) = (data_path(&file.name), self.checked(file).await?);
         let decode = move |it: &Repository| {
             let plain = decompressed(&it.decrypted(&path, &content)?);
-            let plain = plain.map_err(|reason| it.damaged(&path, &reason))?;
+            let plain = plain.map_err(|reason| it.corrupted(&path, &reason))?;
             let records = Records::decode(Bytes::from(plain));
-            Ok(records.map_err(|error| it.damaged(&path, &error.to_string()))?.records)
+            Ok(records.map_err(|error| it.corrupted(&path, &error.to_string()))?.records)
         };
         self.compute(decode).await
     }
@@ -291,11 +291,11 @@ impl Repository {
     /// Returns the content of a data file, once it has been compared with the checksum in its name.
     pub(crate) async fn checked(&self, file: &File) -> Result<Bytes> {
         let path = data_path(&file.name);
-        let content = self.get(&path).await?.ok_or_else(|| self.damaged(&path, "it is missing"))?;
+        let content = self.get(&path).await?.ok_or_else(|| self.corrupted(&path, "it is missing"))?;
         let name = file.name.clone();
         let check = move |it: &Repository| match it.is_whole(name, &content) {
             true => Ok(content),
-            false => Err(it.damaged(&path, "its checksum is wrong")),
+            false => Err(it.corrupted(&path, "its checksum is wrong")),
         };
         self.compute(check).await
     }
@@ -337,7 +337,7 @@ impl Repository {
             return Ok(*bytes == file.stored_bytes);
         }
         match self.checked(file).await {
-            Err(Error::Damaged { .. }) => Ok(false),
+            Err(Error::Corrupted { .. }) => Ok(false),
             other => other.map(|_| true),
         }
     }
@@ -357,14 +357,14 @@ impl Repository {
 
     /// Returns the error for a manifest that contradicts itself or its files.
     pub(crate) fn inconsistent(&self, manifest: &Manifest, reason: &str) -> Error {
-        self.damaged(&manifest_path(manifest.number), reason)
+        self.corrupted(&manifest_path(manifest.number), reason)
     }
 
     async fn read_manifest(&self, path: &Path) -> Result<Option<Manifest>> {
         let Some(content) = self.get(path).await? else { return Ok(None) };
         let (json, checksum) = content.split_at(content.len().saturating_sub(CHECKSUM_LINE_BYTES));
         if checksum != format!("{}\n", sha256(json)).as_bytes() {
-            return Err(self.damaged(path, "its checksum is wrong"));
+            return Err(self.corrupted(path, "its checksum is wrong"));
         }
         let json = &self.opened(path, json)?;
         // The format first: the other fields of a later one may not parse.
@@ -372,15 +372,15 @@ impl Repository {
         struct Head {
             format: u32,
         }
-        let damaged = |error: serde_json::Error| self.damaged(path, &error.to_string());
-        let Head { format } = serde_json::from_slice(json).map_err(damaged)?;
+        let corrupted = |error: serde_json::Error| self.corrupted(path, &error.to_string());
+        let Head { format } = serde_json::from_slice(json).map_err(corrupted)?;
         if format > FORMAT {
             return Err(Error::Refused(format!(
                 "{}/{path} has format {format}, and this skerry knows only {FORMAT}; use the version that wrote it",
                 self.location
             )));
         }
-        let mut manifest: Manifest = serde_json::from_slice(json).map_err(damaged)?;
+        let mut manifest: Manifest = serde_json::from_slice(json).map_err(corrupted)?;
         if format == 1 {
             // It has no gaps, so only its own moment is certain.
             (manifest.since, manifest.cluster.lacks_deletion_records) = (None, true);
@@ -396,7 +396,7 @@ impl Repository {
         Ok([&body, sha256(&body).as_bytes(), b"\n"].concat().into())
     }
 
-    /// Returns the JSON of a manifest. A wrong key must not pass for damage, which a backup would try to repair.
+    /// Returns the JSON of a manifest. A wrong key must not pass for corruption, which a backup would try to repair.
     fn opened<'a>(&self, path: &Path, body: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let mut lines = body.splitn(2, |byte| *byte == b'\n');
         let needed =
@@ -426,7 +426,7 @@ impl Repository {
 
     fn decrypted<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let Some(key) = &self.key else { return Ok(content.into()) };
-        key.decrypt(content).map(Cow::Owned).map_err(|error| self.damaged(path, &error.to_string()))
+        key.decrypt(content).map(Cow::Owned).map_err(|error| self.corrupted(path, &error.to_string()))
     }
 
     async fn list(&self, folder: &str) -> Result<Listing> {
@@ -465,8 +465,8 @@ impl Repository {
         Error::Storage(format!("cannot {verb} {}/{path}: {reason}", self.location))
     }
 
-    fn damaged(&self, path: &Path, reason: &str) -> Error {
-        Error::Damaged { file: format!("{}/{path}", self.location), reason: reason.to_string() }
+    fn corrupted(&self, path: &Path, reason: &str) -> Error {
+        Error::Corrupted { file: format!("{}/{path}", self.location), reason: reason.to_string() }
     }
 }
 

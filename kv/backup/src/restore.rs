@@ -1,6 +1,6 @@
 //! Writes one moment of a backup to a cluster.
 //!
-//! 1. Read all pairs without writing, so that a damaged backup changes nothing.
+//! 1. Read all pairs without writing, so that a corrupted backup changes nothing.
 //! 2. For some regions' worth of pieces: split off their regions, and scatter them while they are empty.
 //! 3. Write these pieces, the regions taking turns so that all stores work. Go back to step 2.
 //!
@@ -44,8 +44,8 @@ pub struct Restore<'a> {
     keys: &'a Keys,
     /// In the order of writing.
     steps: Vec<Step<'a>>,
-    /// No checkpoint passes the first damaged piece, so that a later run lists it again, or writes it.
-    first_damaged: u64,
+    /// No checkpoint passes the first corrupted piece, so that a later run lists it again, or writes it.
+    first_corrupted: u64,
 }
 
 struct Step<'a> {
@@ -101,7 +101,7 @@ pub struct Contents {
 pub struct Checked<'a> {
     pub contents: BTreeMap<Keyspace, Contents>,
     /// These pieces will be left out.
-    pub damaged: Vec<(&'a Piece, Error)>,
+    pub corrupted: Vec<(&'a Piece, Error)>,
 }
 
 impl<'a> Restore<'a> {
@@ -111,7 +111,7 @@ impl<'a> Restore<'a> {
         keyspaces: Option<&'a [Keyspace]>,
         keys: &'a Keys,
     ) -> Restore<'a> {
-        let none = Restore { moment, keyspaces, keys, steps: Vec::new(), first_damaged: u64::MAX };
+        let none = Restore { moment, keyspaces, keys, steps: Vec::new(), first_corrupted: u64::MAX };
         let is_needed =
             |it: &&Piece| it.files().next().is_some() && none.touches(it.space, it.bounds());
         Restore { steps: steps_of(moment.pieces.iter().copied().filter(is_needed)), ..none }
@@ -157,7 +157,7 @@ impl<'a> Restore<'a> {
             meter.count(piece.files().map(|file| file.stored_bytes).sum());
             meter.step();
             match found {
-                Ok(_) | Err(Error::Damaged { .. }) => Ok((place, found)),
+                Ok(_) | Err(Error::Corrupted { .. }) => Ok((place, found)),
                 Err(error) => Err(error),
             }
         };
@@ -172,8 +172,8 @@ impl<'a> Restore<'a> {
             match found {
                 Ok(found) => step.found = found,
                 Err(error) => {
-                    checked.damaged.push((step.piece, error));
-                    self.first_damaged = self.first_damaged.min(place as u64);
+                    checked.corrupted.push((step.piece, error));
+                    self.first_corrupted = self.first_corrupted.min(place as u64);
                 }
             }
             for found in &step.found {
@@ -183,7 +183,7 @@ impl<'a> Restore<'a> {
                 contents.pair_bytes_max = contents.pair_bytes_max.max(found.pair_bytes_max);
             }
         }
-        checked.damaged.sort_by_key(|(piece, _)| (piece.space, piece.start.clone()));
+        checked.corrupted.sort_by_key(|(piece, _)| (piece.space, piece.start.clone()));
         Ok(checked)
     }
 
@@ -217,7 +217,7 @@ impl<'a> Restore<'a> {
                 };
                 reached = Checkpoint { done: reached.done + 1, pairs: reached.pairs + pairs };
                 meter.step();
-                if reached.done <= self.first_damaged {
+                if reached.done <= self.first_corrupted {
                     scheduler.save(reached).await;
                 }
             }

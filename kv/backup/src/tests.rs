@@ -1,4 +1,4 @@
-//! Backups without a cluster: the example of the crate's header, damage, expiry and plain files. The simulator and
+//! Backups without a cluster: the example of the crate's header, corruption, expiry and plain files. The simulator and
 //! `tests/tests/processes/backup.rs` make real ones.
 
 use bytes::Bytes;
@@ -144,14 +144,14 @@ fn any_flipped_byte_is_found_and_its_file_named() {
             let mut flipped = whole.to_vec();
             flipped[place] ^= 1;
             block_on(store.put(&path, flipped.into())).unwrap();
-            let damaged = block_on(verify(&repository, None, &Meter::silent())).unwrap().damaged;
-            let expected = format!("memory/{name} is damaged: its checksum is wrong");
-            assert_eq!(Vec::from_iter(damaged.iter().map(ToString::to_string)), [expected]);
+            let corrupted = block_on(verify(&repository, None, &Meter::silent())).unwrap().corrupted;
+            let expected = format!("memory/{name} is corrupted: its checksum is wrong");
+            assert_eq!(Vec::from_iter(corrupted.iter().map(ToString::to_string)), [expected]);
         }
         block_on(store.put(&path, whole.into())).unwrap();
     }
     let verified = block_on(verify(&repository, None, &Meter::silent())).unwrap();
-    assert_eq!((verified.backups, verified.files, verified.damaged.len()), (3, 9, 0));
+    assert_eq!((verified.backups, verified.files, verified.corrupted.len()), (3, 9, 0));
     assert!(block_on(verify(&Repository::in_memory(), None, &Meter::silent())).is_err());
 }
 

@@ -20,8 +20,8 @@ pub struct Verified {
     pub backups: usize,
     pub files: usize,
     pub stored_bytes: u64,
-    /// One [`Error::Damaged`] for each file that is.
-    pub damaged: Vec<Error>,
+    /// One [`Error::Corrupted`] for each file that is.
+    pub corrupted: Vec<Error>,
 }
 
 /// Checks backup `number`, or all. A file that several backups share is read once.
@@ -44,23 +44,23 @@ pub async fn verify(
         };
         match checked.await {
             Ok(count) => verified.backups += count,
-            Err(error @ Error::Damaged { .. }) => verified.damaged.push(error),
+            Err(error @ Error::Corrupted { .. }) => verified.corrupted.push(error),
             Err(error) => return Err(error),
         }
     }
-    if verified.backups == 0 && verified.damaged.is_empty() {
+    if verified.backups == 0 && verified.corrupted.is_empty() {
         // Nothing to check is no success. This has the words for it.
         repository.find(number).await?;
     }
     verified.files = files.len();
     verified.stored_bytes = files.iter().map(|file| file.stored_bytes).sum();
-    let damaged = damaged_among(repository, files.iter().collect(), meter).await?;
-    verified.damaged.extend(damaged.into_iter().map(|(_, error)| error));
+    let corrupted = corrupted_among(repository, files.iter().collect(), meter).await?;
+    verified.corrupted.extend(corrupted.into_iter().map(|(_, error)| error));
     Ok(verified)
 }
 
 /// Checks the files that a backup is about to take over: that all are there, and the checksums of one in `parts`.
-/// Those take turns, in the order of their checksums after `verified_to`. Returns the names of the damaged ones.
+/// Those take turns, in the order of their checksums after `verified_to`. Returns the names of the corrupted ones.
 pub(crate) async fn verify_in_turn(
     repository: &Repository,
     mut files: Vec<&File>,
@@ -71,7 +71,7 @@ pub(crate) async fn verify_in_turn(
     files.sort_by_key(|file| (file.checksum() <= verified_to.as_str(), file.checksum()));
     let all: u64 = files.iter().map(|file| file.stored_bytes).sum();
     let mut budget = SHARE_BYTES_MIN.max(all.div_ceil(parts.max(1)));
-    let (listing, mut share, mut damaged) =
+    let (listing, mut share, mut corrupted) =
         (repository.data_files().await?, Vec::new(), BTreeSet::new());
     for file in files {
         if budget > 0 {
@@ -79,16 +79,16 @@ pub(crate) async fn verify_in_turn(
             *verified_to = file.checksum().to_string();
             share.push(file);
         } else if !repository.has(file, &listing).await? {
-            damaged.insert(file.name.clone());
+            corrupted.insert(file.name.clone());
         }
     }
-    damaged
-        .extend(damaged_among(repository, share, meter).await?.into_iter().map(|(name, _)| name));
-    Ok(damaged)
+    corrupted
+        .extend(corrupted_among(repository, share, meter).await?.into_iter().map(|(name, _)| name));
+    Ok(corrupted)
 }
 
 /// Returns the name and an error for each of `files` that is missing or changed.
-async fn damaged_among(
+async fn corrupted_among(
     repository: &Repository,
     files: Vec<&File>,
     meter: &Meter<'_>,
@@ -97,14 +97,14 @@ async fn damaged_among(
     let mut checks = stream::iter(files)
         .map(async |file| (file, repository.checked(file).await))
         .buffered(PARALLEL);
-    let mut damaged = Vec::new();
+    let mut corrupted = Vec::new();
     while let Some((file, checked)) = checks.next().await {
         match checked {
             Ok(content) => meter.count(content.len() as u64),
-            Err(error @ Error::Damaged { .. }) => damaged.push((file.name.clone(), error)),
+            Err(error @ Error::Corrupted { .. }) => corrupted.push((file.name.clone(), error)),
             Err(error) => return Err(error),
         }
         meter.step();
     }
-    Ok(damaged)
+    Ok(corrupted)
 }

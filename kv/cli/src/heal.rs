@@ -1,11 +1,11 @@
-//! Starts the store of `skerry server` or `skerry node`, and heals it from its peers when it meets damaged data.
+//! Starts the store of `skerry server` or `skerry node`, and heals it from its peers when it meets corrupted data.
 //!
-//! 1. Damage in the running store is noted in the file `DAMAGED`, and the program starts anew in the same process.
-//! 2. At startup, a note or an engine that does not open shows what is damaged ([`skerry_kv::node::damage`]).
-//! 3. The scheduler has the replicas concerned removed from their regions ([`skerry_scheduler::cluster::damage`]).
+//! 1. Corruption in the running store is noted in the file `DAMAGED`, and the program starts anew in the same process.
+//! 2. At startup, a note or an engine that does not open shows what is corrupted ([`skerry_kv::node::corruption`]).
+//! 3. The scheduler has the replicas concerned removed from their regions ([`skerry_scheduler::cluster::corruption`]).
 //! 4. Only then are they deleted. If that is all of them, the store joins as a new one at the same address.
 //!
-//! If the regions cannot do without the replicas, the program exits with the damage as its reason, and deletes nothing.
+//! If the regions cannot do without the replicas, the program exits with the corruption as its reason, and deletes nothing.
 //! So it does if the *other* replicas have lost what this one has. It then raises an alarm at the scheduler.
 //!
 //! **Invariant.** The note outlives every step, so a process that is killed in the middle goes on where it was.
@@ -27,12 +27,12 @@ use skerry_kv::storage::ApiVersion;
 use skerry_kv::{Error, Result};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::Error as StoreError;
-use skerry_raftstore::damage::{DIVERGED, raise_alarm, set_alarm};
+use skerry_raftstore::corruption::{DIVERGED, raise_alarm, set_alarm};
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose, owner_of};
 use skerry_raftstore::engine::files::replace_file;
 use skerry_raftstore::time::{Clock as _, SystemClock};
 use skerry_scheduler::cluster::alarms::Alarm;
-use skerry_scheduler::cluster::damage::{DamagedReplica, Release, Request};
+use skerry_scheduler::cluster::corruption::{CorruptedReplica, Release, Request};
 use slog::{Logger, error, warn};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
@@ -56,7 +56,7 @@ pub(crate) async fn start_store(
     logger: &Logger,
 ) -> Result<Option<Node>> {
     let healer = Healer { config, directory, link: &link, logger };
-    let opened = match config.storage.heal_damage {
+    let opened = match config.storage.heal_corruption {
         true => healer.open_healed().await?,
         false => healer.open()?,
     };
@@ -89,26 +89,26 @@ impl Healer<'_> {
             let note = note.clone();
             move |error| drop(restart(&note, error))
         });
-        let (opened, damage) = match (self.open(), noted.filter(|text| !text.is_empty())) {
-            (Err(Error::Store(met @ StoreError::Damaged { .. })), noted)
+        let (opened, corruption) = match (self.open(), noted.filter(|text| !text.is_empty())) {
+            (Err(Error::Store(met @ StoreError::Corrupted { .. })), noted)
                 if !self.lacks_volume(noted.is_some()) =>
             {
                 (None, noted.unwrap_or_else(|| met.to_string()))
             }
-            (Ok(opened), Some(damage)) => (Some(opened), damage),
+            (Ok(opened), Some(corruption)) => (Some(opened), corruption),
             (opened, _) => return opened,
         };
         // Without room for the note, only a kill in the middle needs an operator.
-        let _ = replace_file(&note, damage.as_bytes());
-        let healed = self.heal(opened, &damage).await;
-        // After a refusal the next start serves the intact replicas, until a checksum shows the damage again.
-        if healed.is_ok() || matches!(healed, Err(Error::Startup(_))) && !is_invisible(&damage) {
+        let _ = replace_file(&note, corruption.as_bytes());
+        let healed = self.heal(opened, &corruption).await;
+        // After a refusal the next start serves the intact replicas, until a checksum shows the corruption again.
+        if healed.is_ok() || matches!(healed, Err(Error::Startup(_))) && !is_invisible(&corruption) {
             let _ = fs::remove_file(note);
         }
         healed
     }
 
-    /// A part that is missing as a whole is more likely a volume that is not mounted than damage. The exception is a
+    /// A part that is missing as a whole is more likely a volume that is not mounted than corruption. The exception is a
     /// healing that was killed in step 4, which deletes `data/CURRENT` and then `raft/`.
     fn lacks_volume(&self, has_note: bool) -> bool {
         let has_files =
@@ -117,54 +117,54 @@ impl Healer<'_> {
         !has_files("data") || !has_files("raft") && !is_half_wiped
     }
 
-    /// Steps 2 to 4. `damage` is the text of the error.
-    async fn heal(&self, opened: Option<Opened>, damage: &str) -> Result<Opened> {
+    /// Steps 2 to 4. `corruption` is the text of the error.
+    async fn heal(&self, opened: Option<Opened>, corruption: &str) -> Result<Opened> {
         let Some((cluster_id, store_id)) = owner_of(self.directory) else {
-            return Err(Error::Startup(damage.to_string()));
+            return Err(Error::Startup(corruption.to_string()));
         };
-        if damage.contains(DIVERGED) {
-            return Err(self.report_divergence(store_id, damage).await);
+        if corruption.contains(DIVERGED) {
+            return Err(self.report_divergence(store_id, corruption).await);
         }
         let opened = match opened {
-            Some(opened) if opened.is_healed(damage)? => return Ok(opened),
+            Some(opened) if opened.is_healed(corruption)? => return Ok(opened),
             opened => opened,
         };
-        error!(self.logger, "this store has met damaged data, and tries to heal"; "reason" => damage);
+        error!(self.logger, "this store has met corrupted data, and tries to heal"; "reason" => corruption);
         let (store_id, address) =
             (StoreId::new(store_id), self.config.server.advertised().to_string());
-        let what = if damage.contains("is an old copy") {
+        let what = if corruption.contains("is an old copy") {
             "its data directory, an old copy,"
         } else {
             "its data directory"
         };
         let whole = Request { cluster_id, address, what: what.to_string(), replicas: None };
         if let Some(opened) = opened
-            && let Some(local) = opened.locate(damage)?
+            && let Some(local) = opened.locate(corruption)?
         {
             let replicas =
-                local.regions.iter().map(|region| DamagedReplica::of(region, store_id)).collect();
+                local.regions.iter().map(|region| CorruptedReplica::of(region, store_id)).collect();
             let request =
                 Request { what: local.what.clone(), replicas: Some(replicas), ..whole.clone() };
-            self.wait_for_release(store_id, &request, damage).await?;
+            self.wait_for_release(store_id, &request, corruption).await?;
             match opened.give_up(store_id, &local) {
                 Ok(()) => {
-                    warn!(self.logger, "gave up damaged replicas; the scheduler adds new ones";
+                    warn!(self.logger, "gave up corrupted replicas; the scheduler adds new ones";
                         "regions" => local.regions.len());
                     return Ok(opened);
                 }
-                Err(Error::Store(StoreError::Damaged { .. })) => {}
+                Err(Error::Store(StoreError::Corrupted { .. })) => {}
                 Err(error) => return Err(error),
             }
         }
-        self.wait_for_release(store_id, &whole, damage).await?;
+        self.wait_for_release(store_id, &whole, corruption).await?;
         DataDirectory::wipe(self.directory, Purpose::replicated_store(&self.config.raft_engine))?;
         warn!(self.logger, "gave up all replicas; this store joins as a new one"; "former id" => store_id.get());
         self.open()
     }
 
     /// Returns the reason to exit with.
-    async fn report_divergence(&self, store_id: u64, damage: &str) -> Error {
-        let region = damage.split_once(" is damaged").map_or("a region", |(region, _)| region);
+    async fn report_divergence(&self, store_id: u64, corruption: &str) -> Error {
+        let region = corruption.split_once(" is corrupted").map_or("a region", |(region, _)| region);
         let advice = format!(
             "To keep these writes, stop the region's other stores, delete {}, start store {store_id} and run `skerry \
              ctl recover --lost` with the others. To give them up, empty its data directory.",
@@ -187,7 +187,7 @@ impl Healer<'_> {
         };
         // Without the alarm, the cluster is still unhealthy for lack of this store.
         let _ = tokio::time::timeout(PATIENCE, raise).await;
-        Error::Startup(format!("{damage}. {advice}"))
+        Error::Startup(format!("{corruption}. {advice}"))
     }
 
     /// Step 3.
@@ -195,11 +195,11 @@ impl Healer<'_> {
         &self,
         store_id: StoreId,
         request: &Request,
-        damage: &str,
+        corruption: &str,
     ) -> Result<()> {
         let (http, path) = (
             Http::new(self.config.server.schedulers()),
-            format!("/store/{}/damage", store_id.get()),
+            format!("/store/{}/corruption", store_id.get()),
         );
         let body = serde_json::to_value(request).expect("numbers and strings");
         let (mut fewest, mut since) = (usize::MAX, SystemClock.monotonic());
@@ -219,23 +219,23 @@ impl Healer<'_> {
             }
             tokio::time::sleep(PAUSE).await;
         };
-        Err(Error::Startup(format!("{damage}. Its replicas are not given up: {reason}")))
+        Err(Error::Startup(format!("{corruption}. Its replicas are not given up: {reason}")))
     }
 }
 
-/// Whether no checksum shows this damage. Such a replica must not run again: it might vote, or answer wrongly.
-fn is_invisible(damage: &str) -> bool {
-    damage.starts_with(OUTVOTED)
-        || damage.contains(DIVERGED)
-        || damage.contains("has lost acknowledged entries")
+/// Whether no checksum shows this corruption. Such a replica must not run again: it might vote, or answer wrongly.
+fn is_invisible(corruption: &str) -> bool {
+    corruption.starts_with(OUTVOTED)
+        || corruption.contains(DIVERGED)
+        || corruption.contains("has lost acknowledged entries")
 }
 
 /// Step 1. Returns only if it has failed.
-fn restart(note: &Path, damage: &StoreError) -> io::Result<()> {
+fn restart(note: &Path, corruption: &StoreError) -> io::Result<()> {
     // Several threads may meet the same block.
     static FIRST: Mutex<()> = Mutex::new(());
     let _first = FIRST.lock();
-    replace_file(note, damage.to_string().as_bytes())?;
+    replace_file(note, corruption.to_string().as_bytes())?;
     // The log engine's files would stay open in the new program, and keep their space after they are deleted.
     for entry in fs::read_dir("/dev/fd").into_iter().flatten().flatten() {
         if let Some(number) =

@@ -34,7 +34,7 @@ pub enum Error {
 
     /// A store cannot read its data.
     #[error("{0}")]
-    Damaged(String),
+    Corrupted(String),
 }
 
 impl From<skerry_security::Error> for Error {

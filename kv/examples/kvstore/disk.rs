@@ -43,7 +43,7 @@ impl Disk {
         let memory = MemStorage::new_with_conf_state((MEMBERS.to_vec(), vec![]));
         let snapshot = match path.exists() {
             true => replay(&fs::read(&path)?, &memory)
-                .map_err(|error| format!("the log {} is damaged: {error}", path.display()))?,
+                .map_err(|error| format!("the log {} is corrupted: {error}", path.display()))?,
             false => Snapshot::default(),
         };
         let file = begin(&path, &snapshot, &memory)?;

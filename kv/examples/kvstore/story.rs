@@ -84,7 +84,7 @@ impl Story {
     }
 }
 
-/// Elect, put, kill the leader, put, bring it back by a snapshot, stop all, start all, refuse a damaged file.
+/// Elect, put, kill the leader, put, bring it back by a snapshot, stop all, start all, refuse a corrupted file.
 pub(super) fn tell() -> Result<()> {
     let directory = tempfile::tempdir()?;
     let mut story = Story {
@@ -118,8 +118,8 @@ pub(super) fn tell() -> Result<()> {
     fs::write(story.home(1).join("log"), "this was never a log")?;
     story.start(1);
     let error = story.members[&1].errors.recv_timeout(PAUSE * POLLS_MAX)?;
-    assert!(error.to_string().contains("damaged"), "{error}");
-    println!("member 1 refuses a damaged log and says so on its error channel");
+    assert!(error.to_string().contains("corrupted"), "{error}");
+    println!("member 1 refuses a corrupted log and says so on its error channel");
     MEMBERS.into_iter().for_each(|id| story.kill(id));
     println!("kvstore: every step was checked");
     Ok(())

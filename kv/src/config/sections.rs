@@ -252,8 +252,8 @@ pub struct StorageConfig {
     pub disk_free_min: ByteSize,
     /// Disk space set aside, to be released when the disk is full.
     pub disk_reserve_size: ByteSize,
-    /// Whether a store gives up damaged replicas and gets new ones, instead of exiting.
-    pub heal_damage: bool,
+    /// Whether a store gives up corrupted replicas and gets new ones, instead of exiting.
+    pub heal_corruption: bool,
     /// How often all data is read and compared with the other replicas.
     pub scrub_interval_s: u32,
 }
@@ -275,7 +275,7 @@ impl Default for StorageConfig {
             resolved_ts_interval_ms: 1_000,
             disk_free_min: ByteSize::gib(5),
             disk_reserve_size: ByteSize::gib(1),
-            heal_damage: true,
+            heal_corruption: true,
             scrub_interval_s: 7 * 86_400,
         }
     }
@@ -365,7 +365,7 @@ impl StorageConfig {
             ),
             knob("disk-free-min", quoted(default.disk_free_min), DISK_FREE),
             knob("disk-reserve-size", quoted(default.disk_reserve_size), DISK_RESERVE),
-            knob("heal-damage", default.heal_damage.to_string(), HEAL),
+            knob("heal-corruption", default.heal_corruption.to_string(), HEAL),
             knob("scrub-interval-s", default.scrub_interval_s.to_string(), SCRUB),
         ]
     }
@@ -398,7 +398,7 @@ const RESOLVED_TS: &str = "How often the resolved timestamp advances; up to it, 
 const DISK_FREE: &str = "Disk space that must stay free, capped at a fifth of the disk. Below it, writes that add \
     data are refused with `DiskFull`; deletes, reads, commits and rollbacks continue. With 0 nothing is refused, and \
     a full disk terminates the store. Playgrounds use 512 MiB, unless their file sets this key.";
-const HEAL: &str = "A store that meets damaged data has the replicas concerned removed from their regions, deletes \
+const HEAL: &str = "A store that meets corrupted data has the replicas concerned removed from their regions, deletes \
     them and gets new ones. It exits instead if this is off, or if a region has no healthy majority without it.";
 const SCRUB: &str = "Seconds between background checks, which read all data of the store at 16 MiB/s and compare it \
     with the other replicas. The first begins at most an hour after the start; 0 turns them off.";

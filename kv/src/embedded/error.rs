@@ -18,7 +18,7 @@ impl From<crate::Error> for Error {
                 | StoreError::DirectoryMismatch { .. }
                 | StoreError::Config(_),
             ) => Error::Open(text),
-            crate::Error::Store(_) => Error::Damaged(text),
+            crate::Error::Store(_) => Error::Corrupted(text),
             _ => Error::Busy(text),
         }
     }

@@ -118,7 +118,7 @@ impl Fleet {
         let _ = self.stop.send(());
         match self.thread.join() {
             Ok(ended) => Ok(ended?),
-            Err(_) => Err(Error::Damaged("the servers ended by a panic".to_string())),
+            Err(_) => Err(Error::Corrupted("the servers ended by a panic".to_string())),
         }
     }
 }

@@ -32,7 +32,7 @@ impl<'a> Fields<'a> {
         let mut fields = Fields { what, rest: bytes };
         match fields.byte()? {
             FORMAT => Ok(fields),
-            other => Err(fields.damaged(&format!("format {other} is not known"))),
+            other => Err(fields.corrupted(&format!("format {other} is not known"))),
         }
     }
 
@@ -42,14 +42,14 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn byte(&mut self) -> Result<u8> {
-        let (first, rest) = self.rest.split_first().ok_or_else(|| self.damaged("it is cut off"))?;
+        let (first, rest) = self.rest.split_first().ok_or_else(|| self.corrupted("it is cut off"))?;
         self.rest = rest;
         Ok(*first)
     }
 
     pub(super) fn number(&mut self) -> Result<u64> {
         let (first, rest) =
-            self.rest.split_first_chunk::<8>().ok_or_else(|| self.damaged("it is cut off"))?;
+            self.rest.split_first_chunk::<8>().ok_or_else(|| self.corrupted("it is cut off"))?;
         self.rest = rest;
         Ok(u64::from_be_bytes(*first))
     }
@@ -61,10 +61,10 @@ impl<'a> Fields<'a> {
     /// Reads a length-prefixed byte string.
     pub(super) fn bytes(&mut self) -> Result<&'a [u8]> {
         let (length, rest) =
-            self.rest.split_first_chunk::<4>().ok_or_else(|| self.damaged("it is cut off"))?;
+            self.rest.split_first_chunk::<4>().ok_or_else(|| self.corrupted("it is cut off"))?;
         let length = u32::from_be_bytes(*length) as usize;
         let (bytes, rest) =
-            rest.split_at_checked(length).ok_or_else(|| self.damaged("it is cut off"))?;
+            rest.split_at_checked(length).ok_or_else(|| self.corrupted("it is cut off"))?;
         self.rest = rest;
         Ok(bytes)
     }
@@ -76,12 +76,12 @@ impl<'a> Fields<'a> {
 
     /// Returns the error for an unknown kind or tag.
     pub(super) fn unknown(&self, of: &str, letter: u8) -> crate::Error {
-        self.damaged(&format!("{of} '{}' is not known", letter.escape_ascii()))
+        self.corrupted(&format!("{of} '{}' is not known", letter.escape_ascii()))
     }
 
-    fn damaged(&self, reason: &str) -> crate::Error {
+    fn corrupted(&self, reason: &str) -> crate::Error {
         let (what, reason) = (self.what.to_string(), reason.to_string());
-        skerry_raftstore::Error::Damaged { what, reason }.into()
+        skerry_raftstore::Error::Corrupted { what, reason }.into()
     }
 }
 

@@ -48,11 +48,11 @@ impl Key {
 
     /// Decodes the user key.
     pub fn user_key(&self) -> Result<Bytes> {
-        let encoded = keys::region_key(&self.0).ok_or_else(|| damaged("no data prefix"))?;
+        let encoded = keys::region_key(&self.0).ok_or_else(|| corrupted("no data prefix"))?;
         match codec::decode_bytes(encoded) {
             Ok((user, [])) => Ok(user.into()),
-            Ok(_) => Err(damaged("it has trailing bytes")),
-            Err(error) => Err(damaged(&error.to_string())),
+            Ok(_) => Err(corrupted("it has trailing bytes")),
+            Err(error) => Err(corrupted(&error.to_string())),
         }
     }
 
@@ -90,7 +90,7 @@ impl Key {
 pub fn split_version(version: &[u8]) -> Result<(&[u8], Ts)> {
     let (key, ts) = version
         .split_last_chunk::<TS_BYTES>()
-        .ok_or_else(|| damaged("shorter than a timestamp"))?;
+        .ok_or_else(|| corrupted("shorter than a timestamp"))?;
     Ok((key, Ts::from(!u64::from_be_bytes(*ts))))
 }
 
@@ -99,14 +99,14 @@ impl std::fmt::Debug for Key {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.user_key() {
             Ok(user) => write!(formatter, "\"{}\"", Redacted(&user)),
-            Err(_) => write!(formatter, "damaged key \"{}\"", Redacted(&self.0)),
+            Err(_) => write!(formatter, "corrupted key \"{}\"", Redacted(&self.0)),
         }
     }
 }
 
-fn damaged(reason: &str) -> crate::Error {
+fn corrupted(reason: &str) -> crate::Error {
     let (what, reason) = ("a transactional key".to_string(), reason.to_string());
-    skerry_raftstore::Error::Damaged { what, reason }.into()
+    skerry_raftstore::Error::Corrupted { what, reason }.into()
 }
 
 #[cfg(test)]
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_comes_back_and_damage_is_named() {
+    fn a_key_comes_back_and_corruption_is_named() {
         let key = Key::of(b"x\0\0\0account");
         assert_eq!(&key.user_key().unwrap()[..], b"x\0\0\0account");
         let refused = |bytes: &[u8]| Key::from_engine(bytes).user_key().unwrap_err().to_string();

@@ -142,7 +142,7 @@ impl Lock {
         Ok(locks)
     }
 
-    /// Only the outer lock has `others`, so damaged bytes cannot exhaust the stack.
+    /// Only the outer lock has `others`, so corrupted bytes cannot exhaust the stack.
     fn decode_with(bytes: &[u8], mut others: Option<&mut Vec<Lock>>) -> Result<Lock> {
         let mut fields = Fields::of("a lock", bytes)?;
         let letter = fields.byte()?;

@@ -202,7 +202,7 @@ fn find_from(
 pub(crate) fn long_value(view: &dyn View, key: &Key, start_ts: Ts) -> Result<Bytes> {
     view.get(ColumnFamily::Default, &key.at(start_ts))?.ok_or_else(|| {
         let what = format!("the value of {key:?} written at {start_ts}");
-        skerry_raftstore::Error::Damaged { what, reason: "it is not there".to_string() }.into()
+        skerry_raftstore::Error::Corrupted { what, reason: "it is not there".to_string() }.into()
     })
 }
 

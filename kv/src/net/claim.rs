@@ -69,11 +69,11 @@ pub async fn claim(
     }
 }
 
-/// Fails with damage if the scheduler has refused this store's directory as an old copy.
+/// Fails with corruption if the scheduler has refused this store's directory as an old copy.
 pub fn check_old_copy(failure: &Failure) -> skerry_raftstore::Result<()> {
     match failure {
         Failure::Refused(error) if error.r#type() == ErrorType::DataCompacted => {
-            Err(skerry_raftstore::Error::Damaged {
+            Err(skerry_raftstore::Error::Corrupted {
                 what: "the data directory".to_string(),
                 reason: format!(
                     "{}. Put the current directory back; or, to go on without the writes since the copy, delete its \

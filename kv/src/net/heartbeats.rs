@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use skerry_proto::{metapb, pdpb};
-use skerry_raftstore::damage::raise_alarm;
+use skerry_raftstore::corruption::raise_alarm;
 use skerry_raftstore::time::{Clock as _, SystemClock, fatal};
 use slog::{Logger, error, info, warn};
 use tokio::sync::mpsc;
@@ -184,9 +184,9 @@ impl Heartbeats {
 
     /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.
     fn note(&mut self, result: Outcome<()>) {
-        if let Some(Err(damage)) = result.as_ref().err().map(check_old_copy) {
-            raise_alarm(&damage);
-            fatal(&damage.to_string());
+        if let Some(Err(corruption)) = result.as_ref().err().map(check_old_copy) {
+            raise_alarm(&corruption);
+            fatal(&corruption.to_string());
         }
         let standing = match &result {
             Ok(()) => BeatResult::Accepted,

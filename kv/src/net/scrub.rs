@@ -1,8 +1,8 @@
 //! The background check: reads all data of the store once in a while, and compares it with the other replicas.
 //!
-//! 1. Reading makes the engines verify their checksums. Damage ends or restarts the store, as on any other read.
+//! 1. Reading makes the engines verify their checksums. Corruption ends or restarts the store, as on any other read.
 //! 2. Each piece is compared with one other replica, and on a mismatch with all of them ([`crate::scrub`]).
-//! 3. A replica that the others outvote counts as damaged too. Checksums cannot show that: faulty memory or a bug may
+//! 3. A replica that the others outvote counts as corrupted too. Checksums cannot show that: faulty memory or a bug may
 //!    have written wrong bytes with the right checksum. A difference without a majority is reported to the scheduler.
 //!
 //! Each store checks only itself, so none needs to believe another's verdict. Sleeping regions stay asleep.
@@ -16,7 +16,7 @@ use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
 use skerry_proto::repairpb::{DigestRequest, DigestResponse, Receiver};
 use skerry_proto::types::StoreId;
-use skerry_raftstore::damage::raise_alarm;
+use skerry_raftstore::corruption::raise_alarm;
 use skerry_raftstore::snapshot::SLOWDOWN;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_raftstore::time::{Clock, fatal};
@@ -39,7 +39,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pairs that expire this soon are not compared, since the clocks of stores differ.
 const EXPIRY_MARGIN_SECONDS: u64 = 3_600;
 
-/// The beginning of [`Error::Damaged`]'s `what` for an outvoted replica. The region's id follows.
+/// The beginning of [`Error::Corrupted`]'s `what` for an outvoted replica. The region's id follows.
 pub const OUTVOTED: &str = "the replica of region ";
 
 /// The regions in which this store's replica differs from others, while none is outvoted.
@@ -79,7 +79,7 @@ impl Scrubber {
             for region in self.store.regions().into_iter().filter(|_| self.clock.wall_ms() > 0) {
                 match self.check(&region, &mut pass).await {
                     Ok(()) => {}
-                    Err(error @ Error::Damaged { .. }) => {
+                    Err(error @ Error::Corrupted { .. }) => {
                         raise_alarm(&error);
                         fatal(&error.to_string());
                     }
@@ -92,7 +92,7 @@ impl Scrubber {
                 warn!(self.logger, "replicas differ, and no majority agrees"; "regions" => ?pass.inconsistent);
                 continue;
             }
-            info!(self.logger, "the background check has found no damage"; "bytes" => pass.bytes,
+            info!(self.logger, "the background check has found no corruption"; "bytes" => pass.bytes,
                 "pieces compared" => pass.compared, "not compared" => pass.not_compared);
         }
     }
@@ -159,7 +159,7 @@ impl Scrubber {
         }
         let reason =
             format!("its column family {} differs from that of the other replicas", request.family);
-        Err(Error::Damaged { what: format!("{OUTVOTED}{}", region.id), reason })
+        Err(Error::Corrupted { what: format!("{OUTVOTED}{}", region.id), reason })
     }
 
     fn hash(&self, request: &DigestRequest, bytes_max: u64) -> Result<Option<Piece>> {

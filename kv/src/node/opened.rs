@@ -38,7 +38,7 @@ impl Opened {
             side_by_side("open-log", open_log, || open_engine(config, &directory, expiry, logger));
         let engine = match link {
             // Exiting lets the other replicas take over.
-            Link::Ports(_) => engine?.ending_when_damaged(),
+            Link::Ports(_) => engine?.ending_when_corrupted(),
             Link::InProcess(_) => engine?,
         };
         Ok(Opened { engine: Arc::new(engine), log: log?, sources, directory })

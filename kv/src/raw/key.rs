@@ -102,18 +102,18 @@ impl KeyForm {
 
     /// Decodes a data key into the client's key.
     pub fn client_key(&self, data_key: &[u8]) -> Result<Bytes> {
-        let damaged = |reason: String| skerry_raftstore::Error::Damaged {
+        let corrupted = |reason: String| skerry_raftstore::Error::Corrupted {
             what: "a raw key".to_string(),
             reason,
         };
         let key = keys::region_key(data_key)
-            .ok_or_else(|| damaged("it has no data prefix".to_string()))?;
+            .ok_or_else(|| corrupted("it has no data prefix".to_string()))?;
         match self.version {
             ApiVersion::V1 => Ok(Bytes::copy_from_slice(key)),
             ApiVersion::V2 => match codec::decode_bytes(key) {
                 Ok((key, [])) => Ok(key.into()),
-                Ok(_) => Err(damaged("bytes follow its encoding".to_string()).into()),
-                Err(error) => Err(damaged(error.to_string()).into()),
+                Ok(_) => Err(corrupted("bytes follow its encoding".to_string()).into()),
+                Err(error) => Err(corrupted(error.to_string()).into()),
             },
         }
     }

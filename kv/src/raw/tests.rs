@@ -555,14 +555,14 @@ fn whatever_is_read_through_a_view_is_counted() {
 }
 
 #[test]
-fn damage_in_the_engine_is_reported_only_to_the_reader() {
+fn corruption_in_the_engine_is_reported_only_to_the_reader() {
     let world = World::new(ApiVersion::V1, RawLimits::default());
     let mut batch = WriteBatch::new();
     batch.put(ColumnFamily::Raw, keys::data_key(b"bad"), &b"short"[..]);
     world.engine.write(batch, Durability::Synced).expect("written");
     let context = world.context(1);
     let read = block_on(world.raw.get(&context, "", b"bad"));
-    assert!(matches!(read.expect_err("damaged").into_wire(), WireError::Damaged(_)));
+    assert!(matches!(read.expect_err("corrupted").into_wire(), WireError::Corrupted(_)));
     let scan = Scan { ranges: vec![world.range("", "")], limit: 1, ..Scan::default() };
     assert!(block_on(world.raw.scan(&context, "", scan)).is_err());
     assert_eq!(block_on(world.raw.get(&context, "", b"fine")).expect("read"), None);

@@ -69,19 +69,19 @@ impl StoredValue {
 
 /// Splits a stored value into the user's bytes and the expiry. It borrows, so scans copy only what they return.
 pub fn split(stored: &[u8]) -> Result<(&[u8], Option<u64>)> {
-    let damaged = |reason: String| skerry_raftstore::Error::Damaged {
+    let corrupted = |reason: String| skerry_raftstore::Error::Corrupted {
         what: "a raw value".to_string(),
         reason,
     };
     let Some((user, suffix)) = stored.split_last_chunk::<SUFFIX_BYTES>() else {
-        return Err(damaged(format!("it has {} bytes, fewer than its suffix", stored.len())).into());
+        return Err(corrupted(format!("it has {} bytes, fewer than its suffix", stored.len())).into());
     };
     let [expiry @ .., flags] = *suffix;
     match (flags, u64::from_be_bytes(expiry)) {
         (0, 0) => Ok((user, None)),
         (HAS_EXPIRY, expiry) if expiry > 0 => Ok((user, Some(expiry))),
         (flags, expiry) => {
-            Err(damaged(format!("flags {flags:#04x} are inconsistent with expiry {expiry}")).into())
+            Err(corrupted(format!("flags {flags:#04x} are inconsistent with expiry {expiry}")).into())
         }
     }
 }
@@ -145,17 +145,17 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_reported_and_never_cleared_away() {
-        for damaged in [
+    fn corruption_is_reported_and_never_cleared_away() {
+        for corrupted in [
             &b""[..],
             b"12345678",
             b"v\0\0\0\0\0\0\0\0\x01",
             b"v\0\0\0\0\0\0\0\x01\0",
             b"v\0\0\0\0\0\0\0\x01\x03",
         ] {
-            assert!(split(damaged).is_err(), "{damaged:?}");
-            assert!(StoredValue::decode(Bytes::copy_from_slice(damaged)).is_err());
-            assert_eq!(expiry_of(damaged), None);
+            assert!(split(corrupted).is_err(), "{corrupted:?}");
+            assert!(StoredValue::decode(Bytes::copy_from_slice(corrupted)).is_err());
+            assert_eq!(expiry_of(corrupted), None);
         }
     }
 

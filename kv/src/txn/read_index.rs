@@ -46,7 +46,7 @@ impl ReadCommand for ReadIndex {
         let Some(stored) = stored else { return Ok(0) };
         let state = RaftApplyState::decode(stored).map_err(|error| {
             let what = format!("the apply state of {}", view.region);
-            skerry_raftstore::Error::Damaged { what, reason: error.to_string() }
+            skerry_raftstore::Error::Corrupted { what, reason: error.to_string() }
         })?;
         Ok(state.applied_index)
     }

@@ -101,7 +101,7 @@ fn try_reserve_child(child: &Region, environment: &Environment) -> bool {
     meta.reserve_child(region_id, own);
     drop(meta);
     let stored = region_state(&*environment.engine, region_id);
-    let stored = stored.unwrap_or_else(|error| crate::damage::fail(&error));
+    let stored = stored.unwrap_or_else(|error| crate::corruption::fail(&error));
     // A tombstone with a smaller peer id is of a replica that a message created too early, and does not count.
     let is_gone = stored.is_some_and(|state| {
         let region = state.region.unwrap_or_default();

@@ -17,7 +17,7 @@ use crate::{Error, Result};
 pub(super) fn decode(region: &Region, index: u64, data: &Bytes) -> Result<RaftCmdRequest> {
     let what = || format!("entry {index} in the raft log of {}", region.region_id());
     let command = RaftCmdRequest::decode(data.clone())
-        .map_err(|error| Error::Damaged { what: what(), reason: error.to_string() })?;
+        .map_err(|error| Error::Corrupted { what: what(), reason: error.to_string() })?;
     // Prost drops unknown fields, and nothing else can make the re-encoded command shorter.
     let is_known = command.encoded_len() == data.len()
         && command.requests.iter().all(has_known_family)

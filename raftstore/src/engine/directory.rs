@@ -206,7 +206,7 @@ impl DataDirectory {
     }
 
     /// Deletes all data of a store whose replicas were removed from their regions. It joins as a new store at its next
-    /// start. Until the last step the directory is refused as damaged, and still names its owner.
+    /// start. Until the last step the directory is refused as corrupted, and still names its owner.
     pub fn wipe(path: &Path, purpose: Purpose) -> Result<()> {
         let _lock = lock(path)?;
         let removed = files::remove_file(&path.join("data/CURRENT"))
@@ -360,7 +360,7 @@ fn prepare_data(path: &Path, manifest: &Manifest) -> Result<()> {
         return anew.map_err(|error| failed(&data, error));
     }
     let current = data.join("CURRENT");
-    Err(Error::Damaged {
+    Err(Error::Corrupted {
         what: data.display().to_string(),
         reason: format!(
             "{} is missing although {MANIFEST} says that the directory was used; put it back from a copy, \

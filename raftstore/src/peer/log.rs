@@ -71,9 +71,9 @@ use skerry_proto::types::RegionId;
 
 use super::cache::EntryCache;
 use crate::Result;
-use crate::damage::fail;
+use crate::corruption::fail;
 use crate::engine::log::{LogEngine, LogOperation};
-use crate::state::{damaged, local_state};
+use crate::state::{corrupted, local_state};
 
 /// The raft log and hard state of one replica.
 pub(super) struct ReplicaLog {
@@ -293,7 +293,7 @@ impl ReplicaLog {
         }
         match self.engine.entry(self.region_id.get(), index)? {
             Some(entry) => Ok(entry.term),
-            None => Err(damaged(self.region_id, format!("entry {index} is missing"))),
+            None => Err(corrupted(self.region_id, format!("entry {index} is missing"))),
         }
     }
 

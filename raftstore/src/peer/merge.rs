@@ -161,7 +161,7 @@ impl Peer {
         }
         // The target is not here: either not yet, or not any more.
         let state = region_state(&*self.environment.engine, target.region_id());
-        let state = state.unwrap_or_else(|error| crate::damage::fail(&error)).unwrap_or_default();
+        let state = state.unwrap_or_else(|error| crate::corruption::fail(&error)).unwrap_or_default();
         let peer_here =
             |region: &Region| region.peer_on_store(self.environment.store_id).map(|it| it.id);
         let has_left = state.region.as_ref().and_then(peer_here) >= peer_here(target);

@@ -21,10 +21,10 @@ use skerry_proto::types::PeerId;
 use slog::debug;
 
 use super::Peer;
-use crate::damage::DIVERGED;
+use crate::corruption::DIVERGED;
 use crate::effects::Effects;
 use crate::environment::Counters;
-use crate::state::damaged;
+use crate::state::corrupted;
 use crate::{Error, Result};
 
 /// The most sender addresses to remember. A region has far fewer members.
@@ -210,7 +210,7 @@ impl Peer {
         // Of a truncated entry, only an upper bound of its term is known.
         let known = index.max(log.first_index() - 1);
         match log.term(known) {
-            Ok(own) if term > own || term < own && known == index => Err(Error::Damaged {
+            Ok(own) if term > own || term < own && known == index => Err(Error::Corrupted {
                 what: format!("region {}", self.region_id().get()),
                 reason: format!(
                     "{DIVERGED}: entry {index} is of term {term} there. Another node was probably started from an old \
@@ -234,7 +234,7 @@ impl Peer {
             let reason = format!(
                 "it has lost acknowledged entries: it ends with {last}, the leader knows that it had {commit}"
             );
-            return Err(damaged(self.region_id(), reason));
+            return Err(corrupted(self.region_id(), reason));
         }
         // From any sender but the current leader, such an index proves no loss. Raft would panic on it.
         Ok(commit <= last)

@@ -80,7 +80,7 @@ impl TableSource<'_> {
         let (size, checksum) = disk::measure(&temporary)?;
         if size != written {
             let reason = format!("{written} bytes were written and {size} are there");
-            return Err(format::damaged(&temporary, reason));
+            return Err(format::corrupted(&temporary, reason));
         }
         disk::rename_finished(path)?;
         Ok((size, checksum))

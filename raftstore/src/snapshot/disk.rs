@@ -85,11 +85,11 @@ pub(super) fn measure(path: &Path) -> Result<(u64, u32)> {
     }
 }
 
-/// Converts an I/O error. A missing file counts as damage, since the caller expected it to exist.
+/// Converts an I/O error. A missing file counts as corruption, since the caller expected it to exist.
 pub(super) fn failed(path: &Path, error: std::io::Error) -> Error {
     if error.kind() == ErrorKind::NotFound {
         let what = path.display().to_string();
-        return Error::Damaged { what, reason: "it is missing".to_string() };
+        return Error::Corrupted { what, reason: "it is missing".to_string() };
     }
     Error::engine("a snapshot file", path, error)
 }

@@ -237,13 +237,13 @@ impl Stored {
             other => other.map_err(|error| disk::failed(&path, error))?,
         };
         let read = decode_list(&bytes).and_then(|data| Ok((tables(id, &data)?, data)));
-        let (tables, data) = read.map_err(|reason| damaged(&path, reason))?;
+        let (tables, data) = read.map_err(|reason| corrupted(&path, reason))?;
         Ok(Some(Stored { directory: directory.to_path_buf(), side, id, data, tables }))
     }
 
     /// Like [`Stored::find`], but a missing list is an error.
     pub(super) fn open(directory: &Path, side: Side, id: SnapshotId) -> Result<Stored> {
-        let missing = || damaged(&meta_path(directory, side, id), "it is missing".to_string());
+        let missing = || corrupted(&meta_path(directory, side, id), "it is missing".to_string());
         Stored::find(directory, side, id)?.ok_or_else(missing)
     }
 
@@ -262,7 +262,7 @@ impl Stored {
         });
         match found {
             Ok(Some(stored)) => Ok(Some(stored)),
-            Ok(None) | Err(Error::Damaged { .. }) => {
+            Ok(None) | Err(Error::Corrupted { .. }) => {
                 remove(directory, side, id)?;
                 Ok(None)
             }
@@ -275,7 +275,7 @@ impl Stored {
         for table in &self.tables {
             let path = self.path(table);
             let (size, checksum) = disk::measure(&path)?;
-            table.compare(size, checksum).map_err(|reason| damaged(&path, reason))?;
+            table.compare(size, checksum).map_err(|reason| corrupted(&path, reason))?;
         }
         Ok(())
     }
@@ -334,8 +334,8 @@ pub(super) fn entries(directory: &Path) -> Result<Vec<(String, (SnapshotId, Side
 }
 
 /// The error for a corrupt local file.
-pub(super) fn damaged(path: &Path, reason: String) -> Error {
-    Error::Damaged { what: path.display().to_string(), reason }
+pub(super) fn corrupted(path: &Path, reason: String) -> Error {
+    Error::Corrupted { what: path.display().to_string(), reason }
 }
 
 #[cfg(test)]

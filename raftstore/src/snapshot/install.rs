@@ -28,7 +28,7 @@ pub fn install(
             built_for.bounds(),
             region.bounds()
         );
-        return Err(format::damaged(&stored.list_path(), reason));
+        return Err(format::corrupted(&stored.list_path(), reason));
     }
     let verified = stored.verify();
     planted!(SnapshotUnchecked, let verified = Ok(()));

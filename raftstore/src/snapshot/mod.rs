@@ -4,7 +4,7 @@
 //! The life of a snapshot:
 //!
 //! 1. [`build`] writes a table for each non-empty part of the region from a view, then a list of the files with sizes
-//!    and checksums (`format`). An unfinished or damaged snapshot is rebuilt; a complete one is reused.
+//!    and checksums (`format`). An unfinished or corrupted snapshot is rebuilt; a complete one is reused.
 //! 2. [`Outgoing`] splits the files into chunks, and [`Incoming`] reassembles and verifies them on another store. Only
 //!    then does raft get the message. [`copy`] does both within one process.
 //! 3. [`install`] verifies again, clears the parts that have no table, and loads one family at a time. Every table

@@ -76,7 +76,7 @@ impl Outgoing {
         let chunk = reading.next(table.size)?;
         if reading.progress.bytes == table.size {
             let Reading { path, progress, .. } = reading;
-            progress.compare(table).map_err(|reason| format::damaged(&path, reason))?;
+            progress.compare(table).map_err(|reason| format::corrupted(&path, reason))?;
             self.position += 1;
         } else {
             self.reading = Some(reading);
@@ -98,7 +98,7 @@ impl Reading {
         let mut chunk = vec![0; length];
         self.file.read_exact(&mut chunk).map_err(|error| match error.kind() {
             ErrorKind::UnexpectedEof => {
-                format::damaged(&self.path, format!("it has less than {size} bytes"))
+                format::corrupted(&self.path, format!("it has less than {size} bytes"))
             }
             _ => disk::failed(&self.path, error),
         })?;

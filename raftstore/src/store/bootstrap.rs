@@ -62,7 +62,7 @@ fn begin_log(log: &dyn LogEngine, region_id: u64) -> Result<()> {
 /// Returns the region that was prepared but not yet confirmed or withdrawn, writing its log if that is missing.
 pub fn prepared(engine: &dyn Engine, log: &dyn LogEngine) -> Result<Option<metapb::Region>> {
     let Some(stored) = engine.get(RAFT, &MARK)? else { return Ok(None) };
-    let region = metapb::Region::decode(stored).map_err(|error| Error::Damaged {
+    let region = metapb::Region::decode(stored).map_err(|error| Error::Corrupted {
         what: "the prepared first region".to_string(),
         reason: error.to_string(),
     })?;

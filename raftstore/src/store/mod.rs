@@ -150,7 +150,7 @@ impl Store {
         Ok(store)
     }
 
-    /// Lets damage that the store's threads meet raise the alarm of this process ([`crate::damage`]).
+    /// Lets corruption that the store's threads meet raise the alarm of this process ([`crate::corruption`]).
     pub fn with_alarm(self) -> Store {
         self.handle.router.raises_alarm.store(true, std::sync::atomic::Ordering::Relaxed);
         self

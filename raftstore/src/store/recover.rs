@@ -75,7 +75,7 @@ pub(super) fn region_states(engine: &dyn Engine) -> Result<Vec<RegionLocalState>
     let mut is_valid = cursor.seek_to_first()?;
     while is_valid {
         let state = RegionLocalState::decode(cursor.value());
-        states.push(state.map_err(|error| Error::Damaged {
+        states.push(state.map_err(|error| Error::Corrupted {
             what: "the state of a region".to_string(),
             reason: error.to_string(),
         })?);
@@ -90,7 +90,7 @@ fn new_peer(
     merge: Option<mergepb::Step>,
 ) -> Result<NewPeer> {
     let own = region.peer_on_store(environment.store_id).copied();
-    let peer = own.ok_or_else(|| Error::Damaged {
+    let peer = own.ok_or_else(|| Error::Corrupted {
         what: format!("the state of {}", region.region_id()),
         reason: format!("{region} has no replica on {}", environment.store_id),
     })?;
@@ -135,7 +135,7 @@ fn install_again(environment: &Environment, region: &metapb::Region) -> Result<(
 fn restore_raft_state(environment: &Environment, region_id: RegionId, index: u64) -> Result<()> {
     let copy = environment.engine.get(RAFT, &keys::snapshot_raft_state(region_id.get()))?;
     let Some(copy) = copy else { return Ok(()) };
-    let copy = RaftLocalState::decode(copy).map_err(|error| Error::Damaged {
+    let copy = RaftLocalState::decode(copy).map_err(|error| Error::Corrupted {
         what: format!("the raft state of {region_id}'s snapshot"),
         reason: error.to_string(),
     })?;
@@ -170,7 +170,7 @@ pub fn stored_apply_state(
     region_id: RegionId,
 ) -> Result<(RaftApplyState, u64)> {
     let stored = environment.engine.get(RAFT, &keys::apply_state(region_id.get()))?;
-    let missing = |reason: &str| Error::Damaged {
+    let missing = |reason: &str| Error::Corrupted {
         what: format!("the apply state of {region_id}"),
         reason: reason.to_string(),
     };

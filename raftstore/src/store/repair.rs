@@ -2,7 +2,7 @@
 //!
 //! * **A region has lost its majority.** A running store lists its replicas ([`StoreHandle::inventory`]) and carries
 //!   out the orders that `scheduler/src/majority.rs` derives from the lists of all stores ([`StoreHandle::rebuild`]).
-//! * **A replica is damaged.** Before its store starts, it is given up ([`give_up`]), once its region has removed it.
+//! * **A replica is corrupted.** Before its store starts, it is given up ([`give_up`]), once its region has removed it.
 //!
 //! **Invariant.** A replica that loses its data here leaves a tombstone, so it never votes under its old id again.
 
@@ -153,16 +153,16 @@ fn bury(environment: &Environment, region_id: RegionId) -> Result<()> {
     environment.engine.write(batch, Durability::Synced)
 }
 
-/// Returns the regions of a stopped store that must be given up if those that `is_damaged` accepts are. The target of
+/// Returns the regions of a stopped store that must be given up if those that `is_corrupted` accepts are. The target of
 /// a frozen region is among them, because it may yet need that region's data.
-pub fn concerned(engine: &dyn Engine, is_damaged: impl Fn(&Region) -> bool) -> Result<Vec<Region>> {
+pub fn concerned(engine: &dyn Engine, is_corrupted: impl Fn(&Region) -> bool) -> Result<Vec<Region>> {
     let mut states = region_states(engine)?;
     states.retain(|state| state.state() != PeerState::Tombstone);
-    let damaged = states.iter().filter(|state| state.region.as_ref().is_some_and(&is_damaged));
-    let targets = damaged.filter_map(|state| state.merge.as_ref().and_then(Step::target));
+    let corrupted = states.iter().filter(|state| state.region.as_ref().is_some_and(&is_corrupted));
+    let targets = corrupted.filter_map(|state| state.merge.as_ref().and_then(Step::target));
     let targets: Vec<u64> = targets.map(|target| target.id).collect();
     let regions = states.into_iter().filter_map(|state| state.region);
-    Ok(regions.filter(|region| is_damaged(region) || targets.contains(&region.id)).collect())
+    Ok(regions.filter(|region| is_corrupted(region) || targets.contains(&region.id)).collect())
 }
 
 /// Turns the replicas of a stopped store into tombstones. Its next start deletes their logs and data.

@@ -34,7 +34,7 @@ use super::watchdog::Watchdog;
 use super::raft_worker::RaftWorker;
 use crate::apply::{self, ApplyWorker};
 use crate::background::{Background, SnapshotBuilder};
-use crate::damage;
+use crate::corruption;
 use crate::effects::Effects;
 use crate::message::{ApplyMessage, LogTask, WorkerMessage};
 use crate::outside::{ReportSink, Transport};
@@ -183,9 +183,9 @@ impl Router {
     /// Runs one turn of an actor and returns its effects.
     fn perform(&self, turn: impl FnOnce(&mut Effects) -> crate::Result<()>) -> Effects {
         let mut effects = Effects::default();
-        damage::watch_thread(self.raises_alarm.load(Ordering::Relaxed));
+        corruption::watch_thread(self.raises_alarm.load(Ordering::Relaxed));
         if let Err(error) = turn(&mut effects) {
-            damage::fail(&error);
+            corruption::fail(&error);
         }
         effects
     }

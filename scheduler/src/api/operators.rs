@@ -111,7 +111,7 @@ fn why(name: &str) -> &'static str {
         "split-by-rule" => "its keys have different placement rules",
         "split-by-size" => "the region exceeds the size limit",
         "merge-region" => "the region is small, and so is its neighbour",
-        "remove-damaged-replica" => "its store has found it damaged",
+        "remove-corrupted-replica" => "its store has found it corrupted",
         "split-at-keys" => "a split was requested there",
         "scatter-region" => "a scatter was requested",
         "balance-region" => "data is unevenly spread",

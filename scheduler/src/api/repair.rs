@@ -1,4 +1,4 @@
-//! Stores that are lost or damaged. These paths are Skerry's own.
+//! Stores that are lost or corrupted. These paths are Skerry's own.
 
 use axum::Router;
 use axum::body::Bytes;
@@ -9,13 +9,13 @@ use slog::warn;
 use super::input::{parsed, store_id};
 use super::{Answer, Api, Json};
 use crate::cluster::alarms::Alarm;
-use crate::cluster::damage::{Release, Request};
+use crate::cluster::corruption::{Release, Request};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
         .route("/store/{id}/lost", post(declare_lost))
-        .route("/store/{id}/damage", post(release))
-        .route("/stores/damage", get(damages))
+        .route("/store/{id}/corruption", post(release))
+        .route("/stores/corruption", get(corruptions))
         .route("/alarms", get(alarms).post(raise_alarm).delete(disarm))
 }
 
@@ -25,20 +25,20 @@ async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> Answer<
     Ok(Json("The store is refused from now on.".to_string()))
 }
 
-/// A store asks to be released from damaged replicas.
+/// A store asks to be released from corrupted replicas.
 async fn release(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<Release> {
     let (id, request) = (store_id(&id)?, parsed::<Request>(&body)?);
     let what = request.what.clone();
     let release = api.tenure.decide(move |cluster, now| cluster.release(id, &request, now)).await?;
     api.tenure.wake_streams();
     if release == Release::Done {
-        warn!(api.tenure.logger, "a store has given up damaged replicas"; "store" => id.get(), "damaged" => what);
+        warn!(api.tenure.logger, "a store has given up corrupted replicas"; "store" => id.get(), "corrupted" => what);
     }
     Ok(Json(release))
 }
 
-async fn damages(State(api): State<Api>) -> Json<Vec<String>> {
-    Json(api.tenure.cluster().damages(api.tenure.now()).map(ToString::to_string).collect())
+async fn corruptions(State(api): State<Api>) -> Json<Vec<String>> {
+    Json(api.tenure.cluster().corruptions(api.tenure.now()).map(ToString::to_string).collect())
 }
 
 async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {

@@ -4,7 +4,7 @@
 //! * The scheduler's is old if a store has a higher id, or a later [`Watermark`]. The scheduler then skips all ids and
 //!   timestamps that it may have issued, and raises an [alarm](super::alarms).
 //! * A store's is old if it registers with a lower *generation* than it has reported. It is refused before it votes,
-//!   and heals as from [damage](super::damage).
+//!   and heals as from [corruption](super::corruption).
 //!
 //! Raft has evidence of its own, which also covers the members of a group (`raftstore/src/peer/step.rs`).
 //!

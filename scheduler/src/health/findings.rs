@@ -88,8 +88,8 @@ fn holes(facts: &Facts) -> Option<Finding> {
 }
 
 fn corruption(facts: &Facts) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(facts.damages.iter().map(|damage| {
-        let (level, advice) = match &damage.refusal {
+    let mut findings = Vec::from_iter(facts.corruptions.iter().map(|corruption| {
+        let (level, advice) = match &corruption.refusal {
             None => (
                 Level::Warning,
                 "Its regions get new replicas by themselves. Check its disk and memory.".into(),
@@ -98,7 +98,7 @@ fn corruption(facts: &Facts) -> Vec<Finding> {
                 (Level::Fault, format!("It cannot heal: {reason}. Its log says what to do."))
             }
         };
-        Finding::new(level, format!("The {damage}"), advice)
+        Finding::new(level, format!("The {corruption}"), advice)
     }));
     let regions = BTreeSet::from_iter(
         facts.stores.iter().flat_map(|it| &it.record.report.inconsistent_regions),

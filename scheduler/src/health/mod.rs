@@ -27,7 +27,7 @@ pub use self::survey::{Condition, Survey};
 use crate::backups::{Schedule, Status};
 use crate::cluster::alarms::Alarm;
 use crate::cluster::collection::GcStatus;
-use crate::cluster::damage::Damage;
+use crate::cluster::corruption::Corruption;
 use crate::cluster::quotas::TenantUsage;
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::{Cluster, StuckRepairs};
@@ -97,7 +97,7 @@ pub struct Facts {
     is_halted: bool,
     timestamp_limit_ms: u64,
     stuck: StuckRepairs,
-    damages: Vec<Damage>,
+    corruptions: Vec<Corruption>,
     alarms: Vec<Alarm>,
 }
 
@@ -128,7 +128,7 @@ impl Facts {
             is_halted: cluster.schedule().current().halt_scheduling,
             timestamp_limit_ms: cluster.timestamp_limit_ms(),
             stuck: cluster.stuck_repairs(now),
-            damages: cluster.damages(now).cloned().collect(),
+            corruptions: cluster.corruptions(now).cloned().collect(),
             alarms: cluster.alarms(),
         }
     }

@@ -31,7 +31,7 @@ const IDS_UNSEEN: u64 = 1 << 32;
 
 pub fn read(engine: &dyn Engine) -> Result<Option<Seat>> {
     let seat = engine.get(ColumnFamily::Raft, KEY)?.map(Seat::decode).transpose();
-    Ok(seat.map_err(|error| EngineError::Damaged {
+    Ok(seat.map_err(|error| EngineError::Corrupted {
         what: "the member's seat".to_string(),
         reason: error.to_string(),
     })?)

@@ -125,16 +125,16 @@ impl World {
             false => Transfer::Failed,
         };
         self.trace.count(match transfer {
-            Transfer::Arrived | Transfer::TakenDamaged => "snapshot sent",
+            Transfer::Arrived | Transfer::TakenCorrupted => "snapshot sent",
             Transfer::Failed => "snapshot lost",
-            Transfer::Refused => "damaged snapshot refused",
+            Transfer::Refused => "corrupted snapshot refused",
             Transfer::Cut => "snapshot torn by a loss of power",
         });
         if transfer == Transfer::Cut {
             self.lose_power(node);
         }
-        // A receiver that has the files from an earlier message discards the new ones, damaged or not.
-        let arrived = matches!(transfer, Transfer::Arrived | Transfer::TakenDamaged);
+        // A receiver that has the files from an earlier message discards the new ones, corrupted or not.
+        let arrived = matches!(transfer, Transfer::Arrived | Transfer::TakenCorrupted);
         if self.nodes[from].life == life
             && let Some(sender) = &mut self.nodes[from].store
         {

@@ -40,7 +40,7 @@ impl World {
     pub(super) fn judge(&mut self) -> Result<(), Broken> {
         self.queue.plan(self.now + INTERVAL, Event::Judge);
         self.note_served_keys();
-        let (status, damage) =
+        let (status, corruption) =
             self.transactions.as_ref().and_then(Transactions::last_backup).unzip();
         let mut facts = self.scheduler.facts(self.now);
         let schedule = Schedule { interval_seconds: 3_600, ..Schedule::default() };
@@ -62,7 +62,7 @@ impl World {
                 format!("{:?} was last served at {at} us\n{}", key(number), self.picture())
             })?;
         }
-        damage.flatten().map_or(Ok(()), |what| Err(Broken { invariant: HEALTH_IS_TRUE, what }))
+        corruption.flatten().map_or(Ok(()), |what| Err(Broken { invariant: HEALTH_IS_TRUE, what }))
     }
 
     /// A leader serves its keys if it has a quorum, is not frozen, and has applied all that it had proposed before.

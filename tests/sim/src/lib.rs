@@ -103,7 +103,7 @@ pub struct Settings {
     /// Whether one of those is a limited client that attacks the others.
     pub hostile: bool,
     /// Whether regions are also merged. If the scheduler governs, the cluster is upgraded first, and replicas are
-    /// damaged.
+    /// corrupted.
     pub merges: bool,
     /// Whether the faults end with the loss of a majority, which is then recovered.
     pub recovers: bool,

@@ -44,14 +44,14 @@ use super::invariants::scheduler::SchedulerInvariants;
 use super::trace::Moment;
 
 mod collection;
-mod damage;
+mod corruption;
 mod deposed;
 mod governor;
 mod startup;
 mod turnover;
 mod upgrade;
 
-pub(super) use self::damage::Healing;
+pub(super) use self::corruption::Healing;
 use self::startup::Startup;
 use self::turnover::Turnover;
 

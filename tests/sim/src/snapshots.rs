@@ -9,8 +9,8 @@ use skerry_raftstore::{Error, Result};
 use super::chance::Chance;
 use super::disk::Disk;
 
-/// The percentage of transfers that may be damaged.
-const DAMAGED: u64 = 4;
+/// The percentage of transfers that may be corrupted.
+const CORRUPTED: u64 = 4;
 
 /// The percentage of transfers during the dangerous phase in which the receiver loses power.
 const CUT: u64 = 2;
@@ -22,10 +22,10 @@ pub(super) enum Transfer {
     Arrived,
     /// The sender no longer has it, or the receiver rejects it.
     Failed,
-    /// The receiver noticed the damage.
+    /// The receiver noticed the corruption.
     Refused,
-    /// The receiver took it in spite of the damage.
-    TakenDamaged,
+    /// The receiver took it in spite of the corruption.
+    TakenCorrupted,
     /// The receiver has lost power.
     Cut,
 }
@@ -42,13 +42,13 @@ pub(super) fn carry(
     if is_dangerous && chance.percent(CUT) && begin(from, to, message, chance).is_ok() {
         return Transfer::Cut;
     }
-    let is_damaged = chance.percent(DAMAGED);
+    let is_corrupted = chance.percent(CORRUPTED);
     let outcome = Incoming::begin(to.snapshots(), id, &data).and_then(|incoming| {
         let outgoing = Outgoing::open(from.snapshots(), id)?;
-        stream(outgoing, incoming, to.is_full(), is_damaged.then_some(chance))
+        stream(outgoing, incoming, to.is_full(), is_corrupted.then_some(chance))
     });
-    match (outcome, is_damaged) {
-        (Ok(true), _) => Transfer::TakenDamaged,
+    match (outcome, is_corrupted) {
+        (Ok(true), _) => Transfer::TakenCorrupted,
         (Ok(false), _) => Transfer::Arrived,
         (Err(_), true) => Transfer::Refused,
         (Err(_), false) => Transfer::Failed,
@@ -75,22 +75,22 @@ fn begin(from: &Disk, to: &Disk, message: &RaftMessage, chance: &mut Chance) -> 
     Ok(())
 }
 
-/// Transfers the bytes. Returns whether any were damaged.
+/// Transfers the bytes. Returns whether any were corrupted.
 fn stream(
     mut outgoing: Outgoing,
     mut incoming: Incoming,
     is_full: bool,
-    mut damage: Option<&mut Chance>,
+    mut corruption: Option<&mut Chance>,
 ) -> Result<bool> {
-    let mut is_damaged = false;
+    let mut is_corrupted = false;
     while let Some(chunk) = outgoing.next_chunk()? {
         let mut bytes = chunk.to_vec();
-        if let Some(chance) = &mut damage
-            && !is_damaged
+        if let Some(chance) = &mut corruption
+            && !is_corrupted
             && chance.percent(30)
         {
-            is_damaged = true;
-            damage_one(&mut bytes, chance);
+            is_corrupted = true;
+            corrupt_one(&mut bytes, chance);
         }
         if is_full && !incoming.is_complete() {
             let reason = "no space left on device".to_string();
@@ -99,15 +99,15 @@ fn stream(
         incoming.write(&bytes)?;
     }
     incoming.finish()?;
-    Ok(is_damaged)
+    Ok(is_corrupted)
 }
 
-/// Damages a chunk. A chunk is usually a whole table in the memory engine's format, which ends with a checksum.
-fn damage_one(bytes: &mut Vec<u8>, chance: &mut Chance) {
+/// Corrupts a chunk. A chunk is usually a whole table in the memory engine's format, which ends with a checksum.
+fn corrupt_one(bytes: &mut Vec<u8>, chance: &mut Chance) {
     match chance.below(3) {
         0 => bytes.truncate(chance.place(bytes.len())),
         1 => flip(bytes, chance),
-        // Damage that predates the engine's checksum: only the snapshot's own checksum can detect it.
+        // Corruption that predates the engine's checksum: only the snapshot's own checksum can detect it.
         _ => {
             let end = bytes.len().saturating_sub(4).max(1);
             flip(&mut bytes[..end], chance);

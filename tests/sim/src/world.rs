@@ -88,7 +88,7 @@ pub struct World {
     pub(super) lasting: Option<Lasting>,
     /// The merges that a plot has seen a store get ready for: its number, the region and the version.
     pub(super) ambushed: BTreeSet<(usize, u64, u64)>,
-    /// The store that is waiting to be released from damaged replicas.
+    /// The store that is waiting to be released from corrupted replicas.
     pub(super) healing: Option<Healing>,
     /// Clients of transactions, in runs that have them.
     pub(super) transactions: Option<Transactions>,

@@ -13,7 +13,7 @@ use skerry_raftstore::engine::{ColumnFamily, Engine as _, KeyRange};
 use skerry_raftstore::keys;
 use skerry_tests::chaos::{Cluster, Ledger};
 use skerry_tests::client::http;
-use skerry_tests::damage::{Damage, damage, files};
+use skerry_tests::corruption::{Corruption, corruption, files};
 use skerry_tests::wait::until_async;
 use tempfile::NamedTempFile;
 
@@ -89,13 +89,13 @@ async fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     })
     .await;
     let (sender, table) = sent;
-    let _damaged = damage(&table, Damage::BitAtTheEnd);
+    let _corrupted = corruption(&table, Corruption::BitAtTheEnd);
     cluster.until_whole(3).await;
     until_async("the newcomer has everything", async || ledger.read_through(&cluster, 2).await)
         .await;
     let said = cluster.said(sender);
     assert!(said.contains("a snapshot was not sent; raft will try again"), "{said}");
-    assert!(said.contains("is damaged"), "{said}");
+    assert!(said.contains("is corrupted"), "{said}");
     ledger.assert_kept(&cluster).await;
     cluster.stop();
 }

@@ -1,6 +1,6 @@
-//! A bit is flipped in a file of a running store. The store gives up what is damaged, and gets it from its peers.
+//! A bit is flipped in a file of a running store. The store gives up what is corrupted, and gets it from its peers.
 //!
-//! `damage.rs` has the same damage in stores that may not heal.
+//! `corruption.rs` has the same corruption in stores that may not heal.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
 use skerry_tests::chaos::{Cluster, Ledger, Placement, cut, get};
 use skerry_tests::client;
-use skerry_tests::damage::largest;
+use skerry_tests::corruption::largest;
 use skerry_tests::process::ctl;
 use skerry_tests::wait::{self, Stopwatch, until_async};
 
@@ -57,7 +57,7 @@ impl Story {
         });
     }
 
-    /// Restarts the victim, since damage goes unnoticed while a block is in its cache, and returns its largest table.
+    /// Restarts the victim, since corruption goes unnoticed while a block is in its cache, and returns its largest table.
     fn uncached_table(&mut self) -> PathBuf {
         self.cluster.stop_store(VICTIM);
         self.cluster.revive(VICTIM);
@@ -103,7 +103,7 @@ async fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_rep
     let table = story.uncached_table();
     let watch = Stopwatch::start();
     flip(&table);
-    story.until_said("gave up damaged replicas");
+    story.until_said("gave up corrupted replicas");
     story.until_whole().await;
     println!("whole again after {:?}", watch.elapsed());
 
@@ -133,7 +133,7 @@ async fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_op
         // Most files are read only at a start.
         story.cluster.kill(VICTIM);
         story.cluster.revive(VICTIM);
-        story.until_said("has found no damage");
+        story.until_said("has found no corruption");
         story.until_whole().await;
         let id = story.cluster.store_id(VICTIM).await;
         println!("{kind}: whole after {:?}, as store {id:?}", watch.elapsed());
@@ -170,7 +170,7 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
     })
     .await;
     story.until_whole().await;
-    story.until_said("has found no damage");
+    story.until_said("has found no corruption");
     let txn = client.begin().await.expect("a timestamp");
     assert!(txn.get("key 000000").await.expect("a read") == Some(value));
     story.cluster.stop();
@@ -183,20 +183,20 @@ async fn a_replica_that_differs_from_both_others_is_replaced() {
     story.cluster.stop_store(VICTIM);
     falsify(&story.cluster.directory(VICTIM).join("data"));
     story.cluster.revive(VICTIM);
-    story.until_said("gave up damaged replicas");
+    story.until_said("gave up corrupted replicas");
     story.until_whole().await;
     assert!(story.cluster.said(VICTIM).contains("differs from that of the other replicas"));
     story.cluster.stop();
 }
 
-/// No checksum would show this damage again.
+/// No checksum would show this corruption again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
     let mut cluster = Cluster::start_configured(1, CONFIGURATION).await;
     let (region, note) =
         (Placement::of(cluster.scheduler()).regions[0].id, cluster.directory(0).join("DAMAGED"));
     cluster.stop_store(0);
-    fs::write(&note, format!("{OUTVOTED}{region} is damaged")).expect("a note");
+    fs::write(&note, format!("{OUTVOTED}{region} is corrupted")).expect("a note");
     for _ in 0..2 {
         cluster.try_revive(0).expect("it is refused").assert_failed(&["has no other replica"]);
         assert!(note.exists());
@@ -210,9 +210,9 @@ async fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_t
     let id = story.cluster.store_id(VICTIM).await.expect("it has joined");
     ctl(scheduler, &format!("store label {id} rack=r7")).assert_clean();
 
-    println!("killed after the damaged table was dropped: nothing is left to do");
+    println!("killed after the corrupted table was dropped: nothing is left to do");
     story.cluster.kill(VICTIM);
-    let note = format!("{}/data/999999.sst is damaged", directory.display());
+    let note = format!("{}/data/999999.sst is corrupted", directory.display());
     fs::write(directory.join("DAMAGED"), note).expect("a note");
     story.cluster.revive(VICTIM);
     assert!(!directory.join("DAMAGED").exists());
@@ -220,7 +220,7 @@ async fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_t
 
     println!("killed while it deleted everything");
     story.cluster.kill(VICTIM);
-    fs::write(directory.join("DAMAGED"), "the raft log is damaged").expect("a note");
+    fs::write(directory.join("DAMAGED"), "the raft log is corrupted").expect("a note");
     fs::remove_file(directory.join("data/CURRENT")).expect("it is there");
     fs::remove_dir_all(directory.join("raft")).expect("it is there");
     story.cluster.revive(VICTIM);
@@ -258,18 +258,18 @@ async fn nothing_is_given_up_while_the_region_cannot_do_without_it() {
     story.cluster.kill(0);
     flip(&table);
     let ended = wait::until("the store gives up", || story.cluster.ended(VICTIM));
-    ended.assert_failed(&["is damaged", "not given up"]);
+    ended.assert_failed(&["is corrupted", "not given up"]);
     assert!(table.exists());
 
     story.cluster.revive(0);
     story.cluster.revive(VICTIM);
-    story.until_said("gave up damaged replicas");
+    story.until_said("gave up corrupted replicas");
     story.until_whole().await;
     story.cluster.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_damage() {
+async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
     let mut story = Story::begin().await;
     let id = story.cluster.store_id(VICTIM).await;
     let (data, aside) =
@@ -278,7 +278,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_damage() {
     fs::rename(&data, &aside).expect("a rename");
     story.cluster.try_revive(VICTIM).expect("it is refused").assert_refused(&["is missing"]);
     let note = story.cluster.directory(VICTIM).join("DAMAGED");
-    fs::write(&note, "a table is damaged").expect("a note");
+    fs::write(&note, "a table is corrupted").expect("a note");
     story
         .cluster
         .try_revive(VICTIM)
@@ -302,7 +302,7 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_damage() {
     let answer = store.unsafe_destroy_range(request).await.expect("it is served").into_inner();
     assert_eq!(answer.error, "");
     story.until_said("not compared: 1,");
-    assert!(!story.cluster.said(VICTIM).contains("damaged"));
+    assert!(!story.cluster.said(VICTIM).contains("corrupted"));
     assert_eq!(story.cluster.store_id(VICTIM).await, id);
     story.cluster.stop();
 }

@@ -12,7 +12,7 @@ mod catching_up;
 mod clients;
 mod connect;
 mod crashes;
-mod damage;
+mod corruption;
 mod deadlocks;
 mod demo;
 mod embedded;

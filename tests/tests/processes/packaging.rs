@@ -202,7 +202,7 @@ fn one_line_gives_a_job_a_cluster() {
     let address = format!("127.0.0.1:{scheduler}");
     wait::until("the playground ends", || TcpStream::connect(&address).is_err().then_some(()));
 
-    fs::write(folder.join(archive), "something else").expect("the archive is damaged");
+    fs::write(folder.join(archive), "something else").expect("the archive is corrupted");
     let refused = start();
     let reason = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success() && reason.contains("checksum"), "{reason}");

@@ -67,9 +67,9 @@ async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty()
     });
     assert!(ended.stderr.contains("have no replica and stay unavailable"), "{ended:#?}");
 
-    println!("the lost store turns up damaged, and must not delete the last copy");
+    println!("the lost store turns up corrupted, and must not delete the last copy");
     let directory = cluster.directory(0);
-    std::fs::write(directory.join("DAMAGED"), "the raft log is damaged").expect("a note");
+    std::fs::write(directory.join("DAMAGED"), "the raft log is corrupted").expect("a note");
     cluster.try_revive(0).expect("it is refused").assert_failed(&["was removed while regions"]);
     assert!(directory.join("data/CURRENT").exists());
 

@@ -89,7 +89,7 @@ async fn back_up(
     if let Some(reason) = workers.trouble() {
         info!(logger, "the files of a backup went through the scheduler"; "because" => reason);
     }
-    if !manifest.damaged.is_empty()
+    if !manifest.corrupted.is_empty()
         || status.last_backup.is_some_and(|(last, _)| last >= manifest.number)
     {
         status.repaired_ms = Some(status.began_ms);

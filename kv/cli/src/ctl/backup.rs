@@ -60,7 +60,7 @@ pub(super) enum Command {
         /// The backup's number; default: the newest
         number: Option<u64>,
     },
-    /// Read all files, and name those that are damaged
+    /// Read all files, and name those that are corrupted
     Verify {
         #[command(flatten)]
         place: Place,
@@ -205,15 +205,15 @@ async fn make(
         if is_resumed { "Resumed an interrupted backup, and added" } else { "Added" },
         size(new_bytes),
     );
-    if !manifest.damaged.is_empty() {
+    if !manifest.corrupted.is_empty() {
         text += &format!(
-            "{} files of earlier backups are damaged, so their keys were read anew. `backup list` shows which backups need them.\n",
-            manifest.damaged.len()
+            "{} files of earlier backups are corrupted, so their keys were read anew. `backup list` shows which backups need them.\n",
+            manifest.corrupted.len()
         );
     } else if manifest.cluster.lacks_deletion_records {
         text += "Moments between backups can be restored after `skerry ctl upgrade finish`.\n";
     } else if manifest.since.is_none() && manifest.number > 1 && !options.is_full {
-        text += "The versions since the previous backup had been collected, or its manifest is damaged, so \
+        text += "The versions since the previous backup had been collected, or its manifest is corrupted, so \
                  transactional pairs were read in full. --next-within keeps the versions.\n";
     }
     (json["new_bytes"], json["raw_pause_ms"]) = (new_bytes.into(), pause_ms.into());
@@ -259,7 +259,7 @@ fn in_json(manifest: &Manifest) -> Value {
         "time": time_of(manifest.ts),
         "earliest_ts": manifest.earliest(),
         "gaps": gaps.collect::<Value>(),
-        "repaired_files": manifest.damaged,
+        "repaired_files": manifest.corrupted,
         "transactional_pairs": manifest.pairs(false),
         "raw_pairs": manifest.pairs(true),
         "files": manifest.files().count(),
@@ -293,28 +293,28 @@ fn described(manifest: &Manifest) -> Answer {
 
 async fn list(repository: &Repository) -> Result<Answer> {
     let (mut rows, mut all) = (Vec::new(), Vec::new());
-    let (numbers, mut damaged) = (repository.numbers().await?, BTreeSet::new());
+    let (numbers, mut corrupted) = (repository.numbers().await?, BTreeSet::new());
     let listing = repository.data_files().await?;
-    // The newest first: a backup names the damage that it has found in earlier ones.
+    // The newest first: a backup names the corruption that it has found in earlier ones.
     for number in numbers.into_iter().rev() {
         let manifest = match repository.manifest(number).await {
-            Err(error @ skerry_backup::Error::Damaged { .. }) => {
-                rows.push(titled(&[&number.to_string(), "DAMAGED"]));
+            Err(error @ skerry_backup::Error::Corrupted { .. }) => {
+                rows.push(titled(&[&number.to_string(), "CORRUPTED"]));
                 all.push(json!({ "number": number, "error": error.to_string() }));
                 continue;
             }
             other => other?,
         };
         let Some(manifest) = manifest else { continue };
-        damaged.extend(manifest.damaged.iter().cloned());
+        corrupted.extend(manifest.corrupted.iter().cloned());
         for file in manifest.files() {
-            if !damaged.contains(&file.name) && !repository.has(file, &listing).await? {
-                damaged.insert(file.name.clone());
+            if !corrupted.contains(&file.name) && !repository.has(file, &listing).await? {
+                corrupted.insert(file.name.clone());
             }
         }
-        let lost = manifest.files().filter(|file| damaged.contains(&file.name)).count();
+        let lost = manifest.files().filter(|file| corrupted.contains(&file.name)).count();
         let error =
-            (lost > 0).then(|| format!("DAMAGED: {lost} of its files are missing or corrupt"));
+            (lost > 0).then(|| format!("CORRUPTED: {lost} of its files are missing or corrupt"));
         let mut json = in_json(&manifest);
         json["error"] = json!(error);
         rows.push(vec![
@@ -335,14 +335,14 @@ async fn list(repository: &Repository) -> Result<Answer> {
 async fn check(repository: &Repository, number: Option<u64>, is_json: bool) -> Result<Answer> {
     let verified =
         with_gauge(is_json, async |meter| verify(repository, number, &meter).await).await?;
-    if !verified.damaged.is_empty() {
-        let damaged = Vec::from_iter(verified.damaged.iter().map(ToString::to_string));
-        return Err(Error(damaged.join("; ")));
+    if !verified.corrupted.is_empty() {
+        let corrupted = Vec::from_iter(verified.corrupted.iter().map(ToString::to_string));
+        return Err(Error(corrupted.join("; ")));
     }
     let (backups, files, bytes) = (verified.backups, verified.files, verified.stored_bytes);
     Ok(Answer {
         text: format!(
-            "nothing is damaged in {backups} backups with {files} files of {}\n",
+            "nothing is corrupted in {backups} backups with {files} files of {}\n",
             size(bytes)
         ),
         json: json!({ "backups": backups, "files": files, "stored_bytes": bytes }),

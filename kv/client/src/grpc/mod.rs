@@ -272,7 +272,7 @@ pub(crate) fn status_error(status: &Status) -> Error {
         {
             Error::Busy(reason)
         }
-        Code::DataLoss => Error::Damaged(reason),
+        Code::DataLoss => Error::Corrupted(reason),
         _ => Error::Unknown(reason),
     }
 }

@@ -228,7 +228,7 @@ pub(super) fn finish<T, R>(
         WireError::Unknown(text) => Err(Status::unknown(text)),
         WireError::Late(text) => Err(Status::deadline_exceeded(text)),
         WireError::Unavailable(text) => Err(Status::unavailable(text)),
-        WireError::Damaged(text) => Err(Status::data_loss(text)),
+        WireError::Corrupted(text) => Err(Status::data_loss(text)),
     }
 }
 

@@ -70,24 +70,24 @@ impl Manifest {
 
     /// Decodes the file's contents. `path` is used in errors.
     pub(super) fn decode(bytes: &[u8], path: &Path) -> Result<Manifest> {
-        let damaged = |reason: &str| Error::Damaged {
+        let corrupted = |reason: &str| Error::Corrupted {
             what: path.display().to_string(),
             reason: format!("{reason}; put the file back from a copy of this directory"),
         };
-        let text = std::str::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
+        let text = std::str::from_utf8(bytes).map_err(|_| corrupted("it is not text"))?;
         let guarded = text.rfind("checksum = ").map_or(text, |start| &text[..start]);
         let is_intact = text.strip_prefix(guarded) == Some(&checksum_line(guarded.as_bytes()));
-        // A later version may have other fields, or do without this checksum. A wrong one means damage.
+        // A later version may have other fields, or do without this checksum. A wrong one means corruption.
         if is_intact || guarded == text {
             check_version(text, path)?;
         }
         if !is_intact {
-            return Err(damaged("it was cut short or changed after it was written"));
+            return Err(corrupted("it was cut short or changed after it was written"));
         }
         let lines: Lines =
             toml::from_str(guarded).map_err(|error| unknown(path, error.message()))?;
         let id = |text: Option<String>| match text.map(|digits| digits.parse()) {
-            Some(Err(_)) => Err(damaged("an id in it is not a number")),
+            Some(Err(_)) => Err(corrupted("an id in it is not a number")),
             Some(Ok(id)) => Ok(Some(id)),
             None => Ok(None),
         };
@@ -115,7 +115,7 @@ fn check_version(text: &str, path: &Path) -> Result<()> {
                 format::NEWEST
             ),
         }),
-        None => Err(Error::Damaged {
+        None => Err(Error::Corrupted {
             what: path.display().to_string(),
             reason: "it names no format version; put the file back from a copy of this directory"
                 .to_string(),
@@ -176,11 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_cut_anywhere_is_damaged() {
+    fn a_file_cut_anywhere_is_corrupted() {
         let bytes = full().encode();
         for length in 0..bytes.len() {
             let refused = Manifest::decode(&bytes[..length], path()).expect_err("cut short");
-            assert!(matches!(refused, Error::Damaged { .. }), "{length}: {refused}");
+            assert!(matches!(refused, Error::Corrupted { .. }), "{length}: {refused}");
         }
     }
 

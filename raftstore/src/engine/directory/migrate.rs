@@ -101,7 +101,7 @@ fn check_presence(directory: &DataDirectory, kind: LogKind) -> Result<()> {
     if directory.manifest().identity == Identity::default() || !is_empty {
         return Ok(());
     }
-    Err(Error::Damaged {
+    Err(Error::Corrupted {
         what: path.display().to_string(),
         reason: format!(
             "the raft log is missing although {MANIFEST} says that the directory was used; put it back \
@@ -161,7 +161,7 @@ fn copy_region(
 
 /// Compares both logs in full, and fails if they differ.
 fn verify(old: &dyn LogEngine, new: &dyn LogEngine) -> Result<()> {
-    let differs = |what: String| Error::Damaged {
+    let differs = |what: String| Error::Corrupted {
         what: "the copy of the raft log".to_string(),
         reason: format!("it differs from the original in {what}; the original is still in use"),
     };

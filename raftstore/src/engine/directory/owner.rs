@@ -7,10 +7,10 @@
 //! directory, and gets the file when next opened.
 //!
 //! One flipped bit can turn a store's id into another's. A checksum would make the file unreadable for the version
-//! before, so there is a copy beside it instead: a foreign subdirectory brings both files, and damage hits only one.
+//! before, so there is a copy beside it instead: a foreign subdirectory brings both files, and corruption hits only one.
 //!
 //! What it does not do: the version before writes no copy. If its files are copied *over* this store's, and the two ids
-//! differ in one digit, that is taken for damage too.
+//! differ in one digit, that is taken for corruption too.
 
 use std::fs;
 use std::io;
@@ -36,7 +36,7 @@ pub(super) fn write(directory: &Path, identity: &Identity) -> Result<()> {
     Ok(())
 }
 
-/// Refuses another store's subdirectories, and replaces owner files that are missing or damaged.
+/// Refuses another store's subdirectories, and replaces owner files that are missing or corrupted.
 pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
     let Some(line) = line(identity) else { return Ok(()) };
     let mut is_whole = true;
@@ -47,7 +47,7 @@ pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
         let has_witness = found.iter().any(is_right);
         for (file, bytes) in files.iter().zip(&found).filter(|(_, bytes)| !is_right(bytes)) {
             is_whole = false;
-            let Some(bytes) = bytes.as_ref().filter(|it| !is_damaged(it, &line, has_witness))
+            let Some(bytes) = bytes.as_ref().filter(|it| !is_corrupted(it, &line, has_witness))
             else {
                 continue;
             };
@@ -64,8 +64,8 @@ pub(super) fn check(directory: &Path, identity: &Identity) -> Result<()> {
     if is_whole { Ok(()) } else { write(directory, identity) }
 }
 
-/// Whether `found` is a damaged form of `line`. `has_witness` says that the other file beside it is right.
-fn is_damaged(found: &[u8], line: &str, has_witness: bool) -> bool {
+/// Whether `found` is a corrupted form of `line`. `has_witness` says that the other file beside it is right.
+fn is_corrupted(found: &[u8], line: &str, has_witness: bool) -> bool {
     let differences = found.iter().zip(line.as_bytes()).filter(|(a, b)| a != b).count();
     let is_close = found.len() == line.len() && differences == 1;
     match parse(found) {
@@ -82,7 +82,7 @@ fn read(file: &Path) -> Result<Option<Vec<u8>>> {
     }
 }
 
-/// Returns the cluster id and store id that the subdirectories agree on. Works even if the manifest is damaged.
+/// Returns the cluster id and store id that the subdirectories agree on. Works even if the manifest is corrupted.
 pub fn owner_of(directory: &Path) -> Option<(u64, u64)> {
     let read = |part: &&str| parse(&fs::read(directory.join(part).join(OWNER)).ok()?);
     let mut named = PARTS.iter().filter_map(read);

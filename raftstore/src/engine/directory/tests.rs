@@ -150,7 +150,7 @@ fn engines_without_a_manifest_and_a_manifest_without_engines_are_refused() {
     used(&path, STORE);
     fs::remove_dir_all(path.join("data")).expect("remove");
     let refused = refusal(&path, STORE);
-    assert!(refused.starts_with("DIR/data is damaged: DIR/data/CURRENT is missing"), "{refused}");
+    assert!(refused.starts_with("DIR/data is corrupted: DIR/data/CURRENT is missing"), "{refused}");
 }
 
 #[test]
@@ -167,7 +167,7 @@ fn a_first_start_that_was_interrupted_begins_anew() {
 }
 
 #[test]
-fn a_damaged_manifest_is_refused_and_left_alone() {
+fn a_corrupted_manifest_is_refused_and_left_alone() {
     let root = tempfile::tempdir().expect("a directory");
     used(root.path(), STORE);
     let file = root.path().join(MANIFEST);
@@ -176,7 +176,7 @@ fn a_damaged_manifest_is_refused_and_left_alone() {
     for bytes in [vec![0xFF, 0x00, 0x9F], Vec::new(), half] {
         fs::write(&file, &bytes).expect("write");
         let refused = refusal(root.path(), STORE);
-        assert!(refused.starts_with("DIR/skerry-manifest.toml is damaged: it "), "{refused}");
+        assert!(refused.starts_with("DIR/skerry-manifest.toml is corrupted: it "), "{refused}");
         assert_eq!(fs::read(&file).expect("read"), bytes);
     }
 }
@@ -342,7 +342,7 @@ fn a_part_of_another_stores_directory_is_refused() {
 /// Regression: a log that could not be listed counted as missing, and the store gave up all its replicas for it. A
 /// link to itself stands for missing permissions, which do not stop root.
 #[test]
-fn files_that_cannot_be_looked_at_are_not_damaged() {
+fn files_that_cannot_be_looked_at_are_not_corrupted() {
     let purpose = Purpose::replicated_store(&with_log(true));
     for name in ["data/CURRENT", "raft/raft-engine"] {
         let root = tempfile::tempdir().expect("a directory");

@@ -67,7 +67,7 @@ pub trait LogEngine: Send + Sync {
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>>;
 
     /// Returns the entries in `low..high` that fit in `bytes_max`, but at least one. A range outside the bounds means
-    /// damage or misuse, and is an error.
+    /// corruption or misuse, and is an error.
     fn entries(&self, region: u64, low: u64, high: u64, bytes_max: usize) -> Result<Vec<Entry>>;
 
     /// Every region with entries or state, ascending.
@@ -85,7 +85,7 @@ fn outside(region: u64, low: u64, high: u64, bounds: Option<LogBounds>) -> Error
         Some(LogBounds { first, last }) => format!("{first}..={last}"),
         None => "none".to_string(),
     };
-    Error::Damaged {
+    Error::Corrupted {
         what: format!("the raft log of region {region}"),
         reason: format!("entries {low}..{high} are needed and {present} are present"),
     }

@@ -9,7 +9,7 @@
 //! 3. **Compaction** is only a record, which may be purged while rewritten copies of the entries survive. Those would
 //!    reappear. So every region also stores its oldest index as a value, which is never lost, and compaction is
 //!    repeated at startup.
-//! 4. **Damage** is checked for before the crate opens its files (`log_files`).
+//! 4. **Corruption** is checked for before the crate opens its files (`log_files`).
 //! 5. **Old files are removed, not recycled.** After a crash, recycling would leave gaps in the file numbers that look
 //!    like lost files. It would never free space, and on ext4 a synced write to a recycled file was no faster than to a
 //!    fresh one, which the crate preallocates.
@@ -172,7 +172,7 @@ impl LogEngine for RaftEngineLog {
     fn state(&self, region: u64) -> Result<Option<RaftLocalState>> {
         let Some(bytes) = self.engine.get(region, STATE) else { return Ok(None) };
         let decoded = RaftLocalState::decode(&bytes[..]);
-        decoded.map(Some).map_err(|error| damaged(region, &format!("its state: {error}")))
+        decoded.map(Some).map_err(|error| corrupted(region, &format!("its state: {error}")))
     }
 
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>> {
@@ -181,7 +181,7 @@ impl LogEngine for RaftEngineLog {
 
     fn entry(&self, region: u64, index: u64) -> Result<Option<Entry>> {
         let entry = self.read(|| self.engine.get_entry::<EntryFormat>(region, index));
-        entry.map_err(|error| damaged(region, &format!("entry {index}: {error}")))
+        entry.map_err(|error| corrupted(region, &format!("entry {index}: {error}")))
     }
 
     fn entries(&self, region: u64, low: u64, high: u64, bytes_max: usize) -> Result<Vec<Entry>> {
@@ -199,7 +199,7 @@ impl LogEngine for RaftEngineLog {
                 .fetch_entries_to::<EntryFormat>(region, low, high, Some(bytes_max), &mut entries)
                 .map(|_| entries)
         });
-        fetched.map_err(|error| damaged(region, &format!("entries {low}..{high}: {error}")))
+        fetched.map_err(|error| corrupted(region, &format!("entries {low}..{high}: {error}")))
     }
 
     fn regions(&self) -> Result<Vec<u64>> {
@@ -244,7 +244,7 @@ fn open_engine(directory: &Path, config: &RaftEngineConfig) -> Result<raft_engin
     })?;
     let options = Config {
         dir: path.to_string(),
-        // After a crash the end of the newest file may be torn. Anywhere else it is damage.
+        // After a crash the end of the newest file may be torn. Anywhere else it is corruption.
         recovery_mode: RecoveryMode::TolerateTailCorruption,
         recovery_threads: config.recovery_threads as usize,
         batch_compression_threshold: ReadableSize(config.batch_compression_threshold.bytes()),
@@ -268,7 +268,7 @@ fn first_unreadable(files: &[PathBuf]) -> Option<PathBuf> {
     files.iter().find(|path| !is_whole(path)).cloned()
 }
 
-/// Classifies an error from the crate as a full disk, damage or an engine failure.
+/// Classifies an error from the crate as a full disk, corruption or an engine failure.
 fn failed(operation: &'static str, path: &Path, error: raft_engine::Error) -> Error {
     use raft_engine::Error as Crate;
     let reason = error.to_string();
@@ -278,15 +278,15 @@ fn failed(operation: &'static str, path: &Path, error: raft_engine::Error) -> Er
     }
     match error {
         Crate::Corruption(_) | Crate::Codec(_) | Crate::Protobuf(_) => {
-            Error::Damaged { what: path.display().to_string(), reason }
+            Error::Corrupted { what: path.display().to_string(), reason }
         }
         _ => Error::engine(operation, path, reason),
     }
 }
 
-fn damaged(region: u64, reason: &str) -> Error {
+fn corrupted(region: u64, reason: &str) -> Error {
     let what = format!("the raft log of region {region}");
-    Error::Damaged { what, reason: reason.to_string() }
+    Error::Corrupted { what, reason: reason.to_string() }
 }
 
 #[cfg(test)]

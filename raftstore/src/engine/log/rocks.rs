@@ -152,7 +152,7 @@ impl LogEngine for RocksLog {
         let value = value.map_err(|error| self.failed("reading a raft state", error))?;
         let Some(value) = value else { return Ok(None) };
         let decoded = RaftLocalState::decode(&value[..]);
-        decoded.map(Some).map_err(|error| damaged(region, &format!("its state: {error}")))
+        decoded.map(Some).map_err(|error| corrupted(region, &format!("its state: {error}")))
     }
 
     fn bounds(&self, region: u64) -> Result<Option<LogBounds>> {
@@ -180,10 +180,10 @@ impl LogEngine for RocksLog {
         for index in low..high {
             let Some((key, value)) = iterator.item() else {
                 iterator.status().map_err(|error| self.failed("reading raft entries", error))?;
-                return Err(damaged(region, &format!("entry {index} is missing")));
+                return Err(corrupted(region, &format!("entry {index} is missing")));
             };
             if index_of(key) != Some(index) {
-                return Err(damaged(region, &format!("entry {index} is missing")));
+                return Err(corrupted(region, &format!("entry {index} is missing")));
             }
             bytes += value.len();
             if bytes > bytes_max && !entries.is_empty() {
@@ -201,7 +201,7 @@ impl LogEngine for RocksLog {
         iterator.seek_to_first();
         while let Some(key) = iterator.key() {
             let region = region_of(key);
-            let region = region.ok_or_else(|| damaged(0, "a key that is not a raft log key"))?;
+            let region = region.ok_or_else(|| corrupted(0, "a key that is not a raft log key"))?;
             regions.push(region);
             iterator.seek(region_end(region));
         }
@@ -216,7 +216,7 @@ impl LogEngine for RocksLog {
 }
 
 impl Drop for RocksLog {
-    /// A clean stop leaves everything in table files, where every block has a checksum and damage cannot
+    /// A clean stop leaves everything in table files, where every block has a checksum and corruption cannot
     /// be mistaken for the end of a log. Nothing is lost if it fails.
     fn drop(&mut self) {
         if !std::thread::panicking() {
@@ -232,7 +232,7 @@ fn open_database(options: &Options, directory: &Path) -> Result<DB> {
         let reason = error.to_string();
         let what = directory.display().to_string();
         match reason.contains("does not exist") || reason.contains("No such file") {
-            true => Error::Damaged { what, reason },
+            true => Error::Corrupted { what, reason },
             false => Error::engine("opening the raft log", directory, reason),
         }
     })
@@ -298,16 +298,16 @@ fn index_of(key: &[u8]) -> Option<u64> {
 /// Decodes the entry stored under `index`, and checks that its index matches.
 fn decode_entry(region: u64, index: u64, bytes: &[u8]) -> Result<Entry> {
     let entry = Entry::parse_from_bytes(bytes);
-    let entry = entry.map_err(|error| damaged(region, &format!("entry {index}: {error}")))?;
+    let entry = entry.map_err(|error| corrupted(region, &format!("entry {index}: {error}")))?;
     if entry.index != index {
-        return Err(damaged(region, &format!("entry {} is stored at index {index}", entry.index)));
+        return Err(corrupted(region, &format!("entry {} is stored at index {index}", entry.index)));
     }
     Ok(entry)
 }
 
-fn damaged(region: u64, reason: &str) -> Error {
+fn corrupted(region: u64, reason: &str) -> Error {
     let what = format!("the raft log of region {region}");
-    Error::Damaged { what, reason: reason.to_string() }
+    Error::Corrupted { what, reason: reason.to_string() }
 }
 
 #[cfg(test)]
@@ -343,25 +343,25 @@ mod tests {
         assert_eq!(second_block, entry_key(7, 65), "records fit");
         bytes[4096..8192].fill(0);
         std::fs::write(&own_log, bytes).expect("writes");
-        let log = RocksLog::open(&copy, &RocksConfig::small()).expect("power loss is no damage");
+        let log = RocksLog::open(&copy, &RocksConfig::small()).expect("power loss is no corruption");
         let bounds = log.bounds(7).expect("reads").expect("some");
         assert_eq!(bounds, LogBounds { first: 1, last: 8 });
         assert_eq!(log.entries(7, 1, 9, usize::MAX).expect("no gap").len(), 8);
     }
 
     #[test]
-    fn a_log_that_lost_its_files_is_damaged_and_does_not_begin_anew() {
+    fn a_log_that_lost_its_files_is_corrupted_and_does_not_begin_anew() {
         let root = tempfile::tempdir().expect("a directory");
         let directory = root.path().join("log");
         drop(RocksLog::open(&directory, &RocksConfig::small()).expect("opens"));
         std::fs::remove_file(directory.join("CURRENT")).expect("remove");
         let refused = RocksLog::open(&directory, &RocksConfig::small()).err().expect("refused");
-        assert!(matches!(refused, Error::Damaged { .. }), "{refused}");
+        assert!(matches!(refused, Error::Corrupted { .. }), "{refused}");
         assert!(!directory.join("CURRENT").exists());
     }
 
     #[test]
-    fn an_entry_in_the_place_of_another_is_damage() {
+    fn an_entry_in_the_place_of_another_is_corruption() {
         let root = tempfile::tempdir().expect("a directory");
         let log = RocksLog::open(&root.path().join("log"), &RocksConfig::small()).expect("opens");
         let entries = (1..4).map(|index| Entry { index, ..Entry::default() });
@@ -370,9 +370,9 @@ mod tests {
         let second = log.database.get(entry_key(7, 2)).expect("reads").expect("there");
         log.database.put(entry_key(7, 3), second).expect("puts");
         log.database.delete(entry_key(7, 1)).expect("deletes");
-        let refused = log.entry(7, 3).expect_err("damaged").to_string();
-        assert_eq!(refused, "the raft log of region 7 is damaged: entry 2 is stored at index 3");
-        let refused = log.entries(7, 1, 3, usize::MAX).expect_err("damaged").to_string();
-        assert_eq!(refused, "the raft log of region 7 is damaged: entry 1 is missing");
+        let refused = log.entry(7, 3).expect_err("corrupted").to_string();
+        assert_eq!(refused, "the raft log of region 7 is corrupted: entry 2 is stored at index 3");
+        let refused = log.entries(7, 1, 3, usize::MAX).expect_err("corrupted").to_string();
+        assert_eq!(refused, "the raft log of region 7 is corrupted: entry 1 is missing");
     }
 }

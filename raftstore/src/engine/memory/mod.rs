@@ -211,7 +211,7 @@ impl Engine for MemoryEngine {
 
     fn ingest(&self, family: ColumnFamily, tables: &[PathBuf]) -> Result<()> {
         let _writing = self.empty_ranges.begin_ingest(family, &[KeyRange::default()]);
-        // All are read before the first is added: a damaged one leaves the engine as it was.
+        // All are read before the first is added: a corrupted one leaves the engine as it was.
         let tables = tables.iter().map(|path| Table::read(path)).collect::<Result<Vec<_>>>()?;
         let mut state = self.modify();
         for table in tables {

@@ -200,7 +200,7 @@ impl RocksEngine {
             // A compaction returns no error. If it has met corruption, the next write fails.
             self.database
                 .put_cf(sizes, KEYS_END, left.to_be_bytes())
-                .map_err(|error| self.damage.judge("write", self.database.path(), error))?;
+                .map_err(|error| self.corruption.judge("write", self.database.path(), error))?;
         } else {
             collection.pass = Some((range.end, seen));
         }

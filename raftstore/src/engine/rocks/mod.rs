@@ -30,10 +30,10 @@ use rocksdb::{
     ErrorKind, FlushOptions, Options, Range, ReadOptions, ReadTier, WriteOptions,
 };
 
-pub use self::damaged_table::DamagedTable;
+pub use self::corrupted_table::CorruptedTable;
 pub use self::expiry::RawExpiry;
 pub use self::statistics::{FamilyStatistics, Statistics};
-use self::view::{OpenViews, RocksView, WhenDamaged, get, handle};
+use self::view::{OpenViews, RocksView, WhenCorrupted, get, handle};
 use super::empty_ranges::EmptyRanges;
 use super::{
     ColumnFamily, Durability, Engine, KeyRange, Operation, TableWriter, View, WriteBatch,
@@ -45,7 +45,7 @@ use crate::{Error, Result};
 
 mod blobs;
 mod compaction_check;
-mod damaged_table;
+mod corrupted_table;
 mod expiry;
 mod options;
 mod reclaim;
@@ -74,13 +74,13 @@ pub struct RocksEngine {
     read: view::GetOptions,
     buffered: WriteOptions,
     synced: WriteOptions,
-    damage: WhenDamaged,
+    corruption: WhenCorrupted,
 }
 
 impl RocksEngine {
     /// Opens the engine in `directory`, creating it if needed. With `raw_expiry`, compaction drops expired pairs of
-    /// family `raw`. A directory that is damaged, in use, unreadable or from another engine gives a specific error and
-    /// is left unchanged. Writes torn by power loss do not count as damage.
+    /// family `raw`. A directory that is corrupted, in use, unreadable or from another engine gives a specific error and
+    /// is left unchanged. Writes torn by power loss do not count as corruption.
     pub fn open(
         directory: &Path,
         config: &RocksConfig,
@@ -122,15 +122,15 @@ impl RocksEngine {
             read: view::GetOptions::default(),
             buffered: WriteOptions::default(),
             synced,
-            damage: WhenDamaged::ReturnError,
+            corruption: WhenCorrupted::ReturnError,
         };
         engine.open_blobs()?;
         Ok(engine)
     }
 
-    /// Makes reading a damaged block terminate the process. For stores whose data is replicated.
-    pub fn ending_when_damaged(self) -> RocksEngine {
-        RocksEngine { damage: WhenDamaged::Terminate, ..self }
+    /// Makes reading a corrupted block terminate the process. For stores whose data is replicated.
+    pub fn ending_when_corrupted(self) -> RocksEngine {
+        RocksEngine { corruption: WhenCorrupted::Terminate, ..self }
     }
 
     /// Shuts down cleanly: waits for all views to be dropped, syncs, flushes so that the next start has no WAL to
@@ -247,7 +247,7 @@ impl RocksEngine {
 
 impl Engine for RocksEngine {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
-        get(&self.database, family, key, self.read.at(None), self.damage)
+        get(&self.database, family, key, self.read.at(None), self.corruption)
     }
 
     fn view(&self) -> Arc<dyn View> {
@@ -255,7 +255,7 @@ impl Engine for RocksEngine {
             self.database.clone(),
             self.open_views.clone(),
             self.empty_ranges.for_view(),
-            self.damage,
+            self.corruption,
         ))
     }
 
@@ -358,7 +358,7 @@ fn is_fresh(directory: &Path) -> Result<bool> {
     }
     match remains {
         None => Ok(true),
-        Some(name) => Err(Error::Damaged {
+        Some(name) => Err(Error::Corrupted {
             what: directory.display().to_string(),
             reason: format!("the file CURRENT is missing although {name} is there"),
         }),
@@ -383,7 +383,7 @@ fn existing_families(directory: &Path, options: &Options) -> Result<Vec<String>>
     }
 }
 
-/// Classifies a failure to open `directory`: locked, unusable, damaged or other.
+/// Classifies a failure to open `directory`: locked, unusable, corrupted or other.
 fn open_failed(directory: &Path, error: &rocksdb::Error) -> Error {
     let reason = error.to_string();
     let mentions = |part: &str| reason.contains(part);
@@ -396,10 +396,10 @@ fn open_failed(directory: &Path, error: &rocksdb::Error) -> Error {
     {
         return Error::DirectoryUnusable { path: directory.to_path_buf(), reason };
     }
-    // All required files existed when CURRENT was written, so a missing one is damage.
+    // All required files existed when CURRENT was written, so a missing one is corruption.
     let missing = mentions("No such file or directory") || mentions("does not exist");
     if missing || error.kind() == ErrorKind::Corruption {
-        return Error::Damaged { what: directory.display().to_string(), reason };
+        return Error::Corrupted { what: directory.display().to_string(), reason };
     }
     Error::engine("opening the data engine", directory, reason)
 }

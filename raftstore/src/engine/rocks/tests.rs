@@ -1,4 +1,4 @@
-//! Tests specific to RocksDB: files and their bounds, damage, compaction and closing.
+//! Tests specific to RocksDB: files and their bounds, corruption, compaction and closing.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -112,7 +112,7 @@ proptest! {
     }
 }
 
-// Damaged and foreign directories.
+// Corrupted and foreign directories.
 
 fn refused(directory: &Path) -> Error {
     match open(directory) {
@@ -166,7 +166,7 @@ fn families_that_are_missing_are_made() {
 }
 
 #[test]
-fn every_damaged_or_missing_part_is_one_clear_error_and_nothing_is_made_anew() {
+fn every_corrupted_or_missing_part_is_one_clear_error_and_nothing_is_made_anew() {
     type Harm = fn(&Path);
     let harms: [(&str, Harm); 7] = [
         ("CURRENT", |path| fs::remove_file(path).expect("remove")),
@@ -187,13 +187,13 @@ fn every_damaged_or_missing_part_is_one_clear_error_and_nothing_is_made_anew() {
         });
         harm(&victim.expect("the part is there"));
         let (tables, error) = (files(copy.path(), ".sst"), refused(copy.path()));
-        assert!(matches!(error, Error::Damaged { .. }), "harm {number}: {error:?}");
+        assert!(matches!(error, Error::Corrupted { .. }), "harm {number}: {error:?}");
         assert_eq!(files(copy.path(), ".sst"), tables, "harm {number} made it worse");
     }
 }
 
-/// An engine with `a` in a block that was damaged since.
-fn damaged() -> (TempDir, RocksEngine) {
+/// An engine with `a` in a block that was corrupted since.
+fn corrupted() -> (TempDir, RocksEngine) {
     let (home, engine) = holding(&["a"]);
     engine.close(Duration::from_secs(5)).expect("close");
     drop(engine);
@@ -206,37 +206,37 @@ fn damaged() -> (TempDir, RocksEngine) {
 }
 
 #[test]
-fn reading_a_damaged_block_is_an_error() {
-    let (_home, engine) = damaged();
-    assert!(matches!(engine.get(FAMILY, b"a"), Err(Error::Damaged { .. })));
+fn reading_a_corrupted_block_is_an_error() {
+    let (_home, engine) = corrupted();
+    assert!(matches!(engine.get(FAMILY, b"a"), Err(Error::Corrupted { .. })));
     let view = engine.view();
-    assert!(matches!(view.get(FAMILY, b"a"), Err(Error::Damaged { .. })));
+    assert!(matches!(view.get(FAMILY, b"a"), Err(Error::Corrupted { .. })));
     let mut cursor = view.cursor(FAMILY, &KeyRange::default()).expect("cursor");
-    assert!(matches!(cursor.seek_to_first(), Err(Error::Damaged { .. })), "not: it is empty");
+    assert!(matches!(cursor.seek_to_first(), Err(Error::Corrupted { .. })), "not: it is empty");
 }
 
-/// Runs `read` on a damaged engine that is configured as for a replicated store.
-fn read_damaged(read: impl FnOnce(&RocksEngine)) {
-    let (_home, engine) = damaged();
-    read(&engine.ending_when_damaged());
-}
-
-#[test]
-#[ignore = "ends its process: another test runs it in one of its own"]
-fn gets_what_is_damaged() {
-    read_damaged(|engine| drop(engine.get(FAMILY, b"a")));
+/// Runs `read` on a corrupted engine that is configured as for a replicated store.
+fn read_corrupted(read: impl FnOnce(&RocksEngine)) {
+    let (_home, engine) = corrupted();
+    read(&engine.ending_when_corrupted());
 }
 
 #[test]
 #[ignore = "ends its process: another test runs it in one of its own"]
-fn views_what_is_damaged() {
-    read_damaged(|engine| drop(engine.view().get(FAMILY, b"a")));
+fn gets_what_is_corrupted() {
+    read_corrupted(|engine| drop(engine.get(FAMILY, b"a")));
 }
 
 #[test]
 #[ignore = "ends its process: another test runs it in one of its own"]
-fn walks_over_what_is_damaged() {
-    read_damaged(|engine| {
+fn views_what_is_corrupted() {
+    read_corrupted(|engine| drop(engine.view().get(FAMILY, b"a")));
+}
+
+#[test]
+#[ignore = "ends its process: another test runs it in one of its own"]
+fn walks_over_what_is_corrupted() {
+    read_corrupted(|engine| {
         let view = engine.view();
         let mut cursor = view.cursor(FAMILY, &KeyRange::default()).expect("cursor");
         drop(cursor.seek_to_first());
@@ -245,9 +245,9 @@ fn walks_over_what_is_damaged() {
 
 /// As long as it leads, clients do not ask the other stores.
 #[test]
-fn a_store_that_others_can_replace_ends_when_it_reads_what_is_damaged() {
+fn a_store_that_others_can_replace_ends_when_it_reads_what_is_corrupted() {
     for read in ["gets_what", "views_what", "walks_over_what"] {
-        let said = last_words(&format!("engine::rocks::tests::{read}_is_damaged"));
+        let said = last_words(&format!("engine::rocks::tests::{read}_is_corrupted"));
         assert!(said.contains("let the cluster replace this store by a new one"), "{said}");
     }
 }

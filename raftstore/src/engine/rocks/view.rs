@@ -17,7 +17,7 @@ use rocksdb::{
 };
 use self_cell::self_cell;
 
-use crate::damage::raise_alarm;
+use crate::corruption::raise_alarm;
 use crate::engine::{ColumnFamily, Cursor, KeyRange, View, cache_only};
 use crate::time::fatal;
 use crate::{Error, Result};
@@ -66,14 +66,14 @@ pub(super) fn handle(database: &DB, family: ColumnFamily) -> &Handle {
 
 /// What a read does when a block fails its checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WhenDamaged {
+pub(super) enum WhenCorrupted {
     /// Return an error. Other keys stay readable.
     ReturnError,
     /// Terminate the process. Other replicas have the data, but clients won't ask them while this store leads.
     Terminate,
 }
 
-impl WhenDamaged {
+impl WhenCorrupted {
     pub(super) fn judge(
         self,
         operation: &'static str,
@@ -84,7 +84,7 @@ impl WhenDamaged {
             return cache_only::miss();
         }
         let error = Error::engine(operation, path, error);
-        if self == WhenDamaged::Terminate && matches!(error, Error::Damaged { .. }) {
+        if self == WhenCorrupted::Terminate && matches!(error, Error::Corrupted { .. }) {
             raise_alarm(&error);
             fatal(&format!("{error}; let the cluster replace this store by a new one"));
         }
@@ -98,10 +98,10 @@ pub(super) fn get(
     family: ColumnFamily,
     key: &[u8],
     options: &ReadOptions,
-    damage: WhenDamaged,
+    corruption: WhenCorrupted,
 ) -> Result<Option<Bytes>> {
     let value = database.get_pinned_cf_opt(handle(database, family), key, options);
-    let value = value.map_err(|error| damage.judge("get", database.path(), error))?;
+    let value = value.map_err(|error| corruption.judge("get", database.path(), error))?;
     Ok(value.map(|value| Bytes::copy_from_slice(&value)))
 }
 
@@ -129,7 +129,7 @@ pub(super) struct RocksView {
     open_views: Arc<OpenViews>,
     /// This view's id in the registry.
     ticket: u64,
-    damage: WhenDamaged,
+    corruption: WhenCorrupted,
 }
 
 impl RocksView {
@@ -138,14 +138,14 @@ impl RocksView {
         database: Arc<DB>,
         open_views: Arc<OpenViews>,
         empty_ranges: ViewRanges,
-        damage: WhenDamaged,
+        corruption: WhenCorrupted,
     ) -> RocksView {
         let ticket = open_views.enter();
         let pinned = Pinned::new(database, |database| Moment {
             snapshot: database.snapshot(),
             options: GetOptions::default(),
         });
-        RocksView { pinned, empty_ranges, open_views, ticket, damage }
+        RocksView { pinned, empty_ranges, open_views, ticket, corruption }
     }
 }
 
@@ -158,7 +158,7 @@ impl Drop for RocksView {
 impl View for RocksView {
     fn get(&self, family: ColumnFamily, key: &[u8]) -> Result<Option<Bytes>> {
         let Moment { snapshot, options } = self.pinned.borrow_dependent();
-        get(self.pinned.borrow_owner(), family, key, options.at(Some(snapshot)), self.damage)
+        get(self.pinned.borrow_owner(), family, key, options.at(Some(snapshot)), self.corruption)
     }
 
     fn empty_ranges(&self) -> Option<&ViewRanges> {
@@ -212,7 +212,7 @@ impl RocksView {
         }
         let snapshot = &self.pinned.borrow_dependent().snapshot;
         let iterator = snapshot.raw_iterator_cf_opt(handle(database, family), options);
-        Box::new(RocksCursor { iterator, path: database.path(), damage: self.damage })
+        Box::new(RocksCursor { iterator, path: database.path(), corruption: self.corruption })
     }
 }
 
@@ -222,7 +222,7 @@ struct RocksCursor<'a> {
     iterator: DBRawIterator<'a>,
     /// For error messages.
     path: &'a Path,
-    damage: WhenDamaged,
+    corruption: WhenCorrupted,
 }
 
 impl RocksCursor<'_> {
@@ -232,7 +232,7 @@ impl RocksCursor<'_> {
             return Ok(true);
         }
         let status = self.iterator.status();
-        status.map(|()| false).map_err(|error| self.damage.judge("scan", self.path, error))
+        status.map(|()| false).map_err(|error| self.corruption.judge("scan", self.path, error))
     }
 
     /// The binding would silently ignore a move of an invalid iterator.

@@ -274,7 +274,7 @@ impl goldenscript::Runner for Runner {
         };
         // Engines word their refusals differently; the kind is the same.
         Ok(result.unwrap_or_else(|error| match error {
-            crate::Error::Damaged { .. } => "refused: damaged".to_string(),
+            crate::Error::Corrupted { .. } => "refused: corrupted".to_string(),
             _ => "refused".to_string(),
         }))
     }

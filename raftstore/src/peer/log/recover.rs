@@ -25,7 +25,7 @@ use skerry_proto::types::RegionId;
 use super::{EntryCache, ReplicaLog};
 use crate::Result;
 use crate::engine::log::LogEngine;
-use crate::state::{damaged, hard_state};
+use crate::state::{corrupted, hard_state};
 
 impl ReplicaLog {
     /// Opens the log of a region. Fails if it has lost entries that the apply state relies on.
@@ -78,20 +78,20 @@ fn check_complete(
 ) -> Result<()> {
     let truncated = applied.truncated_state.unwrap_or_default();
     if applied.applied_index < truncated.index {
-        return Err(damaged(
+        return Err(corrupted(
             region_id,
             "entries were truncated before they were applied".to_string(),
         ));
     }
     // The raft state may be missing only if no entry of the log has been applied.
     if !has_state && applied.applied_index != truncated.index {
-        return Err(damaged(region_id, "its raft state is missing".to_string()));
+        return Err(corrupted(region_id, "its raft state is missing".to_string()));
     }
     // The log must reach the last entry known to be committed...
     let known = applied.commit_index.max(applied.applied_index);
     if last_index < known {
         let reason = format!("it ends with entry {last_index}, entry {known} was committed");
-        return Err(damaged(region_id, reason));
+        return Err(corrupted(region_id, reason));
     }
     // ...and hold that very entry, not one from another term.
     if applied.commit_index > truncated.index
@@ -103,7 +103,7 @@ fn check_complete(
             "entry {index} has term {}, but the committed entry has term {term}",
             entry.term
         );
-        return Err(damaged(region_id, reason));
+        return Err(corrupted(region_id, reason));
     }
     // The engine must really have the range that the states describe.
     let bounds = log.bounds(region_id.get())?;
@@ -114,7 +114,7 @@ fn check_complete(
             "entries {}..={last_index} are needed, {first}..={last} are present",
             truncated.index + 1
         );
-        return Err(damaged(region_id, reason));
+        return Err(corrupted(region_id, reason));
     }
     Ok(())
 }

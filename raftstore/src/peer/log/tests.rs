@@ -192,7 +192,7 @@ fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with
     assert_eq!((log.last_index, log.hard_state().commit), (100, 100));
 }
 
-/// Loads a log after `harm` has damaged it. It has entries 6 to 10 of term 6, applied up to 8 and committed up to 9.
+/// Loads a log after `harm` has corrupted it. It has entries 6 to 10 of term 6, applied up to 8 and committed up to 9.
 fn found(harm: impl FnOnce(&mut RaftApplyState, &mut Vec<LogOperation>)) -> Result<ReplicaLog> {
     let mut applied = RaftApplyState {
         applied_index: 8,

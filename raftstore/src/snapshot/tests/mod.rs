@@ -1,5 +1,5 @@
 //! Snapshots between engines, in memory and on RocksDB: their data ([`contents`]), crash recovery ([`crashes`]),
-//! corruption ([`damage`]) and concurrency ([`registry`]).
+//! corruption ([`corruption`]) and concurrency ([`registry`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -19,7 +19,7 @@ use crate::{Error, Result};
 
 mod contents;
 mod crashes;
-mod damage;
+mod corruption;
 mod registry;
 
 const ID: SnapshotId = SnapshotId { region_id: 7, term: 6, index: 120 };

@@ -53,7 +53,7 @@ fn a_store_ends_if_a_new_leader_contradicts_a_committed_entry() {
         let message = append.write_to_bytes().expect("no required fields").into();
         store.receive(RaftMessage { message, ..envelope });
         let has_ended =
-            turn_all(store).is_err_and(|it| it.to_string().contains(crate::damage::DIVERGED));
+            turn_all(store).is_err_and(|it| it.to_string().contains(crate::corruption::DIVERGED));
         assert_eq!(has_ended, is_fatal, "{sender} {entry}");
     }
 }

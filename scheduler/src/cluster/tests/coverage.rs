@@ -7,7 +7,7 @@ use crate::operator::limits::Way;
 /// The operator names of checkers.
 const CHECKS: [&str; 19] = [
     "merge-region",
-    "remove-damaged-replica",
+    "remove-corrupted-replica",
     "split-by-rule",
     "add-by-rule",
     "move-by-rule",

@@ -1,10 +1,10 @@
-//! Merges, upgrades and damaged replicas for the placement scripts.
+//! Merges, upgrades and corrupted replicas for the placement scripts.
 
 use skerry_raftstore::format;
 
 use super::world::World;
 use super::*;
-use crate::cluster::damage::{DamagedReplica, Request};
+use crate::cluster::corruption::{CorruptedReplica, Request};
 
 impl World {
     /// Gives the range of `source` to `target`, which reports.
@@ -42,7 +42,7 @@ impl World {
                 self.regions.get(&RegionId::new(id)).and_then(|it| it.report.region.clone());
             // Any other id stands for the child of a split that has not been reported yet.
             let child = || parse_region(&format!("r{id} c9v9 [,) p9@{store}"));
-            vec![DamagedReplica::of(&known.unwrap_or_else(child), store)]
+            vec![CorruptedReplica::of(&known.unwrap_or_else(child), store)]
         };
         let (cluster_id, what) = (self.cluster.id.get(), "a table".to_string());
         let request = Request { cluster_id, address, what, replicas: region.map(replica) };

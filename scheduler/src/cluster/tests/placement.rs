@@ -207,8 +207,8 @@ pub(super) enum Command {
     },
     /// Upgrades these stores, and tries to finish the upgrade.
     Upgrade(Vec<u64>),
-    /// A store asks to be released from one damaged replica, or from all.
-    Damaged {
+    /// A store asks to be released from one corrupted replica, or from all.
+    Corrupted {
         store: u64,
         #[arg(key)]
         region: Option<u64>,
@@ -266,7 +266,7 @@ impl goldenscript::Runner for World {
                 Ok(String::new())
             }
             Command::Upgrade(stores) => self.upgrade(stores),
-            Command::Damaged { store, region } => self.release(*store, *region),
+            Command::Corrupted { store, region } => self.release(*store, *region),
             wish => self.want(wish),
         }
     }

@@ -48,7 +48,7 @@ pub struct SchedulerInvariants {
     /// Replicas that a leader has reported as caught up. They get any later entries from its log.
     caught_up: BTreeSet<PeerId>,
     /// Replicas that their stores have asked to be released from. They may go without a replacement.
-    damaged: BTreeSet<(RegionId, PeerId)>,
+    corrupted: BTreeSet<(RegionId, PeerId)>,
     /// The newest timestamp, across restarts.
     newest: Ts,
     broken: Option<Broken>,
@@ -73,10 +73,10 @@ impl SchedulerInvariants {
         self.caught_up.clear();
     }
 
-    /// `store` has found its replica of `region` damaged.
-    pub fn damaged(&mut self, region: &Region, store: StoreId) {
+    /// `store` has found its replica of `region` corrupted.
+    pub fn corrupted(&mut self, region: &Region, store: StoreId) {
         let replica = region.peer_on_store(store).map(|peer| (region.region_id(), peer.peer_id()));
-        self.damaged.extend(replica);
+        self.corrupted.extend(replica);
     }
 
     /// A leader has reported `region`, whether or not that was accepted.
@@ -96,7 +96,7 @@ impl SchedulerInvariants {
         let what = || format!("{} at term {} after {}", record.region, record.term, known.term);
         self.keep(hold(!is_older, TERM_KNOWN_GROWS, what));
         let what = || format!("{} had {}", record.region, known.voters);
-        let given_up = self.damaged.iter().filter(|(region, _)| *region == record.id()).count();
+        let given_up = self.corrupted.iter().filter(|(region, _)| *region == record.id()).count();
         self.keep(hold(voters + given_up >= known.voters, VOTERS_STAY, what));
     }
 
@@ -142,8 +142,8 @@ impl SchedulerInvariants {
                     self.keep(hold(has_data && !votes, VOTES_HAVE_DATA, what));
                 }
                 ConfChangeType::AddLearnerNode | ConfChangeType::RemoveNode => {
-                    let is_damaged = self.damaged.contains(&(record.id(), peer.peer_id()));
-                    voters -= usize::from(votes && !is_damaged);
+                    let is_corrupted = self.corrupted.contains(&(record.id(), peer.peer_id()));
+                    voters -= usize::from(votes && !is_corrupted);
                 }
             }
         }

@@ -15,7 +15,7 @@
 //!
 //! * A crash is a crash: [`Lab::power_off`] loses unsynced writes; the course stops a store cleanly.
 //! * [`Lab::separate`] and [`Lab::make_unreliable`] replace the previous setting; the course's filters add up.
-//! * Messages are also delayed, duplicated and reordered; snapshots are also slow, damaged and lost.
+//! * Messages are also delayed, duplicated and reordered; snapshots are also slow, corrupted and lost.
 //! * Clients that share keys run alongside those that own their keys.
 //! * Deadlines are in virtual time, so a slow machine fails no test.
 //!

@@ -238,7 +238,7 @@ impl World {
         }
         if self.is_dangerous && self.settings.merges {
             self.upgrade();
-            self.damage();
+            self.corruption();
         }
         for step in self.scheduler.tick(self.now) {
             self.trace.count("step by the scheduler, unasked");

@@ -184,17 +184,17 @@ async fn note_attempt(app: &App, repository: &Repository, error: Option<&Error>)
         let Some(newest) = repository.newest().await? else { return Ok(()) };
         pairs_at(&Moment::new(repository, &newest, newest.ts)?).await.map(drop)
     };
-    let damage = restore.await.err().map(|error| error.to_string());
+    let corruption = restore.await.err().map(|error| error.to_string());
     let (now_ms, error) = (true_ms(app.link.shared.time.get()), error.map(Error::to_string));
     let status = Status { began_ms: now_ms, ended_ms: now_ms, error, ..Status::default() };
-    app.link.shared.last_backup.replace(Some((status, damage)));
+    app.link.shared.last_backup.replace(Some((status, corruption)));
 }
 
 fn count(app: &App, Created { manifest, is_resumed, .. }: &Created) {
     let events = [
         ("backup: incremental", manifest.since.is_some()),
         ("backup: full again", manifest.since.is_none() && manifest.number > 1),
-        ("backup: lost file replaced", !manifest.damaged.is_empty()),
+        ("backup: lost file replaced", !manifest.corrupted.is_empty()),
         ("backup: resumed", *is_resumed),
         (
             "backup: raw layer added",

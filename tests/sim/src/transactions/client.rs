@@ -50,7 +50,7 @@ pub(super) struct Shared {
     pub(super) safe_point: Cell<Ts>,
     /// The backups so far. They outlive the client that makes them.
     pub(super) repository: OnceCell<Repository>,
-    /// The outcome of the last attempt at a backup, and the damage that the newest backup had then.
+    /// The outcome of the last attempt at a backup, and the corruption that the newest backup had then.
     pub(super) last_backup: RefCell<Option<(Status, Option<String>)>>,
     pub(super) deletions: RefCell<Model>,
     pub(super) raw_writes: RefCell<Vec<RawWrite>>,

@@ -1,4 +1,4 @@
-//! Backups when things go wrong: damaged files, a tool or a store that is killed, a scheduler that dies.
+//! Backups when things go wrong: corrupted files, a tool or a store that is killed, a scheduler that dies.
 
 use skerry_tests::chaos::Cluster;
 use skerry_tests::client;
@@ -31,7 +31,7 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
         flipped[whole.len() / 2] ^= 1;
         std::fs::write(&file, flipped).expect("it is ours");
         for verb in ["verify", "restore"] {
-            let named = format!("{} is damaged", file.display());
+            let named = format!("{} is corrupted", file.display());
             ctl(to, &format!("backup {verb} {folder}")).assert_failed(&[&named]);
         }
         std::fs::write(&file, whole).expect("it is ours");
@@ -41,7 +41,7 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
 
     std::fs::write(format!("{folder}/backups/000002"), "garbage").expect("it is ours");
     assert!(run(from, &format!("backup create {folder}")).contains("read in full"));
-    assert!(run(from, &format!("backup list {folder}")).contains("DAMAGED"));
+    assert!(run(from, &format!("backup list {folder}")).contains("CORRUPTED"));
     run(from, &format!("backup verify {folder} 3"));
 }
 

@@ -27,10 +27,10 @@ async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
     run(at, "txn put a first n second");
     run(at, &format!("backup create {folder}"));
     fs::remove_file(&files_with(&format!("{folder}/data"), "first")[0]).expect("it is there");
-    assert!(run(at, &format!("backup list {folder}")).contains("DAMAGED"));
+    assert!(run(at, &format!("backup list {folder}")).contains("CORRUPTED"));
     let range = r#"the transactional keys before "m""#;
     ctl(to, &format!("backup restore {folder}")).assert_failed(&[range, "it is missing"]);
-    assert!(run(to, &format!("backup restore {folder} --skip-damaged")).contains(range));
+    assert!(run(to, &format!("backup restore {folder} --skip-corrupted")).contains(range));
     assert_eq!(contents(&connect(to).await).await, "n=second | ");
 
     run(at, &format!("backup every 1h {folder}"));

@@ -52,7 +52,7 @@ pub(in crate::ctl) struct Arguments {
     destination: Destination,
     /// Leave out the keys of missing and corrupt files, and list their ranges
     #[arg(long, alias = "skip-corrupt")]
-    skip_damaged: bool,
+    skip_corrupted: bool,
     /// Leave out the keys that a range deletion has made unknown at that moment, and list their ranges
     #[arg(long)]
     skip_deleted: bool,
@@ -270,8 +270,8 @@ async fn check_backup(
             some_of(left_out.drain(..))
         )));
     }
-    let Checked { contents, damaged } = restore.check(from, workers, meter).await?;
-    let mut damaged = Vec::from_iter(damaged.iter().map(|(piece, error)| {
+    let Checked { contents, corrupted } = restore.check(from, workers, meter).await?;
+    let mut corrupted = Vec::from_iter(corrupted.iter().map(|(piece, error)| {
         format!("{}, because {error}", describe(piece.space, piece.bounds(), about))
     }));
     // Stores take any keyspace id that a client makes up.
@@ -280,16 +280,16 @@ async fn check_backup(
         .flatten()
         .map(|id| id.get())
         .filter(|id| !about.keyspaces.values().any(|it| it == id));
-    damaged.extend(unknown.map(|id| {
+    corrupted.extend(unknown.map(|id| {
         format!("the keys of keyspace id {id}, because the old cluster had no such keyspace")
     }));
-    if !damaged.is_empty() && !arguments.skip_damaged {
-        let damaged = some_of(damaged.into_iter());
+    if !corrupted.is_empty() && !arguments.skip_corrupted {
+        let corrupted = some_of(corrupted.into_iter());
         return Err(Error(format!(
-            "cannot restore {damaged}. Nothing was written; --skip-damaged restores the rest"
+            "cannot restore {corrupted}. Nothing was written; --skip-corrupted restores the rest"
         )));
     }
-    left_out.extend(damaged);
+    left_out.extend(corrupted);
     Ok(contents)
 }
 

@@ -1,8 +1,8 @@
 //! Creates raft-engine's files and checks that they are complete and unchanged. [`super::RaftEngineLog`] does this
 //! before the crate opens them.
 //!
-//! The crate tolerates damage that a store must not: it skips the files before a gap in their numbers, and truncates
-//! the newest file at the first unreadable record. Truncating is right after a crash, but wrong if the log was damaged
+//! The crate tolerates corruption that a store must not: it skips the files before a gap in their numbers, and truncates
+//! the newest file at the first unreadable record. Truncating is right after a crash, but wrong if the log was corrupted
 //! at rest. So a clean stop records the newest files, and the next start expects to find them unchanged.
 
 use std::fs;
@@ -50,12 +50,12 @@ pub(super) fn check(directory: &Path) -> Result<()> {
         let numbers = numbers(directory, queue)?;
         let Some(first) = numbers.first() else {
             let missing = directory.join(format!("*.{queue}"));
-            return Err(damaged(&missing, "there is no such file left"));
+            return Err(corrupted(&missing, "there is no such file left"));
         };
         for (expected, found) in (*first..).zip(&numbers) {
             if expected != *found {
                 let missing = directory.join(file_name(expected, queue));
-                return Err(damaged(&missing, "the file is missing between its neighbours"));
+                return Err(corrupted(&missing, "the file is missing between its neighbours"));
             }
         }
     }
@@ -100,7 +100,7 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
     };
     let mut recorded = Vec::new();
     for line in text.lines() {
-        let unreadable = || damaged(&record, "a line of it is not: file length checksum");
+        let unreadable = || corrupted(&record, "a line of it is not: file length checksum");
         let mut words = line.split(' ');
         let name = words.next().ok_or_else(unreadable)?;
         let length: Option<u64> = words.next().and_then(|word| word.parse().ok());
@@ -111,16 +111,16 @@ fn check_clean_stop(directory: &Path) -> Result<()> {
     for (name, (length, checksum)) in recorded {
         let path = directory.join(name);
         if !path.exists() {
-            return Err(damaged(&path, "the file was there when the log was closed"));
+            return Err(corrupted(&path, "the file was there when the log was closed"));
         }
         let (found, found_checksum) = measure(&path)?;
         if found != length {
             let reason =
                 format!("it had {length} bytes when the log was closed and has {found} now");
-            return Err(damaged(&path, &reason));
+            return Err(corrupted(&path, &reason));
         }
         if found_checksum != checksum {
-            return Err(damaged(&path, "its bytes changed since the log was closed"));
+            return Err(corrupted(&path, "its bytes changed since the log was closed"));
         }
     }
     Ok(())
@@ -150,9 +150,9 @@ fn file_name(number: u64, queue: &str) -> String {
     format!("{number:016}.{queue}")
 }
 
-fn damaged(path: &Path, reason: &str) -> Error {
+fn corrupted(path: &Path, reason: &str) -> Error {
     let reason = format!(
         "{reason}; put the log back from a copy, or let the cluster replace this store by a new one"
     );
-    Error::Damaged { what: path.display().to_string(), reason }
+    Error::Corrupted { what: path.display().to_string(), reason }
 }

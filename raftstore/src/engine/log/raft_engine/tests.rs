@@ -1,4 +1,4 @@
-//! Tests specific to raft-engine: damage that the crate would ignore is detected, a torn tail is tolerated, and the
+//! Tests specific to raft-engine: corruption that the crate would ignore is detected, a torn tail is tolerated, and the
 //! workarounds hold. The contract is tested in `engine::log::tests`.
 
 use std::fs;
@@ -46,10 +46,10 @@ fn content(directory: &Path) -> Vec<(PathBuf, Vec<u8>)> {
 fn assert_refused(directory: &Path, file: &Path, because: &str) {
     let before = content(directory);
     let refused = reopened(directory).err().expect("refused");
-    assert!(matches!(refused, Error::Damaged { .. }), "{refused}");
+    assert!(matches!(refused, Error::Corrupted { .. }), "{refused}");
     let (text, name) = (refused.to_string(), file.file_name().expect("a name").to_string_lossy());
     assert!(text.contains(&*name) && text.contains(because), "{name}: {text}");
-    assert!(content(directory) == before, "opening a damaged log changed it");
+    assert!(content(directory) == before, "opening a corrupted log changed it");
 }
 
 #[test]
@@ -78,20 +78,20 @@ fn a_missing_file_is_found_wherever_it_was() {
 }
 
 #[test]
-fn damage_at_rest_is_found_after_a_clean_stop() {
+fn corruption_at_rest_is_found_after_a_clean_stop() {
     let root = tempfile::tempdir().expect("a directory");
     let original = root.path().join("log");
     drop(filled(&original, 5));
     let name = entry_files(&original)[0].file_name().expect("a name").to_owned();
     let whole = fs::read(original.join(&name)).expect("read");
 
-    type Damage = fn(&mut Vec<u8>);
-    let damage: [(&str, &str, Damage); 3] = [
+    type Corruption = fn(&mut Vec<u8>);
+    let corruption: [(&str, &str, Corruption); 3] = [
         ("cut", "bytes when the log was closed", |bytes| bytes.truncate(bytes.len() - 1)),
         ("grown", "bytes when the log was closed", |bytes| bytes.push(0)),
         ("flipped", "bytes changed", |bytes| *bytes.last_mut().expect("bytes") ^= 1),
     ];
-    for (kind, reason, change) in damage {
+    for (kind, reason, change) in corruption {
         let copy = root.path().join(kind);
         copy_as_killed(&original, &copy);
         let mut bytes = whole.clone();
@@ -100,7 +100,7 @@ fn damage_at_rest_is_found_after_a_clean_stop() {
         assert_refused(&copy, Path::new(&name), reason);
     }
     assert_eq!(
-        reopened(&original).expect("undamaged").bounds(1).expect("read").expect("5").last,
+        reopened(&original).expect("intact").bounds(1).expect("read").expect("5").last,
         5
     );
 }
@@ -123,14 +123,14 @@ fn after_a_crash_a_torn_end_is_forgiven_and_nothing_before_it_is_lost() {
             *byte = garbage as u8;
         }
         fs::write(copy.join(file.file_name().expect("a name")), bytes).expect("write");
-        let bounds = reopened(&copy).expect("a crash is no damage").bounds(1).expect("read");
+        let bounds = reopened(&copy).expect("a crash is no corruption").bounds(1).expect("read");
         assert_eq!(bounds, Some(LogBounds { first: 1, last: 4 }));
     }
     drop(log);
 }
 
 #[test]
-fn damage_before_the_newest_file_names_the_file_also_after_a_crash() {
+fn corruption_before_the_newest_file_names_the_file_also_after_a_crash() {
     let root = tempfile::tempdir().expect("a directory");
     let log = filled(&root.path().join("log"), 60);
     let copy = root.path().join("copy");
@@ -146,7 +146,7 @@ fn damage_before_the_newest_file_names_the_file_also_after_a_crash() {
 }
 
 #[test]
-fn damage_inside_an_entry_is_an_error_when_it_is_read() {
+fn corruption_inside_an_entry_is_an_error_when_it_is_read() {
     let root = tempfile::tempdir().expect("a directory");
     let log = filled(&root.path().join("log"), 20);
     let file = entry_files(&root.path().join("log")).remove(0);
@@ -154,8 +154,8 @@ fn damage_inside_an_entry_is_an_error_when_it_is_read() {
     let inside = bytes.windows(20).position(|window| window == [b'a'; 20]).expect("an entry");
     bytes[inside + 10] ^= 1;
     fs::write(&file, bytes).expect("write");
-    let refused = log.entries(1, 1, 5, usize::MAX).expect_err("damaged").to_string();
-    assert!(refused.starts_with("the raft log of region 1 is damaged: entries 1..5"), "{refused}");
+    let refused = log.entries(1, 1, 5, usize::MAX).expect_err("corrupted").to_string();
+    assert!(refused.starts_with("the raft log of region 1 is corrupted: entries 1..5"), "{refused}");
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn what_was_compacted_does_not_come_back_when_its_record_was_purged() {
 }
 
 #[test]
-fn a_full_disk_is_told_from_other_failures_and_from_damage() {
+fn a_full_disk_is_told_from_other_failures_and_from_corruption() {
     let path = Path::new("raft");
     let full = std::io::Error::new(std::io::ErrorKind::StorageFull, "nospace");
     let told = |error: raft_engine::Error| failed("writing the raft log", path, error);
@@ -232,6 +232,6 @@ fn a_full_disk_is_told_from_other_failures_and_from_damage() {
     let again = raft_engine::Error::TryAgain("error when append: nospace".to_string());
     assert!(matches!(told(again), Error::DiskFull { .. }));
     let corrupt = raft_engine::Error::Corruption("checksum".to_string());
-    assert!(matches!(told(corrupt), Error::Damaged { .. }));
+    assert!(matches!(told(corrupt), Error::Corrupted { .. }));
     assert!(matches!(told(raft_engine::Error::Full), Error::Engine { .. }));
 }

@@ -1,4 +1,4 @@
-//! Large values in blob files: their sizes, their space, and their damage.
+//! Large values in blob files: their sizes, their space, and their corruption.
 
 use super::*;
 use crate::config::{ByteSize, Compression};
@@ -141,7 +141,7 @@ fn a_view_keeps_its_blobs_and_they_are_cached_like_blocks() {
 }
 
 #[test]
-fn a_blob_file_that_is_changed_short_or_missing_is_damage() {
+fn a_blob_file_that_is_changed_short_or_missing_is_corruption() {
     type Harm = fn(&Path, Vec<u8>) -> std::io::Result<()>;
     let harms: [Harm; 3] = [
         |path, mut bytes| {
@@ -159,7 +159,7 @@ fn a_blob_file_that_is_changed_short_or_missing_is_damage() {
         let read = RocksEngine::open(home.path(), &RocksConfig::small(), None).and_then(|engine| {
             (0..COUNT).try_for_each(|it| engine.get(VALUES, key(it).as_bytes()).map(drop))
         });
-        assert!(matches!(read, Err(Error::Damaged { .. })), "{read:?}");
+        assert!(matches!(read, Err(Error::Corrupted { .. })), "{read:?}");
     }
 }
 

@@ -62,7 +62,7 @@ fn a_log_that_was_synced_and_is_gone_is_missed() {
     assert_eq!(logs.len(), 2, "{logs:?}");
     fs::remove_file(logs.first().expect("two")).expect("remove");
     let error = refused(copy.path());
-    assert!(matches!(error, Error::Damaged { .. }), "{error}");
+    assert!(matches!(error, Error::Corrupted { .. }), "{error}");
 }
 
 /// RocksDB alone would continue past the hole (see `engine::torn_wal`).
@@ -79,7 +79,7 @@ fn a_page_that_a_log_lacks_takes_all_that_was_written_later() {
     assert!(bytes[32 << 10..][..40].windows(4).any(|key| key == b"0064"), "records fit");
     bytes[4096..8192].fill(0);
     fs::write(&log, bytes).expect("write");
-    let engine = open(copy.path()).expect("power loss is no damage");
+    let engine = open(copy.path()).expect("power loss is no corruption");
     let left: Vec<usize> =
         (0..100).filter(|number| has(&engine, &format!("{number:04}"))).collect();
     assert_eq!(left, (0..8).collect::<Vec<_>>());
@@ -87,7 +87,7 @@ fn a_page_that_a_log_lacks_takes_all_that_was_written_later() {
 
 /// RocksDB alone would refuse the directory (see `engine::torn_manifest`).
 #[test]
-fn a_manifest_whose_last_record_was_torn_is_no_damage() {
+fn a_manifest_whose_last_record_was_torn_is_no_corruption() {
     let (home, engine) = holding(&[]);
     // Use another family, so that the shared WAL is kept when one is flushed.
     put(&engine, ColumnFamily::Lock, "a", "1");
@@ -102,7 +102,7 @@ fn a_manifest_whose_last_record_was_torn_is_no_damage() {
     let bound = bytes.windows(600).position(|bytes| bytes == long.as_bytes()).expect("a bound");
     bytes[(bound / 512 + 1) * 512..].fill(0);
     fs::write(&manifest, bytes).expect("write");
-    let engine = open(copy.path()).expect("power loss is no damage");
+    let engine = open(copy.path()).expect("power loss is no corruption");
     assert!(has(&engine, &long));
     assert!(engine.get(ColumnFamily::Lock, b"a").expect("get").is_some());
 }

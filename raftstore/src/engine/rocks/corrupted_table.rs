@@ -1,4 +1,4 @@
-//! Drops a damaged table file without reading it, for a store that gives up the replicas with keys in it.
+//! Drops a corrupted table file without reading it, for a store that gives up the replicas with keys in it.
 //!
 //! RocksDB can drop only whole key ranges, and only below level 0. A file on level 0 usually has keys of all regions
 //! anyway.
@@ -13,7 +13,7 @@ use crate::{Error, Result};
 
 /// A table of user data that can be dropped.
 #[derive(Debug)]
-pub struct DamagedTable {
+pub struct CorruptedTable {
     name: String,
     family: ColumnFamily,
     /// Its first and last key.
@@ -21,7 +21,7 @@ pub struct DamagedTable {
     last: Vec<u8>,
 }
 
-impl DamagedTable {
+impl CorruptedTable {
     /// The name of its file.
     pub fn name(&self) -> &str {
         &self.name
@@ -38,7 +38,7 @@ impl DamagedTable {
 
 impl RocksEngine {
     /// Returns the table whose path occurs in an error's `text`, if it can be dropped.
-    pub fn damaged_table(&self, text: &str) -> Result<Option<DamagedTable>> {
+    pub fn corrupted_table(&self, text: &str) -> Result<Option<CorruptedTable>> {
         let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
         let directory = self.database.path().display().to_string();
         let named =
@@ -49,7 +49,7 @@ impl RocksEngine {
                 ColumnFamily::DATA.into_iter().filter(|family| self.blob_sizes(*family).is_none());
             let family = families.find(|family| family.name() == file.column_family_name)?;
             let name = file.name.trim_start_matches('/').to_string();
-            Some(DamagedTable { name, family, first: file.start_key?, last: file.end_key? })
+            Some(CorruptedTable { name, family, first: file.start_key?, last: file.end_key? })
         }))
     }
 
@@ -65,14 +65,14 @@ impl RocksEngine {
     }
 
     /// Older values of the table's keys may show again, so all regions that it touches must have been given up.
-    pub fn drop_table(&self, table: &DamagedTable) -> Result<()> {
+    pub fn drop_table(&self, table: &CorruptedTable) -> Result<()> {
         let handle = handle(&self.database, table.family);
         let dropped = self.database.delete_file_in_range_cf(handle, &table.first, &table.last);
         dropped.map_err(|error| self.failed("dropping a table", error))?;
         let files = self.database.live_files().map_err(|error| self.failed("list", error))?;
         match files.iter().any(|file| file.name.ends_with(&table.name)) {
             // A compaction is reading it, and is bound to fail.
-            true => Err(Error::Damaged {
+            true => Err(Error::Corrupted {
                 what: table.name.clone(),
                 reason: "it cannot be dropped".to_string(),
             }),

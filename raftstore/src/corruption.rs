@@ -1,6 +1,6 @@
-//! Ends the process when its store meets damaged data, and gives the program a chance to restart instead.
+//! Ends the process when its store meets corrupted data, and gives the program a chance to restart instead.
 //!
-//! Damage cannot be repaired in place: an engine that has met it may refuse all writes. So a program that can heal sets
+//! Corruption cannot be repaired in place: an engine that has met it may refuse all writes. So a program that can heal sets
 //! an *alarm*, which notes the error and starts the program anew (`kv/cli/src/heal.rs`).
 //!
 //! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
@@ -29,9 +29,9 @@ pub fn set_alarm(alarm: impl Fn(&Error) + Send + Sync + 'static) {
     let _ = ALARM.set(Box::new(alarm));
 }
 
-/// Calls the alarm, if there is one and the store's `error` is damage.
+/// Calls the alarm, if there is one and the store's `error` is corruption.
 pub fn raise_alarm(error: &Error) {
-    if let (Error::Damaged { .. }, Some(alarm)) = (error, ALARM.get()) {
+    if let (Error::Corrupted { .. }, Some(alarm)) = (error, ALARM.get()) {
         alarm(error);
     }
 }

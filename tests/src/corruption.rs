@@ -1,4 +1,4 @@
-//! Damages the files of a stopped store as disks and operators do, and restores them.
+//! Corrupts the files of a stopped store as disks and operators do, and restores them.
 //!
 //! What it does not do: it does not check how the store reacts.
 
@@ -7,7 +7,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Damage {
+pub enum Corruption {
     /// One bit is flipped in the middle of the written data.
     BitInTheMiddle,
     /// The same in the last bytes that were written.
@@ -21,29 +21,29 @@ pub enum Damage {
 /// How many bytes count as the end of a file.
 const END: usize = 24;
 
-/// A file that was damaged.
-pub struct Damaged {
+/// A file that was corrupted.
+pub struct Corrupted {
     path: PathBuf,
     before: Vec<u8>,
 }
 
-pub fn damage(path: &Path, damage: Damage) -> Damaged {
+pub fn corruption(path: &Path, corruption: Corruption) -> Corrupted {
     let before = fs::read(path).expect("a file of the store");
     // Ignore trailing zeros: the store preallocates space.
     let written = before.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    assert!(written > 2 * END, "{} holds too little to be damaged", path.display());
+    assert!(written > 2 * END, "{} holds too little to be corrupted", path.display());
     let mut after = before.clone();
-    match damage {
-        Damage::BitInTheMiddle => after[written / 2] ^= 0x10,
-        Damage::BitAtTheEnd => after[written - END] ^= 0x10,
-        Damage::EndCutOff => after.truncate(written - END),
-        Damage::Removed => after.clear(),
+    match corruption {
+        Corruption::BitInTheMiddle => after[written / 2] ^= 0x10,
+        Corruption::BitAtTheEnd => after[written - END] ^= 0x10,
+        Corruption::EndCutOff => after.truncate(written - END),
+        Corruption::Removed => after.clear(),
     }
-    match damage {
-        Damage::Removed => fs::remove_file(path).expect("a file can be removed"),
+    match corruption {
+        Corruption::Removed => fs::remove_file(path).expect("a file can be removed"),
         _ => replace(path, &after).expect("a file can be written"),
     }
-    Damaged { path: path.to_path_buf(), before }
+    Corrupted { path: path.to_path_buf(), before }
 }
 
 /// Overwrites in place, so that a process with the file open never sees it shorter than its final length.
@@ -53,7 +53,7 @@ fn replace(path: &Path, after: &[u8]) -> std::io::Result<()> {
     file.set_len(after.len() as u64)
 }
 
-impl Damaged {
+impl Corrupted {
     /// The file name, which error messages must mention.
     pub fn name(&self) -> String {
         self.path.file_name().expect("a file").to_string_lossy().into_owned()

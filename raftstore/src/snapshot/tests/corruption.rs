@@ -1,4 +1,4 @@
-//! Damaged files and bad streams are found, named and refused, and nothing is changed by them.
+//! Corrupted files and bad streams are found, named and refused, and nothing is changed by them.
 
 use super::*;
 
@@ -71,7 +71,7 @@ fn a_bit_that_flipped_on_disk_is_found_before_anything_is_installed() {
             for place in (0..length).step_by(STRIDE).chain([length - 1]) {
                 let good = flip(&path, place);
                 let error = receiver.install(&region("d", "m")).expect_err("a flipped bit");
-                assert!(matches!(error, Error::Damaged { .. }), "{error}");
+                assert!(matches!(error, Error::Corrupted { .. }), "{error}");
                 assert!(error.to_string().contains(&name), "{error} should name {name}");
                 std::fs::write(&path, good).expect("write");
             }
@@ -89,13 +89,13 @@ fn a_bit_that_flipped_at_the_sender_stops_the_stream_and_is_built_anew() {
             let data = sender.build(&region("d", "m")).expect("build");
             flip(&sender.snapshots().join(&name), 20);
             let error = receiver.receive(&sender, &data).expect_err("a flipped bit");
-            assert!(matches!(error, Error::Damaged { .. }), "{error}");
+            assert!(matches!(error, Error::Corrupted { .. }), "{error}");
             assert!(error.to_string().contains(&name), "{error} should name {name}");
             assert_eq!(receiver.names(), BTreeSet::new(), "nothing is left");
         }
         let data = sender.build(&region("d", "m")).expect("build");
         receiver.receive(&sender, &data).expect("receive");
-        // The receiver detects the damage too, and receives the snapshot again.
+        // The receiver detects the corruption too, and receives the snapshot again.
         for name in complete_names("rev") {
             flip(&receiver.snapshots().join(&name), 20);
             let incoming = Incoming::begin(&receiver.snapshots(), ID, &data).expect("begin");
@@ -138,7 +138,7 @@ fn a_file_of_the_sender_that_lost_its_end_is_named() {
     let error = error.expect_err("a short file").to_string();
     assert!(
         error.contains(&format!(
-            "gen_7_6_120_write.sst is damaged: it has less than {}",
+            "gen_7_6_120_write.sst is corrupted: it has less than {}",
             bytes.len()
         ))
     );
@@ -158,6 +158,6 @@ fn a_snapshot_of_another_format_region_or_range_is_refused() {
     assert!(refusal.to_string().contains("it is for region Some(7) instead of 8"), "{refusal}");
     receiver.receive(&sender, &data).expect("receive");
     let error = receiver.install(&region("d", "n")).expect_err("another range").to_string();
-    assert!(error.contains("rev_7_6_120.meta is damaged: it was built for r7"), "{error}");
+    assert!(error.contains("rev_7_6_120.meta is corrupted: it was built for r7"), "{error}");
     assert_eq!(receiver.contents(), neighbourhood("old"));
 }

@@ -1,13 +1,13 @@
-//! The files of one stopped store are damaged, while two others stay healthy. It may not heal; in `healing.rs` it may.
+//! The files of one stopped store are corrupted, while two others stay healthy. It may not heal; in `healing.rs` it may.
 //!
-//! Damage must be detected, reported with the file name and not served, unless it looks like the torn log tail that a
+//! Corruption must be detected, reported with the file name and not served, unless it looks like the torn log tail that a
 //! crash may leave. No client gets a wrong answer: acknowledged data is read through the other two stores throughout,
-//! and through the damaged one if it serves.
+//! and through the corrupted one if it serves.
 
 use std::path::{Path, PathBuf};
 
 use skerry_tests::chaos::{Cluster, Ledger};
-use skerry_tests::damage::{Damage, copy_directory, damage, exchange, files, largest};
+use skerry_tests::corruption::{Corruption, copy_directory, corruption, exchange, files, largest};
 use skerry_tests::process::Ended;
 use skerry_tests::wait::until_async;
 use tempfile::NamedTempFile;
@@ -15,7 +15,7 @@ use tempfile::NamedTempFile;
 /// Pairs that are written, each of a kilobyte.
 const PAIRS: usize = 200;
 
-/// The store that is damaged.
+/// The store that is corrupted.
 const VICTIM: usize = 2;
 
 /// Small files of the log, so that there are several.
@@ -30,7 +30,7 @@ struct Story {
     _settings: NamedTempFile,
 }
 
-/// What became of a damaged store.
+/// What became of a corrupted store.
 enum Fate {
     /// It exited with an error.
     Refused(Ended),
@@ -41,7 +41,7 @@ enum Fate {
 impl Story {
     async fn begin(config: &str) -> Story {
         let settings = NamedTempFile::new().expect("a temporary file");
-        let config = format!("{config}[storage]\nheal-damage = false\n");
+        let config = format!("{config}[storage]\nheal-corruption = false\n");
         std::fs::write(settings.path(), config).expect("a temporary file can be written");
         let path = settings.path().display().to_string();
         let cluster = Cluster::start(3, &[("--config", &path)]).await;
@@ -59,7 +59,7 @@ impl Story {
         if let Some(ended) = self.cluster.try_revive(VICTIM) {
             return Fate::Refused(ended);
         }
-        until_async("the damaged store serves or gives up", async || {
+        until_async("the corrupted store serves or gives up", async || {
             if self.ledger.read_through(&self.cluster, VICTIM).await.is_some() {
                 return Some(Fate::Serves);
             }
@@ -99,54 +99,54 @@ fn newest(mut files: Vec<PathBuf>) -> PathBuf {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_log_damaged_at_rest_is_refused_by_the_name_of_its_file() {
+async fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
     let mut story = Story::begin(RAFT_ENGINE).await;
     story.cluster.stop_store(VICTIM);
     let log = raft_engine_files(&story.directory());
     assert!(log.len() > 2, "the log lies in one file only: {log:?}");
     let last = newest(log.clone());
     for (path, kind) in [
-        (&last, Damage::BitInTheMiddle),
-        (&last, Damage::BitAtTheEnd),
-        (&last, Damage::EndCutOff),
-        (&last, Damage::Removed),
-        (&log[log.len() / 2], Damage::Removed),
-        (&log[0], Damage::Removed),
+        (&last, Corruption::BitInTheMiddle),
+        (&last, Corruption::BitAtTheEnd),
+        (&last, Corruption::EndCutOff),
+        (&last, Corruption::Removed),
+        (&log[log.len() / 2], Corruption::Removed),
+        (&log[0], Corruption::Removed),
     ] {
         println!("{kind:?} of {}", path.display());
-        let damaged = damage(path, kind);
+        let corrupted = corruption(path, kind);
         let Fate::Refused(ended) = story.fate().await else { panic!("{kind:?} is served") };
         match path == &log[0] {
             // The store cannot know the name of a missing file.
-            true => ended.assert_refused(&["the raft log of r", "is damaged"]),
-            false => ended.assert_refused(&["is damaged", &damaged.name(), "from a copy"]),
+            true => ended.assert_refused(&["the raft log of r", "is corrupted"]),
+            false => ended.assert_refused(&["is corrupted", &corrupted.name(), "from a copy"]),
         }
-        damaged.undo();
+        corrupted.undo();
     }
     story.assert_kept().await;
     story.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tables_damaged_at_rest_are_found_when_they_are_read() {
+async fn tables_corrupted_at_rest_are_found_when_they_are_read() {
     for (config, part) in [(RAFT_ENGINE, "data"), (ROCKSDB, "raft/rocksdb")] {
         let mut story = Story::begin(config).await;
         story.cluster.stop_store(VICTIM);
         let directory = story.directory().join(part);
         let table = largest(&directory, "sst");
-        for kind in [Damage::BitInTheMiddle, Damage::EndCutOff, Damage::Removed] {
+        for kind in [Corruption::BitInTheMiddle, Corruption::EndCutOff, Corruption::Removed] {
             println!("{kind:?} of {}", table.display());
-            let damaged = damage(&table, kind);
+            let corrupted = corruption(&table, kind);
             match story.fate().await {
                 Fate::Refused(ended) => {
-                    ended.assert_failed(&["is damaged", &damaged.name()]);
+                    ended.assert_failed(&["is corrupted", &corrupted.name()]);
                     story.assert_kept().await;
                 }
-                // Damage to entries that are never read again is harmless.
-                Fate::Serves => assert_eq!((part, kind), ("raft/rocksdb", Damage::BitInTheMiddle)),
+                // Corruption to entries that are never read again is harmless.
+                Fate::Serves => assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle)),
             }
             story.cluster.kill(VICTIM);
-            damaged.undo();
+            corrupted.undo();
         }
         story.end().await;
     }
@@ -155,23 +155,23 @@ async fn tables_damaged_at_rest_are_found_when_they_are_read() {
 /// After a crash the store cannot know where its log ended. It may treat a missing tail as torn or refuse to start, but
 /// must not give a wrong answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_log_damaged_after_a_crash_is_refused_or_its_end_was_torn() {
+async fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
     for (config, log, ending) in
         [(RAFT_ENGINE, "raft/raft-engine", "raftlog"), (ROCKSDB, "raft/rocksdb", "log")]
     {
-        for kind in [Damage::EndCutOff, Damage::BitAtTheEnd, Damage::BitInTheMiddle] {
+        for kind in [Corruption::EndCutOff, Corruption::BitAtTheEnd, Corruption::BitInTheMiddle] {
             let mut story = Story::begin(config).await;
             story.cluster.kill(VICTIM);
             let path = newest(files(&story.directory().join(log), ending));
-            let damaged = damage(&path, kind);
+            let corrupted = corruption(&path, kind);
             match story.fate().await {
                 Fate::Refused(ended) => {
-                    println!("{kind:?} of {}: {:?}", damaged.name(), ended.complaints());
-                    let named = ["raft log of r", "has lost acknowledged entries", "is damaged"];
+                    println!("{kind:?} of {}: {:?}", corrupted.name(), ended.complaints());
+                    let named = ["raft log of r", "has lost acknowledged entries", "is corrupted"];
                     let is_named = named.iter().any(|words| ended.stderr.contains(words));
                     assert!(is_named, "{ended:#?}");
                 }
-                Fate::Serves => println!("{kind:?} of {}: serves", damaged.name()),
+                Fate::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
             }
             story.assert_kept().await;
         }

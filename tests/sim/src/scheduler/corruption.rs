@@ -1,16 +1,16 @@
-//! Damaged replicas, in governed runs with merges: a store stops, asks to be released from one of its replicas as
+//! Corrupted replicas, in governed runs with merges: a store stops, asks to be released from one of its replicas as
 //! `skerry server` does, and starts without it. If the region cannot do without the replica, it starts as it was.
 
 use skerry_raftstore::store::repair;
-use skerry_scheduler::cluster::damage::{DamagedReplica, Release, Request};
+use skerry_scheduler::cluster::corruption::{CorruptedReplica, Release, Request};
 
 use super::*;
 use crate::queue::Event;
 use crate::trace::SECOND;
 use crate::world::World;
 
-/// How often damage is found, per thousand scheduler ticks.
-const DAMAGES: u64 = 10;
+/// How often corruption is found, per thousand scheduler ticks.
+const CORRUPTIONS: u64 = 10;
 
 /// How long a store waits to be released.
 const PATIENCE: Moment = 5 * SECOND;
@@ -24,18 +24,18 @@ pub(crate) struct Healing {
 }
 
 impl World {
-    pub(super) fn damage(&mut self) {
+    pub(super) fn corruption(&mut self) {
         match self.healing.take() {
             Some(healing) if self.nodes[healing.node].life == healing.life => {
                 self.ask_for_release(healing)
             }
             Some(_) => {}
-            None if self.chance.below(1_000) < DAMAGES => self.find_damage(),
+            None if self.chance.below(1_000) < CORRUPTIONS => self.find_corruption(),
             None => {}
         }
     }
 
-    fn find_damage(&mut self) {
+    fn find_corruption(&mut self) {
         let node = self.chance.place(self.nodes.len());
         let ids: Vec<u64> = self.invariants.shown(node).map(|status| status.region.id).collect();
         let Some(id) = self.chance.pick(&ids).filter(|_| self.nodes[node].is_awake(self.now))
@@ -44,26 +44,26 @@ impl World {
         };
         self.troubled_at = self.now + PATIENCE;
         self.kill_until(node, self.troubled_at);
-        let damaged = &self.nodes[node];
-        damaged.disk().pull_plug_after(u64::MAX);
+        let corrupted = &self.nodes[node];
+        corrupted.disk().pull_plug_after(u64::MAX);
         let regions =
-            repair::concerned(&*damaged.disk().engine(), |it| it.id == id).expect("memory is read");
-        regions.iter().for_each(|region| self.scheduler.overseer.damaged(region, damaged.id));
-        self.trace.tell(self.now, damaged.id, || format!("finds r{id} damaged"));
-        self.healing = Some(Healing { node, life: damaged.life, regions });
+            repair::concerned(&*corrupted.disk().engine(), |it| it.id == id).expect("memory is read");
+        regions.iter().for_each(|region| self.scheduler.overseer.corrupted(region, corrupted.id));
+        self.trace.tell(self.now, corrupted.id, || format!("finds r{id} corrupted"));
+        self.healing = Some(Healing { node, life: corrupted.life, regions });
     }
 
     fn ask_for_release(&mut self, healing: Healing) {
         let (store, now) = (self.nodes[healing.node].id, reading(self.now));
         let replicas =
-            Some(healing.regions.iter().map(|region| DamagedReplica::of(region, store)).collect());
+            Some(healing.regions.iter().map(|region| CorruptedReplica::of(region, store)).collect());
         let address = store_record(store.get()).address;
         let request = Request { cluster_id: 1, address, what: "a table".to_string(), replicas };
         if self.scheduler.decide(|cluster| cluster.release(store, &request, now)) != Release::Done {
             self.healing = Some(healing);
             return;
         }
-        self.trace.count("damaged replica given up");
+        self.trace.count("corrupted replica given up");
         let engine = self.nodes[healing.node].disk().engine();
         repair::give_up(&*engine, store, &healing.regions).expect("memory takes everything");
         self.queue.plan(self.now, Event::Start { node: healing.node });

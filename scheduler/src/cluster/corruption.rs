@@ -1,4 +1,4 @@
-//! Releases a store from replicas that it has found damaged.
+//! Releases a store from replicas that it has found corrupted.
 //!
 //! The store does not run its replicas meanwhile, and repeats its request until none is left:
 //!
@@ -28,7 +28,7 @@ use crate::region_tree::RegionRecord;
 /// The most removals that one request starts.
 const STARTS_MAX: usize = 256;
 
-/// For how long damage is shown to operators.
+/// For how long corruption is shown to operators.
 const SHOWN_FOR: Duration = Duration::from_secs(86_400);
 
 /// A store's request to be released.
@@ -37,14 +37,14 @@ pub struct Request {
     /// These two keep a copied directory from giving up the replicas of the original.
     pub cluster_id: u64,
     pub address: String,
-    /// What is damaged, without any key of a user.
+    /// What is corrupted, without any key of a user.
     pub what: String,
     /// `None` for all.
-    pub replicas: Option<Vec<DamagedReplica>>,
+    pub replicas: Option<Vec<CorruptedReplica>>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct DamagedReplica {
+pub struct CorruptedReplica {
     region_id: u64,
     peer_id: u64,
     conf_ver: u64,
@@ -52,13 +52,13 @@ pub struct DamagedReplica {
     start_key: Vec<u8>,
 }
 
-impl DamagedReplica {
+impl CorruptedReplica {
     /// The replica of `region` on `store`.
-    pub fn of(region: &Region, store: StoreId) -> DamagedReplica {
+    pub fn of(region: &Region, store: StoreId) -> CorruptedReplica {
         let peer_id = region.peer_on_store(store).map_or(0, |peer| peer.id);
         let (RegionEpoch { conf_ver, version }, start_key) =
             (region.epoch(), region.start_key.to_vec());
-        DamagedReplica { region_id: region.id, peer_id, conf_ver, version, start_key }
+        CorruptedReplica { region_id: region.id, peer_id, conf_ver, version, start_key }
     }
 }
 
@@ -74,17 +74,17 @@ pub enum Release {
     Refused(String),
 }
 
-/// Damage that a store has asked to give up replicas for.
+/// Corruption that a store has asked to give up replicas for.
 #[derive(Clone, Debug)]
-pub struct Damage {
+pub struct Corruption {
     request: Request,
     at: Moment,
     /// Why the store keeps the replicas, and so cannot run.
     pub refusal: Option<String>,
 }
 
-/// `store at 10.0.0.1:20160 has given up 2 replicas, because table 000012.sst is damaged`.
-impl fmt::Display for Damage {
+/// `store at 10.0.0.1:20160 has given up 2 replicas, because table 000012.sst is corrupted`.
+impl fmt::Display for Corruption {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Request { address, what, replicas, .. } = &self.request;
         let count = match replicas.as_deref() {
@@ -95,10 +95,10 @@ impl fmt::Display for Damage {
         match self.refusal {
             None => write!(
                 formatter,
-                "store at {address} has given up {count}, because {what} is damaged"
+                "store at {address} has given up {count}, because {what} is corrupted"
             ),
             Some(_) => {
-                write!(formatter, "store at {address} cannot run, because {what} is damaged")
+                write!(formatter, "store at {address} cannot run, because {what} is corrupted")
             }
         }
     }
@@ -118,7 +118,7 @@ impl Cluster {
             return Ok(Decision { answer: Release::Refused(reason), changes: vec![] });
         }
         if request.what.len() > 200 {
-            return Err(invalid("the name of the damage is too long"));
+            return Err(invalid("the name of the corruption is too long"));
         }
         let members = self.members_among(store, request);
         if known.is_tombstone() && !members.is_empty() {
@@ -136,14 +136,14 @@ impl Cluster {
         if let Some(answer) = self.hindrance(store, &members, now).filter(|_| !known.is_tombstone())
         {
             if let Release::Waiting { reason, .. } | Release::Refused(reason) = &answer {
-                self.damages.insert(
+                self.corruptions.insert(
                     store,
-                    Damage { request: request.clone(), at: now, refusal: Some(reason.clone()) },
+                    Corruption { request: request.clone(), at: now, refusal: Some(reason.clone()) },
                 );
             }
             return Ok(Decision { answer, changes: vec![] });
         }
-        self.damages.insert(store, Damage { request: request.clone(), at: now, refusal: None });
+        self.corruptions.insert(store, Corruption { request: request.clone(), at: now, refusal: None });
         let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
         if members.is_empty() {
             let gone = buried(&offline(&known.store, true));
@@ -163,13 +163,13 @@ impl Cluster {
         Ok(Decision { answer: Release::Waiting { left: members.len(), reason }, changes })
     }
 
-    /// Returns the regions that may still count one of the damaged replicas as a member.
+    /// Returns the regions that may still count one of the corrupted replicas as a member.
     fn members_among(&self, store: StoreId, request: &Request) -> Vec<Arc<RegionRecord>> {
         let Some(replicas) = &request.replicas else {
             let all = self.regions.on(store).replicas.iter();
             return all.filter_map(|id| self.regions.get(id)).cloned().collect();
         };
-        let counted = |replica: &DamagedReplica| {
+        let counted = |replica: &CorruptedReplica| {
             let record = self.regions.get(RegionId::new(replica.region_id))?;
             let is_behind = record.region.epoch().conf_ver < replica.conf_ver;
             (is_behind || record.region.peer_by_id(PeerId::new(replica.peer_id)).is_some())
@@ -179,7 +179,7 @@ impl Cluster {
     }
 
     /// An unknown region is either new, or was merged into one of a higher version.
-    fn has_not_reported(&self, replica: &DamagedReplica) -> bool {
+    fn has_not_reported(&self, replica: &CorruptedReplica) -> bool {
         let successor = self.regions.by_key(&replica.start_key);
         self.regions.get(RegionId::new(replica.region_id)).is_none()
             && successor.is_none_or(|it| it.region.epoch().version <= replica.version)
@@ -204,24 +204,24 @@ impl Cluster {
         Some(Release::Waiting { left: members.len(), reason })
     }
 
-    /// The damage of the last day. A refusal is over once the store runs again, or is removed.
-    pub fn damages(&self, now: Moment) -> impl Iterator<Item = &Damage> {
+    /// The corruption of the last day. A refusal is over once the store runs again, or is removed.
+    pub fn corruptions(&self, now: Moment) -> impl Iterator<Item = &Corruption> {
         let is_out = move |id: StoreId| {
             self.stores
                 .get(id)
                 .is_some_and(|it| !it.is_tombstone() && it.is_silent(now, self.patience()))
         };
-        let shown = self.damages.iter().filter(move |(id, damage)| match damage.refusal {
-            None => now.since(damage.at) < SHOWN_FOR,
+        let shown = self.corruptions.iter().filter(move |(id, corruption)| match corruption.refusal {
+            None => now.since(corruption.at) < SHOWN_FOR,
             Some(_) => is_out(**id),
         });
-        shown.map(|(_, damage)| damage)
+        shown.map(|(_, corruption)| corruption)
     }
 }
 
 fn removal(record: &RegionRecord, store: StoreId) -> Plan {
     let task = Task::Reach(Goal::unchanged(record).without(store));
     // Above repairs, which would first copy the region to another store.
-    let (name, kind, priority) = ("remove-damaged-replica", Kind::Admin, Priority::Admin);
+    let (name, kind, priority) = ("remove-corrupted-replica", Kind::Admin, Priority::Admin);
     Plan { region: record.id(), name, kind, priority, task }
 }
