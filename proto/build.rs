@@ -61,7 +61,7 @@ fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
         .btree_map(["."])
         // Scans return many pairs. The error is rarely set, and is ten times the size of the rest.
         .boxed(".kvrpcpb.KvPair.error")
-        // A frame may hold a million commands of two bytes each; unboxed, each would take the room of the largest.
+        // A frame may hold a million commands of two bytes each; unboxed, each would take the space of the largest.
         .boxed(".tikvpb.BatchCommandsRequest.Request.cmd")
         .service_generator(Box::new(Services))
         .compile_fds(descriptors)

@@ -16,7 +16,7 @@ const FILES: [&str; 11] = [
     "kv/src/storage/permits.rs",
     "kv/src/storage/read_pool.rs",
     "kv/src/storage/answer.rs",
-    "kv/src/storage/room.rs",
+    "kv/src/storage/disk_space.rs",
     "kv/src/txn/timestamps/concurrency.rs",
     "kv/src/txn/timestamps/horizon.rs",
     "kv/src/txn/lock_waits.rs",

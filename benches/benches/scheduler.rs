@@ -216,7 +216,7 @@ async fn ask(url: String, cluster_id: u64, size: u32, ends: Duration) -> u64 {
     let header = RequestHeader { cluster_id, ..RequestHeader::default() };
     let request = TsoRequest { header: Some(header), count: size };
     for _ in 0..IN_FLIGHT {
-        requests.send(request.clone()).await.expect("there is room");
+        requests.send(request.clone()).await.expect("there is space");
     }
     let answers = client.tso(ReceiverStream::new(receiver)).await.expect("the stream opens");
     let mut answers = answers.into_inner();

@@ -35,7 +35,7 @@ use skerry_benches::profile::{Profile, Watch};
 use skerry_benches::{plain_rocks, value};
 use skerry_kv::mvcc::{Key, ReadRules};
 use skerry_kv::raw::{Ordering as PutOrdering, Put, RawLimits, RawStore};
-use skerry_kv::storage::{ApiVersion, Permits, ReplicatedStorage, RequestContext, Room, Storage};
+use skerry_kv::storage::{ApiVersion, Permits, ReplicatedStorage, RequestContext, DiskSpace, Storage};
 use skerry_kv::txn::commit::Commit;
 use skerry_kv::txn::get::{BatchGet, Get};
 use skerry_kv::txn::pessimistic_lock::PessimisticLock;
@@ -164,7 +164,7 @@ impl World {
                 StoreId::new(store_id),
                 cluster.store(store_id),
                 Permits::new(4_096, 64 << 20),
-                Room::new(StoreId::new(store_id)),
+                DiskSpace::new(StoreId::new(store_id)),
             );
             let (clock, limits) = (Arc::new(SystemClock), RawLimits::default());
             let raw = RawStore::new(Arc::clone(&storage), ApiVersion::V1, clock, limits);

@@ -33,7 +33,7 @@ pub enum Error {
     /// Retry later: a disk that would store the write is nearly full. Common clients retry up to their usual limit,
     /// then pass the error on to the application.
     #[error(
-        "no room on the disk of {}: only what frees space is taken, such as deletes, until there is more",
+        "out of disk space on {}: only what frees space is taken, such as deletes, until there is more",
         named(.stores)
     )]
     DiskFull {

@@ -267,7 +267,7 @@ impl Node {
             DiskMonitor::new(directory.path(), Limits::of_store(&config.storage), logger.clone());
         let clearable = Clearable { engine: Arc::clone(&engine), log };
         let keeping =
-            monitor.run_store(replicas.room.clone(), clearable, shutdown_signal(&stopping));
+            monitor.run_store(replicas.space.clone(), clearable, shutdown_signal(&stopping));
         let timestamps = PatientTimestamps::new(Arc::clone(&scheduler), logger.clone());
         let txn = transactions(&replicas, &identity, &config, Arc::clone(&timestamps), &raw);
         let txn = Arc::new(link.watch_deadlocks(txn, &scheduler, &logger));

@@ -45,13 +45,13 @@ message raft_serverpb.SleepPoint - - -
 field raft_serverpb.SleepPoint 1 term uint64
 field raft_serverpb.SleepPoint 2 index uint64
 field raft_serverpb.SleepPoint 3 asked_at_tick uint64
-enum metapb.DiskRoom 0 Enough -
-enum metapb.DiskRoom 1 Short -
-enum metapb.DiskRoom 2 Full -
-enum metapb.DiskRoom 3 Exhausted -
-field pdpb.StoreStats 100 disk_room metapb.DiskRoom
+enum metapb.DiskUsage 0 Enough -
+enum metapb.DiskUsage 1 Short -
+enum metapb.DiskUsage 2 Full -
+enum metapb.DiskUsage 3 Exhausted -
+field pdpb.StoreStats 100 disk_usage metapb.DiskUsage
 field pdpb.StoreStats 101 activity activitypb.Activity
-field tikvpb.BatchRaftMessage 100 disk_room metapb.DiskRoom
+field tikvpb.BatchRaftMessage 100 disk_usage metapb.DiskUsage
 field kvrpcpb.CheckLeaderRequest 100 store_id uint64
 field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 rpc tikvpb.Tikv - Export backuppb.ExportRequest -> backuppb.ExportResponse

@@ -6,13 +6,13 @@
 //!
 //! **Disk space.** No replica goes to a store whose disk it would fill above `low-space-ratio`, counting replicas in
 //! flight: if a store dies while the others are three quarters full, they must not all fill up together. Its regions
-//! keep serving with fewer replicas until there is room. If replicas are a negligible part of a disk's usage, as in a
+//! keep serving with fewer replicas until there is space. If replicas are a negligible part of a disk's usage, as in a
 //! playground, the store is rejected only when it reports low space itself. It knows how much to leave free
 //! (`storage.disk-free-min`) and logs a warning, so no store is skipped silently.
 
 use std::fmt;
 
-use skerry_proto::metapb::{DiskRoom, Peer};
+use skerry_proto::metapb::{DiskUsage, Peer};
 use skerry_proto::types::StoreId;
 
 use crate::location::{Crowding, broken_isolation};
@@ -46,7 +46,7 @@ pub enum Reason {
     Slow(u64),
     /// It is about to stop.
     Stopping,
-    /// Its disk has no room.
+    /// Its disk has no space.
     Full,
     /// Its disk usage would exceed this percentage.
     LowSpace(u32),
@@ -180,7 +180,7 @@ pub fn replica_place_among<'a>(
     if record.region.peer_on_store(store.id()).is_some() {
         return Err(Reason::HasReplica);
     }
-    has_room(picture, store, record.weight())?;
+    has_space(picture, store, record.weight())?;
     if let Some(fit) = picture.fit(record) {
         return keeps_rules(&fit, store, leaves);
     }
@@ -311,13 +311,13 @@ fn stays(picture: &Picture<'_>, store: StoreId) -> Result<(), Reason> {
     }
 }
 
-/// Checks that the store's disk has room for `more_mib`. See the module docs.
-fn has_room(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Result<(), Reason> {
+/// Checks that the store's disk has space for `more_mib`. See the module docs.
+fn has_space(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Result<(), Reason> {
     let Some(disk) = picture.disk(store, more_mib) else { return Ok(()) };
     // A disk that is short of space may still take the empty regions of a new cluster.
-    let too_little = if more_mib > 1 { DiskRoom::Short } else { DiskRoom::Full };
+    let too_little = if more_mib > 1 { DiskUsage::Short } else { DiskUsage::Full };
     let reports_too_little =
-        store.heartbeat.as_ref().is_some_and(|it| it.stats.disk_room() >= too_little);
+        store.heartbeat.as_ref().is_some_and(|it| it.stats.disk_usage() >= too_little);
     if reports_too_little || disk.available == 0 {
         return Err(Reason::Full);
     }

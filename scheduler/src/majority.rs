@@ -50,7 +50,7 @@ pub fn has_live_majority(region: &Region, stores: &[Store]) -> bool {
 pub struct Plan {
     /// The replicas of regions that have lost their majority, the best first.
     pub survivors: Vec<Survivor>,
-    /// Keys that no replica has, each with a store that has room for them.
+    /// Keys that no replica has, each with a store that has space for them.
     pub holes: Vec<(KeyRange, StoreId)>,
     /// Tombstones of those regions that are not marked yet.
     burials: Vec<(StoreId, RegionId)>,

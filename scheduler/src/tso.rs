@@ -52,7 +52,7 @@ pub enum Allocation {
     /// Nothing was taken: a higher limit must be saved first.
     NeedsWindow,
     /// Nothing was taken: the present millisecond is used up and the next one is too far ahead. There
-    /// is room again when the clock has caught up a little.
+    /// is space again when the clock has caught up a little.
     NeedsTime,
 }
 

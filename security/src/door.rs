@@ -138,7 +138,7 @@ async fn admit(security: &Security, socket: TcpStream, address: SocketAddr) -> O
     socket.peek(&mut first).await.ok().filter(|count| *count > 0)?;
     let protocol = Protocol::of_plain(first);
     let Met { io, protocol, name, roles, standing } = match credentials {
-        // Boxed, so that plain connections do not pay for the room of a handshake.
+        // Boxed, so that plain connections do not pay for the space of a handshake.
         Some(credentials) if first[0] == TLS_HANDSHAKE => {
             Box::pin(shake_hands(credentials, socket, address)).await?
         }

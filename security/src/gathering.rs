@@ -162,9 +162,9 @@ mod tests {
 
     use super::*;
 
-    /// Returns a gathering end and its peer, with `room` bytes between them.
-    fn pair(room: usize) -> (Gathering<DuplexStream>, DuplexStream) {
-        let (own, peer) = duplex(room);
+    /// Returns a gathering end and its peer, with `disk_space` bytes between them.
+    fn pair(space: usize) -> (Gathering<DuplexStream>, DuplexStream) {
+        let (own, peer) = duplex(space);
         (Gathering::new(own), peer)
     }
 

@@ -121,8 +121,8 @@ where
 fn copying(body: Body, seen: Arc<Mutex<Vec<u8>>>) -> Body {
     let chunks = axum::body::Body::new(body).into_data_stream().inspect_ok(move |chunk| {
         let mut seen = locked(&seen);
-        let room = AUDITED_BYTES_MAX - seen.len();
-        seen.extend(chunk.iter().take(room));
+        let space = AUDITED_BYTES_MAX - seen.len();
+        seen.extend(chunk.iter().take(space));
     });
     Body::new(axum::body::Body::from_stream(chunks))
 }

@@ -221,7 +221,7 @@ async fn a_dialer_wants_the_host_that_it_dialled_and_a_node_wants_a_node() {
 }
 
 #[tokio::test]
-async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_room() {
+async fn a_full_port_still_takes_nodes_and_a_closed_connection_makes_space() {
     for (in_all, per_address) in [(2, 100), (100, 2)] {
         let mut site = Site::new();
         site.config.mode = Mode::Prefer;

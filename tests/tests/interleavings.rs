@@ -35,8 +35,8 @@ mod permits;
 mod read_pool;
 #[path = "interleavings/registry.rs"]
 mod registry;
-#[path = "interleavings/room.rs"]
-mod room;
+#[path = "interleavings/disk_space.rs"]
+mod disk_space;
 #[path = "interleavings/safe_points.rs"]
 mod safe_points;
 
@@ -105,8 +105,8 @@ mod kv {
         pub mod answer {
             production!("kv/src/storage/answer.rs");
         }
-        pub mod room {
-            production!("kv/src/storage/room.rs");
+        pub mod disk_space {
+            production!("kv/src/storage/disk_space.rs");
         }
     }
 

@@ -68,7 +68,7 @@ use skerry_kv::raw::value::StoredValue;
 use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext};
 use skerry_kv::storage::{
-    ApiVersion, Permits, RegionView, ReplicatedStorage, RequestContext, Room, Storage,
+    ApiVersion, Permits, RegionView, ReplicatedStorage, RequestContext, DiskSpace, Storage,
 };
 use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
 use skerry_proto::kvrpcpb::*;
@@ -117,7 +117,7 @@ impl Lab {
         };
         let (store_id, permits) = (StoreId::new(1), Permits::new(64, 1 << 20));
         let storage =
-            ReplicatedStorage::new(store_id, running.handle(), permits, Room::new(store_id));
+            ReplicatedStorage::new(store_id, running.handle(), permits, DiskSpace::new(store_id));
         let shared: Arc<dyn Storage> = storage.clone();
         let clock = Arc::new(ManualClock::at(1_700_000_000_000));
         let raw = RawStore::new(shared, ApiVersion::V1, clock, RawLimits::default());

@@ -72,7 +72,7 @@ const RAFT: Kind = Kind {
         "fault: schism",
         "newcomer's region cut",
         "corrupted snapshot refused",
-        "snapshot without room",
+        "snapshot without space",
         "split asked for by a store",
         "healthy for long",
     ],

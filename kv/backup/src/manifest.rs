@@ -232,7 +232,7 @@ mod in_base64 {
     }
 }
 
-/// As protocol buffers, which take a third of the room of JSON.
+/// As protocol buffers, which take a third of the space of JSON.
 mod spans_in_base64 {
     use prost::Message as _;
     use serde::de::Error as _;

@@ -98,7 +98,7 @@ impl Healer<'_> {
             (Ok(opened), Some(corruption)) => (Some(opened), corruption),
             (opened, _) => return opened,
         };
-        // Without room for the note, only a kill in the middle needs an operator.
+        // Without space for the note, only a kill in the middle needs an operator.
         let _ = replace_file(&note, corruption.as_bytes());
         let healed = self.heal(opened, &corruption).await;
         // After a refusal the next start serves the intact replicas, until a checksum shows the corruption again.

@@ -72,8 +72,8 @@ impl ServerFlags {
 /// Opens the security of a server process, which from now on dials as a node. Others dial it at `advertised`.
 pub(crate) fn open(config: &Config, advertised: &[&str], logger: &Logger) -> Result<Security> {
     // An engine that finds no free file stops all writes.
-    let room = u32::try_from(raise_open_files() / 2).unwrap_or(u32::MAX);
-    let connections_max = config.security.connections_max.min(room);
+    let space = u32::try_from(raise_open_files() / 2).unwrap_or(u32::MAX);
+    let connections_max = config.security.connections_max.min(space);
     let config = SecurityConfig { connections_max, ..config.security.clone() };
     let hosts = Vec::from_iter(advertised.iter().map(|address| cert::bare_host(address)));
     let security = Security::open(&config, &hosts, logger.clone())?;

@@ -174,7 +174,7 @@ impl Client {
             Err(error) => Failure::from(error),
         };
         if !matches!(failure, Failure::Fatal(_)) && !time.is_zero() {
-            // Boxed, so that the futures of all operations need no room for this rare step.
+            // Boxed, so that the futures of all operations need no space for this rare step.
             Box::pin(self.reroute(route, peer.id)).await;
         }
         Err(failure)

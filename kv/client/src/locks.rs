@@ -195,7 +195,7 @@ impl Client {
     ) -> Result<Vec<u64>> {
         let resolutions = match backoff.elapsed() < GRACE {
             true => Vec::new(),
-            // Boxed, so that the futures of all reads need no room for this rare step.
+            // Boxed, so that the futures of all reads need no space for this rare step.
             false => Box::pin(self.resolve(locks, read_ts)).await?,
         };
         let alive = resolutions.iter().find(|it| it.status == TxnStatus::Alive);

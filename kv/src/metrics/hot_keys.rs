@@ -1,6 +1,6 @@
 //! Finds the most requested keys in bounded memory, with the Misra-Gries algorithm. [`super::requests`] feeds it.
 //!
-//! A key has a counter while there is room. A key that finds no room takes one from every counter instead, which soon
+//! A key has a counter while there is space. A key that finds no space takes one from every counter instead, which soon
 //! frees the counters of rare keys.
 //!
 //! **Invariant.** A count is never too high, and is too low by at most the number of requests over [`COUNTERS_MAX`].

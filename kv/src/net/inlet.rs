@@ -11,7 +11,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use skerry_proto::metapb::DiskRoom;
+use skerry_proto::metapb::DiskUsage;
 use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::types::StoreId;
@@ -26,7 +26,7 @@ use super::resolver::Resolver;
 use super::snapshots;
 use super::transport::{CLUSTER_HEADER, SENDER_HEADER};
 use crate::config::address::is_address;
-use crate::storage::Room;
+use crate::storage::DiskSpace;
 
 mod lines;
 
@@ -38,7 +38,7 @@ pub struct RaftInlet {
     store: StoreHandle,
     resolver: Arc<Resolver>,
     /// Disk space of this store and the others.
-    room: Arc<Room>,
+    space: Arc<DiskSpace>,
     /// True when this store stops.
     stopping: watch::Receiver<bool>,
     logger: Logger,
@@ -52,12 +52,12 @@ impl RaftInlet {
         store_id: StoreId,
         store: StoreHandle,
         resolver: Arc<Resolver>,
-        room: Arc<Room>,
+        space: Arc<DiskSpace>,
         stopping: watch::Receiver<bool>,
         logger: Logger,
     ) -> RaftInlet {
         let misdirected = Arc::default();
-        RaftInlet { cluster_id, store_id, store, resolver, room, stopping, logger, misdirected }
+        RaftInlet { cluster_id, store_id, store, resolver, space, stopping, logger, misdirected }
     }
 
     /// How many messages were for another store.
@@ -75,7 +75,7 @@ impl RaftInlet {
             return Err(format!("this is {}", self.store_id));
         }
         if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
-            self.room.on_report(sender.store(), batch.disk_room());
+            self.space.on_report(sender.store(), batch.disk_usage());
         }
         self.store.receive(batch.msgs);
         Ok(())
@@ -87,8 +87,8 @@ impl RaftInlet {
         request: Request<Streaming<SnapshotChunk>>,
     ) -> Result<Response<Done>, Status> {
         self.check_headers(request.metadata())?;
-        if self.room.own() == DiskRoom::Exhausted {
-            return Err(Status::resource_exhausted("there is no room for a snapshot"));
+        if self.space.own() == DiskUsage::Exhausted {
+            return Err(Status::resource_exhausted("there is no space for a snapshot"));
         }
         let mut stopping = self.stopping.clone();
         let (stream, logger) = (request.into_inner(), &self.logger);

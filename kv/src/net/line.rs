@@ -14,7 +14,7 @@
 //! Length and checksum (CRC-32C) are those of the batch, and have four bytes each, big-endian. A sender that has heard
 //! nothing for a while sends an empty batch, so either end notices if the other has vanished.
 //!
-//! What it does not do: it has no flow control of its own. The receiver drops what its store has no room for.
+//! What it does not do: it has no flow control of its own. The receiver drops what its store has no space for.
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@
 //! drops the excess, counts it ([`RaftTransport::unsent`]) and reports it: raft resends what matters, and sends less to
 //! unreachable peers.
 //!
-//! Every batch carries this store's disk space state (see [`crate::storage::room`]).
+//! Every batch carries this store's disk space state (see [`crate::storage::disk_space`]).
 //!
 //! Snapshots use their own connection (see `super::snapshots`), so that they do not delay other messages.
 //!
@@ -38,7 +38,7 @@ use self::queue::Queue;
 use super::line::KEEP_ALIVE;
 use super::resolver::Resolver;
 use super::snapshots;
-use crate::storage::Room;
+use crate::storage::DiskSpace;
 
 mod connection;
 mod queue;
@@ -67,7 +67,7 @@ pub(super) struct Shared {
     pub(super) resolver: Arc<Resolver>,
     dialer: Dialer,
     /// This store's disk space.
-    room: Arc<Room>,
+    space: Arc<DiskSpace>,
     /// Set when the store runs. Weak, because the store holds its transport.
     store: OnceLock<WeakStoreHandle>,
     /// Called for each replica that a message did not reach.
@@ -88,7 +88,7 @@ impl RaftTransport {
         (store_id, address): (StoreId, &str),
         resolver: Arc<Resolver>,
         dialer: Dialer,
-        room: Arc<Room>,
+        space: Arc<DiskSpace>,
         logger: Logger,
     ) -> Arc<RaftTransport> {
         let sender = format!("{} {address}", store_id.get());
@@ -97,7 +97,7 @@ impl RaftTransport {
             sender,
             resolver,
             dialer,
-            room,
+            space,
             store: OnceLock::new(),
             unreachable: OnceLock::new(),
             unsent: AtomicU64::new(0),
@@ -142,7 +142,7 @@ impl RaftTransport {
 
     fn queue(&self, store_id: StoreId) -> Arc<Queue> {
         let open = || {
-            let queue = Arc::new(Queue::new(self.shared.room.clone()));
+            let queue = Arc::new(Queue::new(self.shared.space.clone()));
             let task = ConnectionTask::new(self.shared.clone(), store_id, queue.clone());
             (queue, self.runtime.spawn(task.run()).abort_handle())
         };

@@ -4,7 +4,7 @@
 //! | free space | action |
 //! | --- | --- |
 //! | below 1.5 times `storage.disk-free-min` | *short*: log a warning |
-//! | below `storage.disk-free-min` | *full*: reject new data ([`crate::storage::room`]), reclaim deleted data at once |
+//! | below `storage.disk-free-min` | *full*: reject new data ([`crate::storage::disk_space`]), reclaim deleted data at once |
 //! | below half the reserve | release the reserve |
 //! | almost none | *exhausted*: reject all client writes until space is freed |
 //!
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use skerry_proto::metapb::DiskRoom;
+use skerry_proto::metapb::DiskUsage;
 use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
@@ -31,7 +31,7 @@ use slog::{Logger, error, info, warn};
 use tokio::task::{JoinHandle, spawn_blocking};
 
 use crate::config::StorageConfig;
-use crate::storage::Room;
+use crate::storage::DiskSpace;
 
 /// The check interval for a disk that could fill up soon.
 const SOON: Duration = Duration::from_millis(100);
@@ -82,31 +82,31 @@ impl Limits {
         }
     }
 
-    /// The threshold of [`DiskRoom::Short`].
+    /// The threshold of [`DiskUsage::Short`].
     fn short(self) -> u64 {
         self.free_min + self.free_min / 2
     }
 
-    /// The threshold of [`DiskRoom::Exhausted`]: the store itself needs the remaining space.
+    /// The threshold of [`DiskUsage::Exhausted`]: the store itself needs the remaining space.
     fn exhausted(self) -> u64 {
         (self.reserve / 4).max(self.free_min / 16)
     }
 
     /// Returns the new state, given the `free` bytes, the bytes `held` in the reserve and the previous state.
-    fn classify(self, free: u64, held: u64, before: DiskRoom) -> DiskRoom {
+    fn classify(self, free: u64, held: u64, before: DiskUsage) -> DiskUsage {
         if self.free_min == 0 {
-            return DiskRoom::Enough;
+            return DiskUsage::Enough;
         }
         let spare = free.saturating_sub(self.reserve.saturating_sub(held));
         let states = [
-            (DiskRoom::Exhausted, free, self.exhausted()),
-            (DiskRoom::Full, spare, self.free_min),
-            (DiskRoom::Short, spare, self.short()),
+            (DiskUsage::Exhausted, free, self.exhausted()),
+            (DiskUsage::Full, spare, self.free_min),
+            (DiskUsage::Short, spare, self.short()),
         ];
-        let is_in = |(state, free, limit): &(DiskRoom, u64, u64)| {
+        let is_in = |(state, free, limit): &(DiskUsage, u64, u64)| {
             *free < limit + if before >= *state { limit / 8 } else { 0 }
         };
-        states.into_iter().find(is_in).map_or(DiskRoom::Enough, |(state, ..)| state)
+        states.into_iter().find(is_in).map_or(DiskUsage::Enough, |(state, ..)| state)
     }
 }
 
@@ -118,11 +118,11 @@ pub(super) struct Clearable {
 
 impl Clearable {
     /// Compacts garbage until `stop`. A running step holds the engine, so it is finished first.
-    async fn compact(&self, room: &Room, stop: impl Future<Output = ()>, logger: &Logger) {
+    async fn compact(&self, space: &DiskSpace, stop: impl Future<Output = ()>, logger: &Logger) {
         let (mut stop, mut pause, mut debt) = (pin!(stop), LATER, Duration::ZERO);
         while tokio::time::timeout(pause, &mut stop).await.is_err() {
             let (engine, began) = (Arc::clone(&self.engine), SystemClock.monotonic());
-            let is_full = room.own() >= DiskRoom::Full;
+            let is_full = space.own() >= DiskUsage::Full;
             let step = move || {
                 engine
                     .compact_garbage()
@@ -152,7 +152,7 @@ impl Clearable {
         match purged.and_then(|_| self.engine.reclaim()) {
             Ok(any) => any,
             Err(error) => {
-                warn!(logger, "no room could be made on the disk"; "reason" => %error);
+                warn!(logger, "no space could be made on the disk"; "reason" => %error);
                 false
             }
         }
@@ -189,7 +189,7 @@ pub(super) struct DiskMonitor {
     directory: PathBuf,
     limits: Limits,
     reserve: Reserve,
-    state: DiskRoom,
+    state: DiskUsage,
     logger: Logger,
 }
 
@@ -197,26 +197,26 @@ impl DiskMonitor {
     /// Creates a monitor for the disk that holds `directory`.
     pub(super) fn new(directory: &Path, limits: Limits, logger: Logger) -> DiskMonitor {
         let (directory, reserve) = (directory.to_path_buf(), Reserve::of(directory));
-        DiskMonitor { directory, limits, reserve, state: DiskRoom::Enough, logger }
+        DiskMonitor { directory, limits, reserve, state: DiskUsage::Enough, logger }
     }
 
-    /// Monitors a store's disk until `stop`, publishing the state to `room`.
+    /// Monitors a store's disk until `stop`, publishing the state to `disk_space`.
     pub(super) async fn run_store(
         self,
-        room: Arc<Room>,
+        space: Arc<DiskSpace>,
         clearable: Clearable,
         stop: impl Future<Output = ()>,
     ) {
         let (clearable, stop, logger) = (Arc::new(clearable), stop.shared(), self.logger.clone());
         tokio::join!(
-            clearable.compact(&room, stop.clone(), &logger),
-            self.watch(room.clone(), clearable.clone(), stop)
+            clearable.compact(&space, stop.clone(), &logger),
+            self.watch(space.clone(), clearable.clone(), stop)
         );
     }
 
     async fn watch(
         mut self,
-        room: Arc<Room>,
+        space: Arc<DiskSpace>,
         clearable: Arc<Clearable>,
         stop: impl Future<Output = ()>,
     ) {
@@ -224,11 +224,11 @@ impl DiskMonitor {
         let (mut step, mut pace): (Option<JoinHandle<bool>>, _) = (None, Pace::default());
         loop {
             let pause = self.check().await;
-            room.set_own(self.state);
+            space.set_own(self.state);
             if let Some(ended) = step.take_if(|step| step.is_finished()) {
                 pace.ended(ended.await.unwrap_or(false));
             }
-            let may_clear = self.state >= DiskRoom::Full && step.is_none();
+            let may_clear = self.state >= DiskUsage::Full && step.is_none();
             if let Some(number) = pace.next(may_clear) {
                 let (clearable, logger) = (Arc::clone(&clearable), self.logger.clone());
                 step = Some(spawn_blocking(move || clearable.clear(number, &logger)));
@@ -260,8 +260,8 @@ impl DiskMonitor {
         self.enter(limits.classify(free, held, self.state), free);
         let wanted = if free < held / 2 { 0 } else { limits.reserve };
         // Creating the reserve must not make the disk look nearly full to the scheduler.
-        let has_room = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
-        if held != wanted && (wanted == 0 || has_room) {
+        let has_space = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
+        if held != wanted && (wanted == 0 || has_space) {
             self.hold(wanted).await;
         }
         let is_close = free < 4 * limits.free_min.max(limits.reserve);
@@ -289,19 +289,19 @@ impl DiskMonitor {
         }
     }
 
-    fn enter(&mut self, state: DiskRoom, free: u64) {
+    fn enter(&mut self, state: DiskUsage, free: u64) {
         if std::mem::replace(&mut self.state, state) == state {
             return;
         }
         let (logger, free) = (&self.logger, free >> 20);
         match state {
-            DiskRoom::Enough => info!(logger, "the disk has room again"; "free_MiB" => free),
-            DiskRoom::Short => warn!(logger, "room on the disk is short"; "free_MiB" => free),
-            DiskRoom::Full => {
+            DiskUsage::Enough => info!(logger, "the disk has space again"; "free_MiB" => free),
+            DiskUsage::Short => warn!(logger, "disk space is short"; "free_MiB" => free),
+            DiskUsage::Full => {
                 warn!(logger, "the disk is nearly full: a store takes deletes only";
                     "free_MiB" => free);
             }
-            DiskRoom::Exhausted => {
+            DiskUsage::Exhausted => {
                 error!(logger, "the disk is full: a store takes no writes";
                     "free_MiB" => free);
             }
@@ -325,7 +325,7 @@ mod tests {
     #[test]
     fn a_disk_that_fills_up_and_is_emptied_goes_through_all_states() {
         let limits = Limits { free_min: 800, reserve: 160 };
-        let mut state = DiskRoom::Enough;
+        let mut state = DiskUsage::Enough;
         let mut seen = Vec::new();
         // The reserve is released at 79 and restored at the end.
         let looks = [
@@ -349,7 +349,7 @@ mod tests {
             state = limits.classify(free, held, state);
             seen.push(state);
         }
-        use DiskRoom::{Enough, Exhausted, Full, Short};
+        use DiskUsage::{Enough, Exhausted, Full, Short};
         let expected = [
             Enough, Short, Short, Full, Full, Full, Full, Exhausted, Exhausted, Full, Full, Short,
             Short, Enough, Enough,
@@ -371,12 +371,12 @@ mod tests {
     #[test]
     fn without_a_limit_nothing_is_refused() {
         let limits = Limits { free_min: 0, reserve: 160 };
-        assert_eq!(limits.classify(0, 0, DiskRoom::Enough), DiskRoom::Enough);
+        assert_eq!(limits.classify(0, 0, DiskUsage::Enough), DiskUsage::Enough);
     }
 
     /// Without a reserve, a store on a full disk can neither delete nor start.
     #[tokio::test]
-    async fn a_reserve_is_made_where_there_is_room_and_given_back_when_the_disk_is_nearly_full() {
+    async fn a_reserve_is_made_where_there_is_space_and_given_back_when_the_disk_is_nearly_full() {
         let directory = tempfile::tempdir().expect("a temporary directory can be made");
         let (limits, logger) = (
             Limits { free_min: 1 << 20, reserve: 1 << 20 },
@@ -384,7 +384,7 @@ mod tests {
         );
         let mut monitor = DiskMonitor::new(directory.path(), limits, logger);
         monitor.check().await;
-        assert_eq!((monitor.reserve.held(), monitor.state), (1 << 20, DiskRoom::Enough));
+        assert_eq!((monitor.reserve.held(), monitor.state), (1 << 20, DiskUsage::Enough));
         // A huge sparse reserve file makes the free space look small.
         let free = Disk::of(directory.path()).expect("a disk").free;
         let reserve = std::fs::File::create(directory.path().join("reserve")).expect("a file");
@@ -392,6 +392,6 @@ mod tests {
         monitor.check().await;
         assert_eq!(monitor.reserve.held(), 0);
         monitor.check().await;
-        assert_eq!(monitor.reserve.held(), 1 << 20, "there is room again");
+        assert_eq!(monitor.reserve.held(), 1 << 20, "there is space again");
     }
 }

@@ -59,8 +59,8 @@ pub fn use_small_pages() {
 
 /// Returns the engine's open file limit, given the process limit `allowed` and the configured limit `wanted`.
 pub fn engine_files(allowed: u64, wanted: u32) -> u32 {
-    let room = allowed.saturating_sub(RESERVED_FILES).max(ENGINE_FILES_MIN);
-    wanted.min(u32::try_from(room).unwrap_or(u32::MAX))
+    let space = allowed.saturating_sub(RESERVED_FILES).max(ENGINE_FILES_MIN);
+    wanted.min(u32::try_from(space).unwrap_or(u32::MAX))
 }
 
 #[cfg(test)]

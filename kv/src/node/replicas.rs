@@ -27,13 +27,13 @@ use crate::net::inlet::RaftInlet;
 use crate::net::reporter::{ReportTo, Reporter, ReporterSettings};
 use crate::net::resolver::Resolver;
 use crate::net::transport::RaftTransport;
-use crate::storage::{ReplicatedStorage, Room};
+use crate::storage::{ReplicatedStorage, DiskSpace};
 
 /// A running raftstore and the components around it.
 pub(super) struct Replicas {
     running: RunningStore,
     pub(super) storage: Arc<ReplicatedStorage>,
-    pub(super) room: Arc<Room>,
+    pub(super) space: Arc<DiskSpace>,
     pub(super) reporter: Arc<Reporter>,
     pub(super) inlet: RaftInlet,
     pub(super) transport: Arc<RaftTransport>,
@@ -77,14 +77,14 @@ impl Replicas {
             logger: logger.clone(),
         })?;
         let own = (store_id, config.server.advertised());
-        let room = Room::new(store_id);
+        let space = DiskSpace::new(store_id);
         let dialer = scheduler.dialer().clone();
         let transport = RaftTransport::new(
             cluster_id,
             own,
             resolver.clone(),
             dialer,
-            room.clone(),
+            space.clone(),
             logger.clone(),
         );
         let (reporter, heartbeats) = Reporter::new(scheduler.clone(), settings, logger.clone());
@@ -94,13 +94,13 @@ impl Replicas {
         transport.serve(&handle);
         reporter.serve(&handle);
         let permits = config.storage.write_permits();
-        let storage = ReplicatedStorage::new(store_id, handle.clone(), permits, room.clone());
-        let (known, logger) = (room.clone(), logger.clone());
+        let storage = ReplicatedStorage::new(store_id, handle.clone(), permits, space.clone());
+        let (known, logger) = (space.clone(), logger.clone());
         let inlet = RaftInlet::new(cluster_id, store_id, handle, resolver, known, stopping, logger);
         let replicas = Replicas {
             running,
             storage,
-            room,
+            space,
             reporter,
             inlet,
             transport,
@@ -208,7 +208,7 @@ const UNSENT: &str = "Outgoing raft messages dropped because a queue was full or
 const REFUSED: &str = "Raft messages that were malformed, asked for a vote right after a start, or found the disk too far behind.";
 const SCANS: &str = "Regions that were scanned to find split keys.";
 const SAMPLES: &str = "Large regions that were sampled to find split keys.";
-const DROPPED: &str = "Raft messages that found no room here; their senders repeat them.";
+const DROPPED: &str = "Raft messages that found no space here; their senders repeat them.";
 const ASLEEP: &str = "Replicas that hibernate, because nothing happens in their regions.";
 const ELECTIONS: &str = "How often a replica here became leader, also by a split or a transfer.";
 const CACHED: &str = "Log entries in memory, of all replicas.";

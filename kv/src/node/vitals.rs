@@ -26,7 +26,7 @@ use crate::metrics::{self, Metrics, Reading};
 use crate::net::heartbeats::Vitals;
 use crate::net::reporter::Reporter;
 use crate::slow_score::slow_score;
-use crate::storage::{ApiVersion, Room, Storage};
+use crate::storage::{ApiVersion, DiskSpace, Storage};
 use crate::txn::TxnStore;
 
 /// Lists the schedulers that a store has learned of, so that it can start while the configured ones are down.
@@ -39,7 +39,7 @@ pub(super) struct StoreVitals {
     txn: Arc<TxnStore>,
     metrics: Arc<Metrics>,
     storage: Arc<dyn Storage>,
-    room: Arc<Room>,
+    space: Arc<DiskSpace>,
     reporter: Arc<Reporter>,
     sources: ReportSources,
     config: ServerConfig,
@@ -65,7 +65,7 @@ impl StoreVitals {
             txn,
             metrics,
             storage: replicas.storage.clone(),
-            room: replicas.room.clone(),
+            space: replicas.space.clone(),
             reporter: replicas.reporter.clone(),
             sources: replicas.sources.clone(),
             config: config.server.clone(),
@@ -204,7 +204,7 @@ impl StoreVitals {
                 "capacity": stats.capacity,
                 "available": stats.available,
                 "used": stats.used_size,
-                "room": stats.disk_room().as_str_name().to_lowercase(),
+                "space": stats.disk_usage().as_str_name().to_lowercase(),
             },
             "engine": engine,
             "resident_bytes": metrics::resident_bytes(),
@@ -233,7 +233,7 @@ impl StoreVitals {
             start_time: u32::try_from(metrics::start_time_seconds()).unwrap_or(u32::MAX),
             capacity: disk.capacity,
             available: disk.free,
-            disk_room: self.room.own().into(),
+            disk_usage: self.space.own().into(),
             used_size,
             used_memory: metrics::resident_bytes().unwrap_or(0),
             region_count: count(regions.len()),
@@ -305,7 +305,7 @@ impl StoreVitals {
         for histogram in [&latencies.log_sync, &latencies.commit, &latencies.apply] {
             self.metrics.register(histogram.clone());
         }
-        let (engine, txn, room) = (self.engine.clone(), self.txn.clone(), self.room.clone());
+        let (engine, txn, space) = (self.engine.clone(), self.txn.clone(), self.space.clone());
         let (store_id, directory) = (self.identity.store_id.get(), self.directory.clone());
         let of_raft = replicas.source();
         self.metrics.add_source(Box::new(move || {
@@ -315,7 +315,7 @@ impl StoreVitals {
                 Reading::new("skerry_lock_waiters", "Requests that wait for a lock now.", waiters),
             ];
             readings.extend(of_raft());
-            readings.extend(of_disk(&directory, &room));
+            readings.extend(of_disk(&directory, &space));
             // Skip errors: a broken engine also fails its writes, which terminates the process.
             if let Ok(statistics) = engine.statistics() {
                 readings.extend(of_engine(&statistics));
@@ -325,9 +325,9 @@ impl StoreVitals {
     }
 }
 
-fn of_disk(directory: &Path, room: &Room) -> Vec<Reading> {
+fn of_disk(directory: &Path, space: &DiskSpace) -> Vec<Reading> {
     let Disk { capacity, free } = Disk::of(directory).unwrap_or_default();
-    let state = i32::from(room.own()).unsigned_abs().into();
+    let state = i32::from(space.own()).unsigned_abs().into();
     vec![
         Reading::new("skerry_disk_capacity_bytes", "Size of the data disk.", capacity),
         Reading::new("skerry_disk_free_bytes", "Free space on the data disk.", free),
@@ -336,16 +336,16 @@ fn of_disk(directory: &Path, room: &Room) -> Vec<Reading> {
             "Reserved space, which is released when the disk is full.",
             Reserve::of(directory).held(),
         ),
-        Reading::new("skerry_disk_room", DISK_ROOM, state),
+        Reading::new("skerry_disk_space_state", DISK_SPACE_STATE, state),
         Reading::new(
-            "skerry_storage_refused_for_room_total",
+            "skerry_storage_disk_full_refusals_total",
             "Writes that were refused because this disk, or that of another replica, is full.",
-            room.refused(),
+            space.refused(),
         ),
     ]
 }
 
-const DISK_ROOM: &str =
+const DISK_SPACE_STATE: &str =
     "0 enough, 1 short, 2 full: nothing is added, 3 exhausted: nothing is written for clients.";
 
 fn of_engine(statistics: &Statistics) -> Vec<Reading> {
@@ -409,7 +409,7 @@ fn of_engine(statistics: &Statistics) -> Vec<Reading> {
 
 #[cfg(test)]
 mod tests {
-    use skerry_proto::metapb::DiskRoom;
+    use skerry_proto::metapb::DiskUsage;
     use skerry_proto::types::StoreId;
     use skerry_raftstore::store::bootstrap::bootstrap;
     use tonic::transport::Endpoint;
@@ -461,10 +461,10 @@ mod tests {
             &directory,
         );
 
-        replicas.room.set_own(DiskRoom::Full);
+        replicas.space.set_own(DiskUsage::Full);
         let stats = vitals.store_stats();
         assert_eq!((stats.store_id, stats.region_count, stats.slow_score), (1, 2, 1));
-        assert_eq!(stats.disk_room(), DiskRoom::Full);
+        assert_eq!(stats.disk_usage(), DiskUsage::Full);
         let disk = Disk::of(home.path()).expect("a disk");
         assert!(stats.capacity.abs_diff(disk.capacity) < disk.capacity / 10);
         assert!((1..stats.capacity).contains(&stats.available), "{stats:?}");

@@ -581,10 +581,10 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
         let swap = CompareAndSwap { key: "a".into(), expected, swap };
         block_on(world.raw.compare_and_swap(&context, "", swap, world.permit()))
     };
-    put("a").expect("there is room");
-    put("b").expect("there is room");
-    let room = &world.storage.room;
-    room.set_own(metapb::DiskRoom::Full);
+    put("a").expect("there is space");
+    put("b").expect("there is space");
+    let space = &world.storage.space;
+    space.set_own(metapb::DiskUsage::Full);
     let refused = put("c").expect_err("there is none");
     let WireError::Region(wire) = refused.into_wire() else {
         panic!("clients repeat region errors")
@@ -600,8 +600,8 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
     };
     delete("b").expect("that frees space");
     assert_eq!(block_on(world.raw.get(&context, "", b"b")).expect("a read"), None);
-    room.set_own(metapb::DiskRoom::Exhausted);
+    space.set_own(metapb::DiskUsage::Exhausted);
     assert!(matches!(delete("b"), Err(crate::Error::DiskFull { .. })));
-    room.set_own(metapb::DiskRoom::Short);
-    put("c").expect("there is room again");
+    space.set_own(metapb::DiskUsage::Short);
+    put("c").expect("there is space again");
 }

@@ -39,7 +39,7 @@ pub(super) async fn run<F: Future>(
         let Some((bytes, end)) = account.shortfall() else { return (response, account.close()) };
         let (held, patience) = (account.close(), end.saturating_sub(SystemClock.monotonic()));
         let nothing = held.nothing(held.tenant());
-        // Boxed, so that the futures of all requests need no room for this rare step.
+        // Boxed, so that the futures of all requests need no space for this rare step.
         let (response, wait) =
             (Box::new(response), Box::pin(tokio::time::timeout(patience, held.resized(bytes))));
         match wait.await {

@@ -151,14 +151,14 @@ mod tests {
         let (words, outgoing) = mpsc::channel(9);
         let mut answers =
             client.detect(ReceiverStream::new(outgoing)).await.expect("it is").into_inner();
-        words.try_send(wait(1, 2)).expect("there is room");
-        words.try_send(wait(2, 1)).expect("there is room");
+        words.try_send(wait(1, 2)).expect("there is space");
+        words.try_send(wait(2, 1)).expect("there is space");
         let cycle = answers.message().await.expect("it is open").expect("a cycle");
         assert_eq!(cycle.entry.map(|entry| entry.txn), Some(2));
         assert_eq!(known().await.expect("it is the detector"), 1);
 
         leads.store(false, Ordering::Relaxed);
-        words.try_send(wait(3, 4)).expect("there is room");
+        words.try_send(wait(3, 4)).expect("there is space");
         let refused = answers.message().await.expect_err("it cannot know");
         assert_eq!(refused.code(), Code::FailedPrecondition);
         let again = client.detect(tokio_stream::empty()).await.expect_err("it is not");

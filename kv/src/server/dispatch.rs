@@ -177,7 +177,7 @@ impl Dispatch {
     async fn route(&self, peer: &Peer, head: &Parts, body: Body) -> Response<Body> {
         let mut request = Request::from_parts(head.clone(), body);
         request.extensions_mut().insert(peer.clone());
-        // Boxed, so that the task of a hot call needs no room for it.
+        // Boxed, so that the task of a hot call needs no space for it.
         let Ok(response) = Box::pin(self.router.clone().oneshot(request)).await;
         response
     }

@@ -36,7 +36,7 @@ impl Encoding {
     pub(super) fn encode(self, message: &impl Message) -> Bytes {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + message.encoded_len());
         bytes.resize(HEADER_BYTES, 0);
-        message.encode(&mut bytes).expect("a vector has room");
+        message.encode(&mut bytes).expect("a vector has space");
         self.finish(bytes)
     }
 
@@ -46,7 +46,7 @@ impl Encoding {
             bytes = packer
                 .write_all(&bytes[HEADER_BYTES..])
                 .and_then(|()| packer.finish())
-                .expect("a vector has room");
+                .expect("a vector has space");
         }
         let length = u32::try_from(bytes.len() - HEADER_BYTES)
             .expect("storage.reply-size-max is at most 1 GiB");

@@ -7,7 +7,7 @@
 //!
 //! 1. The server waits for a [`Permit`] from [`Storage::permits`]. It returns `ServerIsBusy` only when the request's
 //!    deadline passes.
-//! 2. A write that adds data is rejected while a disk that would store it is nearly full ([`room`]), or its
+//! 2. A write that adds data is rejected while a disk that would store it is nearly full ([`disk_space`]), or its
 //!    tenant is over its quota ([`quotas`]).
 //! 3. The request carries the client's information about the region ([`RequestContext`]). The storage checks store,
 //!    region, peer, epoch and term, in that order, and then that every key is in the region. Each error is specific, so
@@ -55,7 +55,7 @@ pub mod permits;
 pub mod quotas;
 pub mod read_pool;
 pub mod replicated;
-pub mod room;
+pub mod disk_space;
 pub mod stages;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -67,7 +67,7 @@ pub use permits::{Permit, Permits};
 pub use quotas::Quotas;
 pub use read_pool::ReadPool;
 pub use replicated::ReplicatedStorage;
-pub use room::Room;
+pub use disk_space::DiskSpace;
 pub use skerry_raftstore::message::{RegionView, RequestContext};
 pub use stages::Submitted;
 

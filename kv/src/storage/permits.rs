@@ -70,7 +70,7 @@ impl Permits {
     }
 
     fn with(commands_max: usize, bytes_max: usize, large: Option<Arc<Permits>>) -> Arc<Permits> {
-        assert!(commands_max > 0 && bytes_max > 0, "a store without room would wait for ever");
+        assert!(commands_max > 0 && bytes_max > 0, "a store without capacity would wait for ever");
         let state = State {
             commands_free: commands_max,
             bytes_free: bytes_max,
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn a_small_request_does_not_overtake_a_large_one() {
         let permits = Permits::new(10, 100);
-        let held = poll(pin!(permits.acquire(60))).expect("there is room");
+        let held = poll(pin!(permits.acquire(60))).expect("there is capacity");
         let mut large = pin!(permits.acquire(80));
         let mut small = pin!(permits.acquire(1));
         assert!(poll(large.as_mut()).is_none());
@@ -316,7 +316,7 @@ mod tests {
     #[test]
     fn a_tenant_does_not_wait_for_the_backlog_of_another() {
         let permits = Permits::new(10, 100);
-        let _held = poll(pin!(permits.acquire(60))).expect("there is room");
+        let _held = poll(pin!(permits.acquire(60))).expect("there is capacity");
         let mut large = pin!(permits.acquire(80));
         assert!(account::as_tenant(1, 0, || poll(large.as_mut())).is_none());
         let small = || account::as_tenant(2, 0, || poll(pin!(permits.acquire(1))));
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn more_than_all_takes_all() {
         let permits = Permits::new(10, 100);
-        let held = poll(pin!(permits.acquire(1))).expect("there is room");
+        let held = poll(pin!(permits.acquire(1))).expect("there is capacity");
         let mut huge = pin!(permits.acquire(1_000_000));
         assert!(poll(huge.as_mut()).is_none());
         drop(held);
@@ -342,9 +342,9 @@ mod tests {
     }
 
     #[test]
-    fn a_waiter_that_gives_up_blocks_no_other_and_loses_no_room() {
+    fn a_waiter_that_gives_up_blocks_no_other_and_loses_no_capacity() {
         let permits = Permits::new(1, 100);
-        let held = poll(pin!(permits.acquire(1))).expect("there is room");
+        let held = poll(pin!(permits.acquire(1))).expect("there is capacity");
         {
             let mut impatient = pin!(permits.acquire(1));
             assert!(poll(impatient.as_mut()).is_none());
@@ -363,7 +363,7 @@ mod tests {
     #[test]
     fn a_large_request_that_gives_up_lets_the_small_ones_behind_it_go() {
         let permits = Permits::new(10, 100);
-        let _held = poll(pin!(permits.acquire(60))).expect("there is room");
+        let _held = poll(pin!(permits.acquire(60))).expect("there is capacity");
         let mut large = Box::pin(permits.acquire(80));
         let mut small = pin!(permits.acquire(1));
         assert!(poll(large.as_mut()).is_none() && poll(small.as_mut()).is_none());
@@ -372,22 +372,22 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_that_waits_for_something_else_releases_its_room_and_stays_watched() {
+    fn a_holder_that_waits_for_something_else_releases_its_capacity_and_stays_watched() {
         let permits = Permits::new(1, 10);
         let submitted = Submitted::default();
         let permit =
-            poll(pin!(permits.acquire(10))).expect("there is room").notify_on_submit(&submitted);
+            poll(pin!(permits.acquire(10))).expect("there is capacity").notify_on_submit(&submitted);
         let (permit, ()) = poll(pin!(permit.release_while(async {}))).expect("it has come already");
-        assert!(poll(pin!(permits.acquire(1))).is_none(), "the room was not given up for that");
+        assert!(poll(pin!(permits.acquire(1))).is_none(), "the capacity was not given up for that");
 
         let (news, receiver) = oneshot::channel();
         let mut aside = pin!(permit.release_while(receiver));
         assert!(poll(aside.as_mut()).is_none());
-        let other = poll(pin!(permits.acquire(1))).expect("there is room meanwhile");
+        let other = poll(pin!(permits.acquire(1))).expect("there is capacity meanwhile");
         news.send("news").expect("the receiver is waiting");
-        assert!(poll(aside.as_mut()).is_none(), "now it waits for its room");
+        assert!(poll(aside.as_mut()).is_none(), "now it waits for its capacity");
         drop(other);
-        let (permit, received) = poll(aside.as_mut()).expect("there is room again");
+        let (permit, received) = poll(aside.as_mut()).expect("there is capacity again");
         assert_eq!(received, Ok("news"));
         assert!(poll(pin!(permits.acquire(1))).is_none(), "as much as before");
 
@@ -400,7 +400,7 @@ mod tests {
     fn what_is_kept_goes_with_the_permit() {
         let permits = Permits::new(1, 1);
         let (first, second) = (Arc::new(()), Arc::new(()));
-        let permit = poll(pin!(permits.acquire(1))).expect("there is room");
+        let permit = poll(pin!(permits.acquire(1))).expect("there is capacity");
         let permit = permit.holding(first.clone()).holding(second.clone());
         assert_eq!((Arc::strong_count(&first), Arc::strong_count(&second)), (2, 2));
         drop(permit);

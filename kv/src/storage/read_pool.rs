@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn reads_for_which_there_is_no_room_wait_outside() {
+    fn reads_for_which_there_is_no_capacity_wait_outside() {
         let pool = ReadPool::start(0, 1);
         let log = Arc::new(Mutex::new(Vec::new()));
         let story = |name| Story { name, slices: 1, log: log.clone() };
@@ -359,7 +359,7 @@ mod tests {
         assert!(other.as_mut().poll(&mut context).is_pending());
         assert!(pool.turn() && !pool.turn(), "each holds a view, and space that it keeps");
         assert!(other.as_mut().poll(&mut context).is_pending());
-        assert!(pool.turn(), "now there is room");
+        assert!(pool.turn(), "now there is capacity");
         assert!(matches!(other.as_mut().poll(&mut context), Poll::Ready(Ok("other"))));
     }
 

@@ -22,7 +22,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_proto::metapb::{self, DiskRoom};
+use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::changes::ChangeLog;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
@@ -32,7 +32,7 @@ use skerry_raftstore::reply::{Outcome, Replies};
 use skerry_raftstore::store::threads::StoreHandle;
 
 use super::permits::{Permit, Permits};
-use super::room::Room;
+use super::disk_space::DiskSpace;
 use super::{Answer, RegionView, RequestContext, Storage, check_store};
 use crate::error::{Error, Result};
 
@@ -42,7 +42,7 @@ pub struct ReplicatedStorage {
     store: StoreHandle,
     reader: LocalReader,
     permits: Arc<Permits>,
-    room: Arc<Room>,
+    space: Arc<DiskSpace>,
     replies: Arc<Replies>,
 }
 
@@ -52,10 +52,10 @@ impl ReplicatedStorage {
         store_id: StoreId,
         store: StoreHandle,
         permits: Arc<Permits>,
-        room: Arc<Room>,
+        space: Arc<DiskSpace>,
     ) -> Arc<ReplicatedStorage> {
         let (reader, replies) = (store.reader(), Replies::new());
-        Arc::new(ReplicatedStorage { store_id, store, reader, permits, room, replies })
+        Arc::new(ReplicatedStorage { store_id, store, reader, permits, space, replies })
     }
 
     /// How many answers were dropped; 0 in a healthy store.
@@ -81,7 +81,7 @@ impl Storage for ReplicatedStorage {
 
     fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
         check_store(context, self.store_id)?;
-        self.room.admit(DiskRoom::Full, || self.reader.region(context.region_id))
+        self.space.admit(DiskUsage::Full, || self.reader.region(context.region_id))
     }
 
     fn try_get(
@@ -133,11 +133,11 @@ impl Storage for ReplicatedStorage {
         batch: WriteBatch,
         permit: Permit,
     ) -> Answer<()> {
-        assert!(permit.is_of(&self.permits), "a permit of another storage is no room here");
+        assert!(permit.is_of(&self.permits), "a permit of another storage is no space here");
         permit.mark_submitted();
         let region = || self.reader.region(context.region_id);
         let admitted = check_store(context, self.store_id)
-            .and_then(|()| self.room.admit(DiskRoom::Exhausted, region));
+            .and_then(|()| self.space.admit(DiskUsage::Exhausted, region));
         if let Err(error) = admitted {
             return Answer::ready(Err(error));
         }

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crossbeam_channel::{Receiver, Sender};
-use skerry_proto::metapb::DiskRoom;
+use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::{StoreId, Term};
 use skerry_raftstore::engine::{Durability, Engine, Operation};
 use skerry_raftstore::extent::FlowTally;
@@ -33,7 +33,7 @@ pub(crate) struct LocalStorage {
     engine: Arc<dyn Engine>,
     regions: Vec<Arc<metapb::Region>>,
     permits: Arc<Permits>,
-    pub(crate) room: Arc<Room>,
+    pub(crate) space: Arc<DiskSpace>,
     written: Arc<AtomicU64>,
     reads: Arc<FlowTally>,
     /// `None` if writes happen at once.
@@ -63,13 +63,13 @@ impl Writer {
 impl LocalStorage {
     /// Creates a storage that writes at once. Each region has one peer, all on the same store.
     pub(crate) fn new(engine: Arc<dyn Engine>, regions: Vec<metapb::Region>) -> LocalStorage {
-        let room = Room::new(regions[0].peers[0].store());
+        let space = DiskSpace::new(regions[0].peers[0].store());
         let regions = regions.into_iter().map(Arc::new).collect();
         LocalStorage {
             engine,
             regions,
             permits: Permits::new(4_096, 64 << 20),
-            room,
+            space,
             written: Arc::default(),
             reads: Arc::default(),
             queue: None,
@@ -114,7 +114,7 @@ impl LocalStorage {
 
     fn check_write(&self, context: &RequestContext, batch: &WriteBatch) -> Result<()> {
         let region = self.region(context)?;
-        self.room.admit(DiskRoom::Exhausted, || Some(region.clone()))?;
+        self.space.admit(DiskUsage::Exhausted, || Some(region.clone()))?;
         for operation in batch.operations() {
             match operation {
                 Operation::Put(_, key, _) | Operation::Delete(_, key) => check_key(region, key)?,
@@ -141,7 +141,7 @@ impl Storage for LocalStorage {
     }
 
     fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
-        self.room.admit(DiskRoom::Full, || self.region(context).ok().cloned())
+        self.space.admit(DiskUsage::Full, || self.region(context).ok().cloned())
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {

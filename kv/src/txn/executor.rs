@@ -24,7 +24,7 @@
 //!    * A command that may lock must have started above the safe point. It gets an [`Admission`] for that.
 //!    * A command that may choose a commit timestamp needs a `max_ts` that covers the reads served by earlier leaders
 //!      ([`super::timestamps::freshness`]).
-//!    * New values are rejected while a disk is nearly full ([`crate::storage::room`]).
+//!    * New values are rejected while a disk is nearly full ([`crate::storage::disk_space`]).
 //! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
 //!    published locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
 //!    requests that wait for the keys it has released, and return the answer.

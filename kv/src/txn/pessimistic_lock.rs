@@ -79,10 +79,10 @@ impl LockMode {
 
     /// Whether a request may hold `key` beside the `others`.
     fn joins(&self, key: &Key, others: &[Lock]) -> bool {
-        let has_room = others.iter().all(|lock| lock.is_shared)
+        let has_capacity = others.iter().all(|lock| lock.is_shared)
             && others.len() < HOLDERS_MAX
             && others.iter().map(Lock::key_bytes).sum::<usize>() < Lock::BYTES_MAX;
-        matches!(self, LockMode::Shared { queued } if has_room && !queued.contains(key))
+        matches!(self, LockMode::Shared { queued } if has_capacity && !queued.contains(key))
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::{ByteSize, RaftEngineConfig, RocksConfig};
 
-/// The smallest disk that has room for the defaults.
+/// The smallest disk that has space for the defaults.
 const ORDINARY: u64 = 4 << 30;
 
 /// Caps `size` at the larger of `part` and `least`.

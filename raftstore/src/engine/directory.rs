@@ -138,7 +138,7 @@ impl DataDirectory {
     pub fn open(path: &Path, purpose: Purpose) -> Result<DataDirectory> {
         create(path)?;
         let lock = lock(path)?;
-        make_room(path)?;
+        make_space(path)?;
         let file = path.join(MANIFEST);
         let manifest = match fs::read(&file) {
             Ok(bytes) => Manifest::decode(&bytes, &file)?,
@@ -285,7 +285,7 @@ fn create(path: &Path) -> Result<()> {
 }
 
 /// Releases the reserve if it exceeds the free space, because engines write while opening.
-fn make_room(path: &Path) -> Result<()> {
+fn make_space(path: &Path) -> Result<()> {
     let reserve = Reserve::of(path);
     let made = Disk::of(path).and_then(|disk| match disk.free < reserve.held() {
         true => reserve.give_back(),

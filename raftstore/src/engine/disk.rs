@@ -134,7 +134,7 @@ mod tests {
         assert_eq!(reserve.held(), 0);
         reserve.give_back().expect("there is nothing to give back");
         for bytes in [3 << 20, 1 << 20] {
-            reserve.make(bytes).expect("there is room");
+            reserve.make(bytes).expect("there is space");
             assert_eq!(reserve.held(), bytes);
             assert!(blocks(&directory.path().join(RESERVE)) >= bytes);
         }
@@ -147,14 +147,14 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("noise");
         let bytes = (1 << 20) + 5;
-        write_noise(&mut File::create(&path).expect("a file"), bytes).expect("there is room");
+        write_noise(&mut File::create(&path).expect("a file"), bytes).expect("there is space");
         let found = fs::read(&path).expect("it reads");
         assert_eq!(found.len() as u64, bytes);
         assert_ne!(found[..4096], found[4096..8192]);
     }
 
     #[test]
-    fn a_reserve_for_which_there_is_no_room_takes_none() {
+    fn a_reserve_for_which_there_is_no_space_takes_none() {
         let directory = tempfile::tempdir().expect("a directory");
         let too_much = Disk::of(directory.path()).expect("a disk").capacity * 2;
         let refused =

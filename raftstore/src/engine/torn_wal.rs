@@ -68,7 +68,7 @@ fn hole_in(bytes: &[u8]) -> Option<usize> {
     let mut position = 0;
     while position < bytes.len() {
         let block_end = (position / BLOCK + 1) * BLOCK;
-        // Too little room for a record: the writer fills it with zeros.
+        // Too little space for a record: the writer fills it with zeros.
         if block_end - position < HEADER {
             position = block_end;
             continue;

@@ -166,7 +166,7 @@ impl Peer {
         Ok(match message.get_msg_type() {
             // Dropping entries while the disk is behind bounds memory. The leader resends them.
             MsgAppend => {
-                is_contiguous(message) && (message.entries.is_empty() || !self.has_no_room())
+                is_contiguous(message) && (message.entries.is_empty() || !self.has_no_capacity())
             }
             MsgAppendResponse => self.has_sent(message),
             // The single entry carries the read's context.

@@ -36,7 +36,7 @@ impl Peer {
     }
 
     /// Whether incoming entries must be dropped (step 3).
-    pub(super) fn has_no_room(&self) -> bool {
+    pub(super) fn has_no_capacity(&self) -> bool {
         let usual = self.environment.config.message_size_max.length();
         let waiting = self.raft_group.raft.raft_log.unstable().entries_size;
         !self.environment.credits.suffice() && waiting >= MESSAGES_WAITING_MAX * usual

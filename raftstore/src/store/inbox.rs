@@ -176,7 +176,7 @@ impl<T> Inbox<T> {
         self.wake(state);
     }
 
-    /// Adds a message of `bytes` if there is room, or hands it back.
+    /// Adds a message of `bytes` if there is capacity, or hands it back.
     pub(super) fn offer(&self, message: T, bytes: usize, urgency: Urgency) -> Result<(), T> {
         let mut state = self.lock();
         let refused = state.try_push(message, bytes, self.capacity);
@@ -314,7 +314,7 @@ mod tests {
     fn messages_come_in_order_in_bounded_batches() {
         let inbox = Inbox::new(Capacity { messages: 2, ..Capacity::INTERNAL });
         inbox.push([1, 2, 3]);
-        assert_eq!(offer(&inbox, 4, 0), Err(4), "there is no room");
+        assert_eq!(offer(&inbox, 4, 0), Err(4), "there is no capacity");
         assert_eq!(inbox.take(&mut None, 2), Some(vec![1, 2]));
         assert_eq!(offer(&inbox, 4, 0), Ok(()));
         assert_eq!(inbox.take(&mut None, 9), Some(vec![3, 4]));
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_that_are_offered_those_are_refused_that_find_no_room() {
+    fn of_many_that_are_offered_those_are_refused_that_find_no_capacity() {
         let inbox = Inbox::new(Capacity { messages: 3, bytes: 10 });
         assert_eq!(inbox.offer_all(vec![(1, 6), (2, 6), (3, 4)]), 1, "the second is too long");
         assert_eq!(inbox.offer_all(vec![(4, 0), (5, 0)]), 1, "there are three");
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn long_messages_find_less_room_than_short_ones_and_give_it_back_when_taken() {
+    fn long_messages_find_less_capacity_than_short_ones_and_give_it_back_when_taken() {
         let inbox = Inbox::new(Capacity { bytes: 10, ..Capacity::INTERNAL });
         assert_eq!(offer(&inbox, 1, 11), Ok(()), "it would never get through");
         assert_eq!(offer(&inbox, 2, 1), Err(2));
@@ -362,12 +362,12 @@ mod tests {
         while inbox.lock().owner != Owner::Idle {
             std::thread::yield_now();
         }
-        inbox.offer(1, 0, Urgency::Deferrable).expect("there is room");
-        inbox.offer(2, 0, Urgency::Deferrable).expect("there is room");
+        inbox.offer(1, 0, Urgency::Deferrable).expect("there is capacity");
+        inbox.offer(2, 0, Urgency::Deferrable).expect("there is capacity");
         assert_eq!(inbox.lock().owner, Owner::Idle, "the owner was not woken");
         inbox.push_expected(3, 2);
         assert_eq!(batches.recv(), Ok(vec![1, 2, 3]));
-        inbox.offer(4, 0, Urgency::Deferrable).expect("there is room");
+        inbox.offer(4, 0, Urgency::Deferrable).expect("there is capacity");
         assert_eq!(batches.recv(), Ok(vec![4]), "nothing is expected any more");
         inbox.close();
         thread.join().expect("it ends");

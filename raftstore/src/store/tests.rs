@@ -375,7 +375,7 @@ impl Cluster {
     /// Uses up the limit for `activity` with another region's snapshot.
     fn occupy(&self, store: u64, activity: Activity) -> Registration {
         let id = SnapshotId { region_id: 99, term: 6, index: 6 };
-        self.machines[&store].store.handle().snapshots().begin(id, activity).expect("there is room")
+        self.machines[&store].store.handle().snapshots().begin(id, activity).expect("there is space")
     }
 
     fn replicas(&self, store: u64) -> Vec<String> {

@@ -116,10 +116,10 @@ class Brush {
     this.context.fillText(text, x, y, widthMax);
   }
 
-  /** Writes on a backing that is legible over any colour, if there is room. */
-  tag(text, x, y, room) {
+  /** Writes on a backing that is legible over any colour, if there is space. */
+  tag(text, x, y, space) {
     const width = this.context.measureText(text).width + 6;
-    if (width + 4 > room) return;
+    if (width + 4 > space) return;
     this.box("card", x - width / 2, y - 8, width, 16, 0.85);
     this.text(text, "text", x, y + 0.5, "center");
   }

@@ -90,7 +90,7 @@ impl Blocked {
         Some(match percent {
             0 => "every store that is left has a disk that is nearly full".to_string(),
             _ => format!(
-                "every store that is left would be above {percent} % of its disk; add a store or make room"
+                "every store that is left would be above {percent} % of its disk; add a store or free disk space"
             ),
         })
     }

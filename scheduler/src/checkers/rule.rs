@@ -221,7 +221,7 @@ impl<'a> Case<'a> {
             snapshot_sender(picture, self.record, self.leader).is_ok()
                 && replica_target(picture, self.record, to, Some(*from)).is_ok()
         };
-        let judged = self.roomier_places().into_iter().filter(is_possible).map(|(from, to)| {
+        let judged = self.larger_places().into_iter().filter(is_possible).map(|(from, to)| {
             (self.fit.moved(from, to).closeness(), picture.region_score(to.id(), 0), from, to.id())
         });
         let best = judged.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
@@ -237,7 +237,7 @@ impl<'a> Case<'a> {
     }
 
     /// Moves after which a replica would have fewer others of its rule close to it.
-    fn roomier_places(&self) -> Vec<(StoreId, &'a StoreRecord)> {
+    fn larger_places(&self) -> Vec<(StoreId, &'a StoreRecord)> {
         let mut moves = Vec::new();
         for (rule, stores) in self.fit.served() {
             for from in &stores {

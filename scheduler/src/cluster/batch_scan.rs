@@ -25,10 +25,10 @@ impl Cluster {
         for range in ranges.iter().filter(|range| !range.is_empty()) {
             // This range may start in the last region of the previous range.
             let again = found.last().is_some_and(|last| last.region.contains_key(range.start));
-            let room = (limit - found.len()).saturating_add(usize::from(again));
-            let records = self.regions.scan(*range, room);
+            let remaining = (limit - found.len()).saturating_add(usize::from(again));
+            let records = self.regions.scan(*range, remaining);
             if whole {
-                check_no_hole(*range, &records, records.len() == room)?;
+                check_no_hole(*range, &records, records.len() == remaining)?;
             }
             found.extend(records.into_iter().skip(usize::from(again)));
             if found.len() == limit || range.end.is_empty() {

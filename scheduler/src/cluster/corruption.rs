@@ -154,7 +154,7 @@ impl Cluster {
         changes.extend(
             changes_of(&known, offline(&known.store, false)).into_iter().filter(|_| is_whole),
         );
-        let is_free = |it: &&Arc<RegionRecord>| self.operators.has_room(it.id(), Priority::Admin);
+        let is_free = |it: &&Arc<RegionRecord>| self.operators.has_capacity(it.id(), Priority::Admin);
         let free: Vec<_> = members.iter().filter(is_free).take(STARTS_MAX).collect();
         for record in free.into_iter().filter(|record| !is_joint(&record.region)) {
             changes.extend(self.start(removal(record, store), record, now)?);

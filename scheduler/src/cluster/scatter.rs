@@ -171,7 +171,7 @@ impl Cluster {
         if !is_whole(&picture, &record, None) {
             return Ok(Err(format!("{} is not whole", record.region)));
         }
-        if !self.operators.has_room(id, Priority::Admin) {
+        if !self.operators.has_capacity(id, Priority::Admin) {
             return Ok(Err(format!("{id} has an operator already")));
         }
         spread.remove(id);
@@ -207,7 +207,7 @@ impl Cluster {
         split_limits::check_keys(keys).map_err(super::invalid)?;
         let is_new = |key: &&Bytes| {
             self.regions.by_key(key).is_some_and(|it| {
-                it.region.start_key != **key && self.operators.has_room(it.id(), Priority::Admin)
+                it.region.start_key != **key && self.operators.has_capacity(it.id(), Priority::Admin)
             })
         };
         let new = Vec::from_iter(keys.iter().filter(is_new).cloned());
@@ -246,7 +246,7 @@ impl Cluster {
             let plan = Plan { region, name: "split-at-keys", kind, priority, task };
             if record.leader.is_none() {
                 several.failed.insert(region, "no leader has reported".to_string());
-            } else if !self.operators.has_room(region, Priority::Admin) {
+            } else if !self.operators.has_capacity(region, Priority::Admin) {
                 several.failed.insert(region, "it has an operator already".to_string());
             } else {
                 changes.extend(self.start(plan, &record, now)?);

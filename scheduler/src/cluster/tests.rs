@@ -477,15 +477,15 @@ fn many(found: Result<Vec<Arc<RegionRecord>>>) -> Outcome {
 
 /// The stats that a store with default settings reports for a large disk, given in GiB.
 fn disk_stats(disk: Option<u64>, free: u64) -> StoreStats {
-    use skerry_proto::metapb::DiskRoom;
+    use skerry_proto::metapb::DiskUsage;
     let Some(disk) = disk else { return StoreStats::default() };
-    let room = match free {
-        0..5 => DiskRoom::Full,
-        5..8 => DiskRoom::Short,
-        _ => DiskRoom::Enough,
+    let space = match free {
+        0..5 => DiskUsage::Full,
+        5..8 => DiskUsage::Short,
+        _ => DiskUsage::Enough,
     };
-    let (capacity, available, disk_room) = (disk << 30, free << 30, room.into());
-    StoreStats { capacity, available, disk_room, ..StoreStats::default() }
+    let (capacity, available, disk_usage) = (disk << 30, free << 30, space.into());
+    StoreStats { capacity, available, disk_usage, ..StoreStats::default() }
 }
 
 fn new_store(id: u64, address: Option<&str>, version: Option<&str>) -> Store {

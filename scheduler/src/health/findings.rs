@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use skerry_proto::metapb::DiskRoom;
+use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::Ts;
 
 use super::{Command, Condition, Facts, Finding, Level, command};
@@ -266,7 +266,7 @@ fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
         let advice = match summary.replicas {
             0 => "Its replicas were rebuilt on other stores. Start it again, or remove it.",
             _ => {
-                "Its replicas are rebuilt on other stores, where there is room. Start it again, or remove it."
+                "Its replicas are rebuilt on other stores, where there is space. Start it again, or remove it."
             }
         };
         let remove = command("Remove it", format!("store offline {id}"));
@@ -282,16 +282,16 @@ fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
         );
         return Some(finding(Level::Fault, state, &advice));
     }
-    match record.heartbeat.as_ref()?.stats.disk_room() {
-        DiskRoom::Full | DiskRoom::Exhausted => {
+    match record.heartbeat.as_ref()?.stats.disk_usage() {
+        DiskUsage::Full | DiskUsage::Exhausted => {
             let advice = "Its regions accept only deletes. Free space on its disk, or add a store.";
             Some(finding(Level::Fault, "has a full disk", advice))
         }
-        DiskRoom::Short => {
+        DiskUsage::Short => {
             let advice = "Free space on its disk, or add a store, before writes are refused.";
             Some(finding(Level::Warning, "is low on disk space", advice))
         }
-        DiskRoom::Enough => (record.slow_score() >= SLOW)
+        DiskUsage::Enough => (record.slow_score() >= SLOW)
             .then(|| finding(Level::Warning, "is slow", "Check its disk and its processor load.")),
     }
 }

@@ -100,7 +100,7 @@ impl Operators {
     }
 
     /// Whether the region has no operator of this priority or higher.
-    pub fn has_room(&self, region: RegionId, priority: Priority) -> bool {
+    pub fn has_capacity(&self, region: RegionId, priority: Priority) -> bool {
         self.by_region.get(&region).is_none_or(|running| running.priority < priority)
     }
 
@@ -114,7 +114,7 @@ impl Operators {
         now: Moment,
     ) -> Option<&Operator> {
         let region = plan.region;
-        if !self.has_room(region, plan.priority) {
+        if !self.has_capacity(region, plan.priority) {
             return None;
         }
         let steps = match &plan.task {

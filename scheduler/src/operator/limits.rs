@@ -41,7 +41,7 @@ pub struct StoreLimits {
 impl StoreLimits {
     /// Whether a replica of this size may be added or removed now, at `rate` per minute.
     pub fn allows(&self, store: StoreId, way: Way, size_mib: u64, rate: u32, now: Moment) -> bool {
-        self.parts(store, way, rate, now) >= cost(size_mib).min(room(rate))
+        self.parts(store, way, rate, now) >= cost(size_mib).min(capacity(rate))
     }
 
     /// Charges for a replica. The bucket never goes below zero.
@@ -51,10 +51,10 @@ impl StoreLimits {
     }
 
     fn parts(&self, store: StoreId, way: Way, rate: u32, now: Moment) -> u64 {
-        let Some(bucket) = self.buckets.get(&(store, way)) else { return room(rate) };
+        let Some(bucket) = self.buckets.get(&(store, way)) else { return capacity(rate) };
         let elapsed_ms = u64::try_from(now.since(bucket.at).as_millis()).unwrap_or(u64::MAX);
         let gained = elapsed_ms.saturating_mul(u64::from(rate) * TOKEN) / 60_000;
-        bucket.parts.saturating_add(gained).min(room(rate))
+        bucket.parts.saturating_add(gained).min(capacity(rate))
     }
 }
 
@@ -62,7 +62,7 @@ fn cost(size_mib: u64) -> u64 {
     TOKEN * size_mib.clamp(SMALLEST_MIB, USUAL_SIZE_MIB) / USUAL_SIZE_MIB
 }
 
-fn room(rate: u32) -> u64 {
+fn capacity(rate: u32) -> u64 {
     (u64::from(rate) * TOKEN / 2).max(TOKEN)
 }
 

@@ -105,7 +105,7 @@ impl<'a> Fit<'a> {
 
     /// The rules that have a free seat.
     pub fn lacking(&self) -> impl Iterator<Item = &'a Rule> {
-        (0..self.rules.len()).filter(|rule| self.has_room(*rule)).map(|rule| self.rules[rule])
+        (0..self.rules.len()).filter(|rule| self.has_capacity(*rule)).map(|rule| self.rules[rule])
     }
 
     /// The rules through which a new replica would fill a free seat: those with a free seat, and those with a replica
@@ -190,7 +190,7 @@ impl<'a> Fit<'a> {
             }
             tried[rule] = true;
             let mut others = (0..self.seats.len()).filter(|other| Some(*other) != fixed);
-            if self.has_room(rule)
+            if self.has_capacity(rule)
                 || others.any(|it| self.seats[it] == Some(rule) && self.seat(it, fixed, tried))
             {
                 self.seats[replica] = Some(rule);
@@ -200,7 +200,7 @@ impl<'a> Fit<'a> {
         false
     }
 
-    fn has_room(&self, rule: usize) -> bool {
+    fn has_capacity(&self, rule: usize) -> bool {
         self.seated_at(rule).count() < self.rules[rule].count as usize
     }
 

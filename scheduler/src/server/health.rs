@@ -60,7 +60,7 @@ impl Health for Probe {
         };
         let (sender, stream) = mpsc::channel(WATCHED_MAX);
         let response = |status: ServingStatus| Ok(HealthCheckResponse { status: status.into() });
-        sender.try_send(response(now)).expect("there is room for the first");
+        sender.try_send(response(now)).expect("there is space for the first");
         tokio::spawn(async move {
             let is_stopping = tokio::select! {
                 // An error means the server is gone, which also counts as stopping.

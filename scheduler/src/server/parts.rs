@@ -25,9 +25,9 @@ impl Tenure {
     ) -> Result<Vec<Arc<RegionRecord>>> {
         let (mut found, mut start) = (Vec::new(), Bytes::copy_from_slice(range.start));
         loop {
-            let room = (limit - found.len()).min(PART);
-            let part = self.cluster().scan(KeyBounds::new(&start, range.end), room)?;
-            let is_last = part.len() < room || found.len() + part.len() == limit;
+            let remaining = (limit - found.len()).min(PART);
+            let part = self.cluster().scan(KeyBounds::new(&start, range.end), remaining)?;
+            let is_last = part.len() < remaining || found.len() + part.len() == limit;
             start = part.last().map(|last| last.region.end_key.clone()).unwrap_or_default();
             found.extend(part);
             if is_last || start.is_empty() {

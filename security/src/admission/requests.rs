@@ -100,7 +100,7 @@ impl Requests {
             1 if self.is_gzip => true,
             _ => return Err(Status::unimplemented("a request may be compressed only with gzip")),
         };
-        // Boxed, so that the futures of small requests need no room for these steps.
+        // Boxed, so that the futures of small requests need no space for these steps.
         let bytes = match length <= FREE_BYTES {
             true => self.take(length).await?,
             false => Box::pin(self.take_reserved(length)).await?,

@@ -14,7 +14,7 @@ use super::*;
 
 const MIB: usize = 1 << 20;
 
-/// A tenant has room for two messages of 1 MiB.
+/// A tenant has capacity for two messages of 1 MiB.
 fn admission() -> Arc<Admission> {
     Admission::new(MIB + 10, 4 * MIB, "the setting")
 }

@@ -6,7 +6,7 @@
 //!    actor stops, and the store is dropped.
 //! 2. *Death of the process* keeps everything written.
 //! 3. Every write is hashed into the trace.
-//! 4. A *full disk* has no room for snapshot files; the engines have reserved space for themselves.
+//! 4. A *full disk* has no space for snapshot files; the engines have reserved space for themselves.
 //! 5. The ledger tracks the durable state of each region's log. Votes and acknowledgements are checked against it.
 //!
 //! Snapshot files live in a real directory, in memory if possible. Power loss truncates the temporary ones and leaves
@@ -50,10 +50,10 @@ struct Plug {
     /// A hash of everything written.
     digest: Mutex<Digest>,
     writes: AtomicU64,
-    /// Whether there is no room for another table file.
+    /// Whether there is no space for another table file.
     is_full: AtomicBool,
-    /// Table files for which there was no room.
-    without_room: AtomicU64,
+    /// Table files for which there was no space.
+    without_space: AtomicU64,
     /// Writes to the transactional column families, if recording is on.
     noted: Mutex<Option<Vec<Operation>>>,
     /// The commit records of the table that an entry is becoming. They are noted when it is ingested.
@@ -83,7 +83,7 @@ impl Disk {
             digest: Mutex::default(),
             writes: AtomicU64::new(0),
             is_full: AtomicBool::new(false),
-            without_room: AtomicU64::new(0),
+            without_space: AtomicU64::new(0),
             noted: Mutex::default(),
             in_table: Mutex::default(),
             ingested: Mutex::default(),
@@ -129,8 +129,8 @@ impl Disk {
     }
 
     /// Returns how many table files failed for lack of space since the last call.
-    pub fn take_without_room(&self) -> u64 {
-        self.plug.without_room.swap(0, Ordering::Relaxed)
+    pub fn take_without_space(&self) -> u64 {
+        self.plug.without_space.swap(0, Ordering::Relaxed)
     }
 
     /// Returns the region and index of the entries that have become tables since the last call.
@@ -365,7 +365,7 @@ impl TableWriter for PluggedTable {
 
     fn finish(self: Box<Self>) -> Result<u64> {
         if self.plug.is_full.load(Ordering::Relaxed) {
-            self.plug.without_room.fetch_add(1, Ordering::Relaxed);
+            self.plug.without_space.fetch_add(1, Ordering::Relaxed);
             let reason = "no space left on device".to_string();
             return Err(Error::Engine { operation: "a table file", reason });
         }

@@ -28,7 +28,7 @@ pub enum Fault {
     Drift,
     /// A store's disk becomes slow.
     SlowDisk(usize),
-    /// A store's disk has no room for another snapshot.
+    /// A store's disk has no space for another snapshot.
     FullDisk(usize),
     /// A disk fails all writes after the given number. The store exits, and restarts when the disk has recovered.
     FailingDisk(usize, u64),

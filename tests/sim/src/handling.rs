@@ -247,8 +247,8 @@ impl World {
             self.written_at = (self.now, node.id);
             self.trace.mix(self.now, 3, digest);
         }
-        for _ in 0..node.disk().take_without_room() {
-            self.trace.count("snapshot without room");
+        for _ in 0..node.disk().take_without_space() {
+            self.trace.count("snapshot without space");
         }
         let Some(store) = &mut node.store else { return Ok(()) };
         let (sent, reports) = (store.take_sent(), store.take_reports());

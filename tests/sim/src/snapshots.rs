@@ -70,7 +70,7 @@ fn begin(from: &Disk, to: &Disk, message: &RaftMessage, chance: &mut Chance) -> 
     let remains: Vec<_> = remains.collect();
     drop(incoming);
     for (bytes, path) in remains {
-        std::fs::write(path, bytes.expect("it was there")).expect("there is room");
+        std::fs::write(path, bytes.expect("it was there")).expect("there is space");
     }
     Ok(())
 }

@@ -162,7 +162,7 @@ impl Cluster {
         }
         let flags = flags.iter().map(|(flag, value)| (flag.to_string(), value.to_string()));
         let mut flags: Vec<(String, String)> = flags.collect();
-        // All stores share the machine's disk, which may have little room. Reserves that come and go would look like
+        // All stores share the machine's disk, which may have little space. Reserves that come and go would look like
         // data to the scheduler.
         let no_reserve = match configuration.contains("[storage]") {
             true => "",

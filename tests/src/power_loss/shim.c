@@ -49,7 +49,7 @@ struct range {
 struct file {
     ino_t inode;
     int whole;
-    size_t count, room;
+    size_t count, capacity;
     struct range *ranges;
 };
 
@@ -154,9 +154,9 @@ static void dirty(struct file *file, off_t start, off_t end) {
         file->whole = 1;
         return;
     }
-    if (file->count == file->room) {
-        file->room = file->room ? 2 * file->room : 16;
-        file->ranges = realloc(file->ranges, file->room * sizeof(struct range));
+    if (file->count == file->capacity) {
+        file->capacity = file->capacity ? 2 * file->capacity : 16;
+        file->ranges = realloc(file->ranges, file->capacity * sizeof(struct range));
         if (file->ranges == NULL) give_up("memory");
     }
     file->ranges[file->count++] = (struct range){start, end};

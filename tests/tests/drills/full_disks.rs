@@ -262,7 +262,7 @@ async fn clients_fill_three_disks_and_every_store_lives_on() {
         cluster.delete_a_quarter().await;
         let relief = cluster.until_writable().await;
         println!(
-            "round {round}: {pairs} pairs after {filled:?}, room {relief:?} after the deletes"
+            "round {round}: {pairs} pairs after {filled:?}, space {relief:?} after the deletes"
         );
         assert!(pairs as u64 * VALUE_BYTES as u64 > large << 17, "full after only {pairs} pairs");
     }
@@ -301,14 +301,14 @@ async fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     let (running, served) = (scheduler.start(), store.start());
     assert_eq!(ctl(address, "raw get apple").stdout, "red");
     ctl(address, "tso").assert_clean();
-    ctl(address, "raw put pear green").assert_failed(&["no room on the disk"]);
+    ctl(address, "raw put pear green").assert_failed(&["out of disk space"]);
     ctl(address, "raw delete apple").assert_clean();
     // Once the space is freed, the reserves are created again.
     others.iter().for_each(|other| std::fs::remove_file(other).expect("it is there"));
     wait::until("both keep a reserve again", || {
         reserves.iter().all(|it| it.exists()).then_some(())
     });
-    wait::until("there is room", || {
+    wait::until("there is space", || {
         ctl(address, "raw put pear green").status.success().then_some(())
     });
     served.stop().assert_clean();

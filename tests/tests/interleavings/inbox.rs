@@ -16,7 +16,7 @@ fn the_owner_is_woken_for_every_message() {
         let inbox = inbox();
         thread::scope(|scope| {
             scope.spawn(|| inbox.push([1]));
-            scope.spawn(|| inbox.offer(2, 9, Urgency::Urgent).expect("there is room"));
+            scope.spawn(|| inbox.offer(2, 9, Urgency::Urgent).expect("there is capacity"));
             scope.spawn(|| assert_eq!(inbox.offer_all(vec![(3, 1), (4, 1)]), 0));
             // Messages left over from a batch cause no second wakeup.
             let take = |_| inbox.take(&mut None, 1).expect("it is open");
@@ -36,7 +36,7 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
             scope.spawn(|| inbox.push_expected("entries are written", 1));
             scope.spawn(|| inbox.push_as("a split is applied", Urgency::Deferrable));
             scope.spawn(|| {
-                inbox.offer("a proposal", 1, Urgency::Deferrable).expect("there is room")
+                inbox.offer("a proposal", 1, Urgency::Deferrable).expect("there is capacity")
             });
             let mut taken = 0;
             // The first may stay behind as a note, but never keeps the others waiting.

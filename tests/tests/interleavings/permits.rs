@@ -26,7 +26,7 @@ impl Taken {
 }
 
 #[test]
-fn requests_take_no_more_room_than_there_is_and_none_waits_for_ever() {
+fn requests_take_no_more_capacity_than_there_is_and_none_waits_for_ever() {
     in_any_order(|| {
         let (permits, taken) = (Permits::new(COMMANDS_MAX, BYTES_MAX), Taken::default());
         thread::scope(|scope| {
@@ -42,6 +42,6 @@ fn requests_take_no_more_room_than_there_is_and_none_waits_for_ever() {
                 taken.serve(4);
             }
         });
-        assert!(impatiently(permits.acquire(BYTES_MAX)).is_some(), "room was lost");
+        assert!(impatiently(permits.acquire(BYTES_MAX)).is_some(), "capacity was lost");
     });
 }

@@ -345,6 +345,6 @@ async fn a_full_disk_ends_the_process_with_one_sentence_and_harms_nothing() {
         assert_eq!(found.len(), some.len(), "acknowledged and lost on a full disk");
         assert!(found.iter().all(|(key, value)| promised[key] == *value), "a value has changed");
     }
-    client.put("after", "room again").await.expect("there is room again");
+    client.put("after", "space again").await.expect("there is space again");
     process.stop().assert_clean();
 }

@@ -232,7 +232,7 @@ impl Bands {
             Some(Kind::Lost) => ("×", Style::new().fg(Color::Red)),
             None => ("·", Style::new().fg(Color::DarkGray)),
         };
-        // Leave a gap between regions if there is room.
+        // Leave a gap between regions if there is space.
         let gap = usize::from(self.region_width > 1);
         let wide = match symbol {
             "·" => symbol.to_string() + &" ".repeat(self.region_width - 1 - gap),
@@ -306,8 +306,8 @@ fn count_line(count: &ClientStats, width: usize) -> Line<'static> {
         text += &format!(", {} keys read back, lost: {}", check.keys, check.lost);
     }
     text += "  ";
-    let room = width.saturating_sub(text.chars().count() + 1);
-    let from = count.rates.len().saturating_sub(room);
+    let space = width.saturating_sub(text.chars().count() + 1);
+    let from = count.rates.len().saturating_sub(space);
     Line::from(vec![
         Span::from(text),
         Span::styled(sparks(&count.rates[from..]), Style::new().fg(Color::Cyan)),

@@ -22,7 +22,7 @@ groups:
           runbook: skerry monitoring explain SkerryRegionsUnavailable
 
       - alert: SkerryDiskFull
-        expr: skerry_disk_room >= 2
+        expr: skerry_disk_space_state >= 2
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -85,7 +85,7 @@ groups:
           runbook: skerry monitoring explain SkerryReplicasMissing
 
       - alert: SkerryDiskLow
-        expr: skerry_disk_room == 1
+        expr: skerry_disk_space_state == 1
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn one_offset_moves_every_port() {
-        let config = shifted(Config::default(), 100).expect("ports have room");
+        let config = shifted(Config::default(), 100).expect("ports have space");
         assert_eq!(config.scheduler.addr, "127.0.0.1:2479");
         assert_eq!(config.server.addr, "127.0.0.1:20260");
         assert_eq!(config.server.status_addr, "127.0.0.1:20280");

@@ -61,7 +61,7 @@ fn full_disk(data: &Path, config: &Config) -> Option<String> {
     let free = Disk::of(data).ok()?.free;
     (free < config.storage.disk_free_min.bytes()).then(|| {
         format!(
-            "; the disk of {} is nearly full ({} MiB are free), and such a store is given no replicas: make room, or \
+            "; the disk of {} is nearly full ({} MiB are free), and such a store is given no replicas: free disk space, or \
              name another place with --data-dir",
             data.display(),
             free >> 20,

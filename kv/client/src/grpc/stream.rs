@@ -12,7 +12,7 @@ use tonic::{Code, Response, Status, Streaming};
 
 use crate::carrier::BoxFuture;
 
-/// Requests that wait for the task. Further callers wait for room.
+/// Requests that wait for the task. Further callers wait for capacity.
 const QUEUED_MAX: usize = 16_384;
 /// A message takes no more requests once it has this many, or this many bytes.
 const PACKED_MAX: usize = 256;
@@ -105,7 +105,7 @@ impl<P: Protocol> Task<P> {
                     None => return Ok(()),
                 },
                 // If the stream is closed, one of the first two branches learns why.
-                Ok(room) = outgoing.reserve(), if may_send => room.send(self.pack()),
+                Ok(capacity) = outgoing.reserve(), if may_send => capacity.send(self.pack()),
             }
         }
     }

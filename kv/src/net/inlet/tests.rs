@@ -39,7 +39,7 @@ impl Tikv for Door {
 struct World {
     store: RunningStore,
     resolver: Arc<Resolver>,
-    room: Arc<Room>,
+    space: Arc<DiskSpace>,
     stop: watch::Sender<bool>,
     client: TikvClient,
     address: String,
@@ -50,17 +50,17 @@ impl World {
     async fn new() -> World {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let store = empty_store(home.path(), 0);
-        let (resolver, room) = (Arc::new(Resolver::new(unreachable_scheduler())), Room::new(OWN));
+        let (resolver, space) = (Arc::new(Resolver::new(unreachable_scheduler())), DiskSpace::new(OWN));
         let (stop, stopping) = watch::channel(false);
-        let (ways, rooms) = (Arc::clone(&resolver), Arc::clone(&room));
-        let inlet = RaftInlet::new(CLUSTER, OWN, store.handle(), ways, rooms, stopping, silence());
+        let (ways, shared_space) = (Arc::clone(&resolver), Arc::clone(&space));
+        let inlet = RaftInlet::new(CLUSTER, OWN, store.handle(), ways, shared_space, stopping, silence());
         let (listener, address) = port().await;
         let service = Server::builder().add_service(TikvServer::new(Door(inlet.clone())));
         let incoming = Security::default().accept(listener);
         let incoming = divert_lines(incoming, 1_000, move || Some(inlet.clone()));
         tokio::spawn(service.serve_with_incoming(incoming));
         let client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
-        World { store, resolver, room, stop, client, address, _home: home }
+        World { store, resolver, space, stop, client, address, _home: home }
     }
 
     /// Sends `bytes` on a new connection, and returns all answers.
@@ -78,10 +78,10 @@ impl World {
     }
 
     /// Whether a client may add data to a region that is here and on the other store.
-    fn has_room(&self) -> bool {
+    fn has_space(&self) -> bool {
         let on = |store: StoreId| Peer { store_id: store.get(), ..Peer::default() };
         let region = Region { peers: vec![on(OWN), on(OTHER)], ..Region::default() };
-        match self.room.admit(DiskRoom::Full, || Some(Arc::new(region))) {
+        match self.space.admit(DiskUsage::Full, || Some(Arc::new(region))) {
             Ok(()) => true,
             Err(Error::DiskFull { stores }) => {
                 assert_eq!(stores, [OTHER.get()]);
@@ -100,19 +100,19 @@ fn from_other_store<T>(message: T) -> Request<T> {
     request
 }
 
-fn batch(disk_room: DiskRoom) -> BatchRaftMessage {
+fn batch(disk_usage: DiskUsage) -> BatchRaftMessage {
     let on = |store: StoreId| Some(Peer { id: 5, store_id: store.get(), ..Peer::default() });
     let message = RaftMessage { from_peer: on(OTHER), to_peer: on(OWN), ..Default::default() };
-    BatchRaftMessage { msgs: vec![message], disk_room: disk_room.into() }
+    BatchRaftMessage { msgs: vec![message], disk_usage: disk_usage.into() }
 }
 
 #[tokio::test]
 async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is_minded() {
     let world = World::new().await;
     world.resolver.learn(OTHER, "127.0.0.1:1");
-    for (room, is_enough) in [(DiskRoom::Full, false), (DiskRoom::Enough, true)] {
-        world.answers_to(&line_with(CLUSTER, &batch(room))).await;
-        assert_eq!(world.has_room(), is_enough, "{room:?}");
+    for (space, is_enough) in [(DiskUsage::Full, false), (DiskUsage::Enough, true)] {
+        world.answers_to(&line_with(CLUSTER, &batch(space))).await;
+        assert_eq!(world.has_space(), is_enough, "{space:?}");
     }
     let address = world.resolver.address(OTHER).await.expect("it has said so itself");
     assert_eq!(address, "127.0.0.1:88");
@@ -122,13 +122,13 @@ async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is
 #[tokio::test]
 async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
     let mut world = World::new().await;
-    let mut refusal = async |room| {
-        world.room.set_own(room);
+    let mut refusal = async |space| {
+        world.space.set_own(space);
         let empty = from_other_store(tokio_stream::once(SnapshotChunk::default()));
         world.client.snapshot(empty).await.expect_err("there is nothing in it").code()
     };
-    assert_eq!(refusal(DiskRoom::Full).await, Code::InvalidArgument, "it is looked at");
-    assert_eq!(refusal(DiskRoom::Exhausted).await, Code::ResourceExhausted);
+    assert_eq!(refusal(DiskUsage::Full).await, Code::InvalidArgument, "it is looked at");
+    assert_eq!(refusal(DiskUsage::Exhausted).await, Code::ResourceExhausted);
     world.store.stop();
 }
 
@@ -173,8 +173,8 @@ fn line_with(cluster_id: u64, batch: &BatchRaftMessage) -> Vec<u8> {
 #[tokio::test]
 async fn a_line_brings_the_address_and_the_disk_of_its_sender_and_ends_with_the_store() {
     let world = World::new().await;
-    let mut socket = world.send(&line_with(CLUSTER, &batch(DiskRoom::Full))).await;
-    until("the batch has arrived", || !world.has_room()).await;
+    let mut socket = world.send(&line_with(CLUSTER, &batch(DiskUsage::Full))).await;
+    until("the batch has arrived", || !world.has_space()).await;
     assert_eq!(world.resolver.address(OTHER).await.expect("it has said so"), "127.0.0.1:88");
     world.stop.send_replace(true);
     let mut answers = String::new();
@@ -187,7 +187,7 @@ async fn a_line_brings_the_address_and_the_disk_of_its_sender_and_ends_with_the_
 async fn a_bad_line_is_told_why_and_delivers_nothing() {
     let world = World::new().await;
     let (good, mut misdirected, mut large) =
-        (batch(DiskRoom::Full), batch(DiskRoom::Full), batch(DiskRoom::Full));
+        (batch(DiskUsage::Full), batch(DiskUsage::Full), batch(DiskUsage::Full));
     misdirected.msgs[0].to_peer = misdirected.msgs[0].from_peer;
     large.msgs[0].message = vec![0; 1_000].into();
     let mut flipped = line_with(CLUSTER, &good);
@@ -203,7 +203,7 @@ async fn a_bad_line_is_told_why_and_delivers_nothing() {
         let answers = world.answers_to(&bytes).await;
         let last = answers.lines().last().unwrap_or_default();
         assert!(last.starts_with("refused: ") && last.contains(reason), "{reason}: {answers}");
-        assert!(world.has_room(), "{reason}");
+        assert!(world.has_space(), "{reason}");
     }
     world.store.stop();
 }

@@ -278,7 +278,7 @@ async fn a_sender_that_falls_silent_loses_its_place() {
 
     let (chunks, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
     let first = SnapshotChunk { message: Some(offered(&data)), data: Bytes::new() };
-    chunks.try_send(first).expect("there is room for one");
+    chunks.try_send(first).expect("there is space for one");
     let answer = tokio::spawn(async move { client.snapshot(ReceiverStream::new(stream)).await });
     let manager = receiver.handle().snapshots();
     until("it has a place", || manager.counts().receiving == 1).await;

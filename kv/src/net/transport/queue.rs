@@ -1,7 +1,7 @@
 //! The messages that wait for one store.
 //!
 //! While a raft line is open, the thread that offers messages also writes them to the socket, so no other thread is
-//! woken for them. What the socket does not take stays here, and the connection's task writes it when there is room.
+//! woken for them. What the socket does not take stays here, and the connection's task writes it when there is space.
 //!
 //! **Invariants.** Messages leave in the order of their arrival. No call waits for the network.
 
@@ -18,7 +18,7 @@ use tokio::io::AsyncWrite;
 use tokio::sync::Notify;
 
 use crate::net::line;
-use crate::storage::Room;
+use crate::storage::DiskSpace;
 
 pub(super) const MESSAGES_MAX: usize = 16_384;
 /// A queue below this limit accepts one more message of any size.
@@ -44,7 +44,7 @@ struct Waiting {
     messages: VecDeque<RaftMessage>,
     bytes: usize,
     /// This store's disk space, which every batch reports.
-    room: Arc<Room>,
+    space: Arc<DiskSpace>,
 }
 
 /// The writing half of a raft line.
@@ -53,13 +53,13 @@ struct Line {
     /// The batch that is being written, and how much of it the socket has taken.
     frame: Vec<u8>,
     written: usize,
-    /// Wakes the connection's task when the socket has room again.
+    /// Wakes the connection's task when the socket has space again.
     task: Waker,
 }
 
 impl Queue {
-    pub(super) fn new(room: Arc<Room>) -> Queue {
-        let waiting = Waiting { messages: VecDeque::new(), bytes: 0, room };
+    pub(super) fn new(space: Arc<DiskSpace>) -> Queue {
+        let waiting = Waiting { messages: VecDeque::new(), bytes: 0, space };
         Queue { state: Mutex::new(State { waiting, line: None }), arrived: Notify::new() }
     }
 
@@ -172,6 +172,6 @@ impl Waiting {
         }
         self.bytes -= bytes;
         let msgs = self.messages.drain(..count).collect();
-        BatchRaftMessage { msgs, disk_room: self.room.own().into() }
+        BatchRaftMessage { msgs, disk_usage: self.space.own().into() }
     }
 }

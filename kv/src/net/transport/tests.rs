@@ -2,7 +2,7 @@
 //! the receivers and, where it matters, time.
 
 use futures_util::FutureExt as _;
-use skerry_proto::metapb::{self, DiskRoom};
+use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::tikvpb::BatchRaftMessage;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -37,7 +37,7 @@ fn transport_by(scheduler: Arc<SchedulerClient>) -> (Arc<RaftTransport>, Losses)
         (StoreId::new(1), "a:1"),
         Arc::new(Resolver::new(scheduler)),
         Dialer::default(),
-        Room::new(StoreId::new(1)),
+        DiskSpace::new(StoreId::new(1)),
         silence(),
     );
     let losses = Losses::default();
@@ -64,7 +64,7 @@ fn taken(losses: &Losses) -> Vec<(u64, u64)> {
 async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
     let (transport, losses) = transport();
     transport.send(messages(queue::MESSAGES_MAX - 1, 1, 2, 0));
-    assert_eq!((transport.unsent(), taken(&losses)), (0, vec![]), "there is room for one more");
+    assert_eq!((transport.unsent(), taken(&losses)), (0, vec![]), "there is space for one more");
     // Of these five the first fits.
     transport.send([messages(3, 1, 2, 0), messages(2, 4, 2, 0)].concat());
     assert_eq!((transport.unsent(), taken(&losses)), (4, vec![(1, 20), (4, 20)]));
@@ -76,7 +76,7 @@ async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_repl
 }
 
 #[tokio::test]
-async fn a_line_is_full_by_bytes_too_and_has_room_again_for_what_is_taken_out() {
+async fn a_line_is_full_by_bytes_too_and_has_space_again_for_what_is_taken_out() {
     let (transport, losses) = transport();
     let large = 1 << 20;
     let fit = queue::BYTES_MAX / large + 1;
@@ -85,11 +85,11 @@ async fn a_line_is_full_by_bytes_too_and_has_room_again_for_what_is_taken_out() 
     transport.send(messages(2, 1, 2, 0));
     assert_eq!(transport.unsent(), 5, "nothing fits any more");
 
-    let queue = Queue::new(Room::new(OTHER));
+    let queue = Queue::new(DiskSpace::new(OTHER));
     let refused = |count| queue.offer(messages(count, 1, 2, large)).len();
     assert_eq!(refused(fit + 1), 1);
     assert_eq!(queue.clear().len(), fit);
-    assert_eq!(refused(fit + 1), 1, "what was refused holds no room either");
+    assert_eq!(refused(fit + 1), 1, "what was refused holds no space either");
 }
 
 /// Without the report, the leader would wait for its follower forever.
@@ -108,7 +108,7 @@ async fn raft_is_told_of_a_snapshot_that_was_not_sent() {
 #[test]
 fn a_batch_holds_so_many_messages_and_so_many_bytes_but_always_one() {
     let cut = |messages: Vec<RaftMessage>| {
-        let queue = Queue::new(Room::new(OTHER));
+        let queue = Queue::new(DiskSpace::new(OTHER));
         assert_eq!(queue.offer(messages).len(), 0);
         let lengths = std::iter::repeat_with(|| queue.take_batch().msgs.len());
         lengths.take_while(|length| *length > 0).collect::<Vec<_>>()
@@ -144,18 +144,18 @@ fn listen(listener: TcpListener) -> mpsc::Receiver<BatchRaftMessage> {
 
 /// This is how the receiver learns the sender's address, and whether the sender can take more data.
 #[tokio::test]
-async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_room_on_its_disk() {
+async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_space_on_its_disk() {
     let (transport, _) = transport();
     let (listener, address) = port().await;
     let mut received = listen(listener);
     transport.shared.resolver.learn(OTHER, &address);
-    transport.shared.room.set_own(DiskRoom::Full);
+    transport.shared.space.set_own(DiskUsage::Full);
     let sent: Vec<u64> = (1_000..1_000 + 2 * BATCH_MESSAGES_MAX as u64).collect();
     sent.iter().for_each(|region| transport.send(messages(1, *region, 2, 0)));
     let mut arrived = Vec::new();
     while arrived.len() < sent.len() {
         let batch = received.recv().await.expect("the greeting is right");
-        assert_eq!(batch.disk_room(), DiskRoom::Full);
+        assert_eq!(batch.disk_usage(), DiskUsage::Full);
         arrived.extend(batch.msgs.iter().map(|message| message.region_id));
     }
     assert_eq!(arrived, sent);
@@ -227,7 +227,7 @@ async fn messages_wait_for_no_machine_that_is_gone() {
     // The backlog holds one connection, which is never accepted. Further attempts hang.
     let listener = socket.listen(0).expect("it listens");
     let address = listener.local_addr().expect("it is bound");
-    let _only = TcpStream::connect(address).await.expect("there is room for one");
+    let _only = TcpStream::connect(address).await.expect("there is space for one");
     transport.shared.resolver.learn(OTHER, &address.to_string());
     let time = StoppedTime::now();
     transport.send(messages(3, 1, 2, 0));

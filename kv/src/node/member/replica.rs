@@ -28,7 +28,7 @@ use crate::error::Result;
 use crate::net::inlet::RaftInlet;
 use crate::net::resolver::Resolver;
 use crate::net::transport::RaftTransport;
-use crate::storage::Room;
+use crate::storage::DiskSpace;
 
 /// How long a member that gave up leadership because of its disk does not get it back by priority.
 const SLOW_FOR: Duration = Duration::from_secs(300);
@@ -85,13 +85,13 @@ impl Replica {
             open_store(directory, engine.clone(), seat, config.strict_timestamps, logger.clone())?;
         // Not the cluster id: messages of stores, or of members from before a recovery, must be refused.
         let group_id = splitmix64(seat.cluster_id).wrapping_add(seat.generation);
-        let (resolver, room) = (Arc::new(Resolver::kept(None, engine.clone())?), Room::new(id));
+        let (resolver, space) = (Arc::new(Resolver::kept(None, engine.clone())?), DiskSpace::new(id));
         let transport = RaftTransport::new(
             group_id,
             (id, config.advertised()),
             resolver.clone(),
             member.security.dialer(),
-            room.clone(),
+            space.clone(),
             logger.clone(),
         );
         let last = LastReport::default();
@@ -105,7 +105,7 @@ impl Replica {
                 id,
                 running.handle(),
                 resolver.clone(),
-                room,
+                space,
                 gateway.stopping(),
                 logger,
             ),

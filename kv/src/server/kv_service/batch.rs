@@ -67,7 +67,7 @@ const FRAMES_WAITING_MAX: usize = 2;
 const GRACE_PERIOD: Duration = Duration::from_millis(100);
 type Inbound = BoxStream<'static, Result<Received, Status>>;
 
-/// What a response keeps until it is sent: its own memory, and its request's, which has room for a small response.
+/// What a response keeps until it is sent: its own memory, and its request's, which has capacity for a small response.
 type Memory = (Reservation, Received);
 
 /// A response frame, or the end of the stream.
@@ -106,14 +106,14 @@ async fn drive(
     let mut end = None;
     loop {
         // Unsent responses count against the limit, which throttles a client that does not read.
-        let room = COMMANDS_MAX - running.len() - done.len();
-        for ((command, id), frame) in intake.by_ref().take(room.min(BEGUN_MAX)) {
+        let capacity = COMMANDS_MAX - running.len() - done.len();
+        for ((command, id), frame) in intake.by_ref().take(capacity.min(BEGUN_MAX)) {
             running.push(run(&service, call, id, command, frame));
         }
         if intake.is_over() && running.is_empty() && done.is_empty() {
             break;
         }
-        let has_room = running.len() + done.len() < COMMANDS_MAX;
+        let has_capacity = running.len() + done.len() < COMMANDS_MAX;
         tokio::select! {
             biased;
             () = &mut gone => return,
@@ -135,8 +135,8 @@ async fn drive(
                 end = Some(Status::unavailable("the store is stopping"));
             }
             // The frame has more commands to start, but other tasks run first.
-            () = tokio::task::yield_now(), if has_room && intake.has_next() => {}
-            read = intake.read(), if has_room && intake.may_read() => if let Err(status) = read {
+            () = tokio::task::yield_now(), if has_capacity && intake.has_next() => {}
+            read = intake.read(), if has_capacity && intake.may_read() => if let Err(status) = read {
                 end = Some(status);
                 break;
             },

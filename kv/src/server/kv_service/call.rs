@@ -137,7 +137,7 @@ impl<'a> Call<'a> {
         F: Future<Output = crate::Result<T>>,
     {
         if let Some(released) = raw.cuts().held() {
-            // Boxed, so that the futures of all writes need no room for this rare step.
+            // Boxed, so that the futures of all writes need no space for this rare step.
             Box::pin(self.wait_for_cut(raw, released)).await;
         }
         self.write(raw.permits(), bytes, write).await
@@ -169,7 +169,7 @@ impl<'a> Call<'a> {
             biased;
             permit = self.timeline.measure(acquire) => permit,
             () = &mut deadline => {
-                let error = Error::ServerIsBusy("no room for the write before its deadline");
+                let error = Error::ServerIsBusy("no capacity for the write before its deadline");
                 return Err(error.into());
             }
         };

@@ -28,7 +28,7 @@ impl Call<'_> {
         if self.limited.is_none() || ts == Ts::MAX {
             return Ok(());
         }
-        // Boxed, so that the futures of all calls need no room for it.
+        // Boxed, so that the futures of all calls need no space for it.
         Box::pin(store.check_reached(ts)).await
     }
 

@@ -291,7 +291,7 @@ async fn an_answer_of_pairs_that_is_too_large_is_an_error_that_clients_see() {
 
 /// The deadlines are real and short. The result does not depend on which expires first.
 #[tokio::test]
-async fn a_write_that_found_no_room_is_busy_and_one_that_did_is_unknown() {
+async fn a_write_that_found_no_capacity_is_busy_and_one_that_did_is_unknown() {
     let mut world = World::new();
     let service = world.service.clone();
     let mut by_header = put("k", "v");
@@ -313,7 +313,7 @@ async fn a_write_that_found_no_room_is_busy_and_one_that_did_is_unknown() {
 
 /// The write picks its own commit timestamp, which needs the scheduler, and there is none.
 #[tokio::test]
-async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_room() {
+async fn a_write_whose_time_ends_before_it_began_is_busy_and_has_kept_no_capacity() {
     let mut world = World::new();
     let service = world.service.clone();
     let mut waiting = prewrite("k", "v", 10);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
-use skerry_proto::metapb::{DiskRoom, Peer, RegionEpoch};
+use skerry_proto::metapb::{DiskUsage, Peer, RegionEpoch};
 use skerry_proto::types::Term;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreParts};
@@ -83,8 +83,8 @@ fn setting() -> (Arc<ReplicatedStorage>, Worker) {
     let parts = StoreParts { store_id: STORE, ..store_parts(home.path()) };
     bootstrap(&*parts.engine, &*parts.log, &region()).unwrap();
     let store = Store::open(parts).unwrap();
-    let (permits, room) = (Permits::new(1, 100), Room::new(STORE));
-    let storage = ReplicatedStorage::new(STORE, store.handle().clone(), permits, room);
+    let (permits, space) = (Permits::new(1, 100), DiskSpace::new(STORE));
+    let storage = ReplicatedStorage::new(STORE, store.handle().clone(), permits, space);
     (storage, Worker { store: RefCell::new(store), _home: home })
 }
 
@@ -100,7 +100,7 @@ fn poll<F: Future>(future: F) -> Option<F::Output> {
 }
 
 fn permit(storage: &dyn Storage) -> Permit {
-    poll(storage.permits().acquire(1)).expect("there is room")
+    poll(storage.permits().acquire(1)).expect("there is space")
 }
 
 #[test]
@@ -161,42 +161,42 @@ fn done_refused_and_unknown_stay_what_they_are() {
 /// Checks whether a permit is free at the moment a response is sent.
 struct Looks {
     permits: Arc<Permits>,
-    found_room: AtomicBool,
+    found_space: AtomicBool,
 }
 
 impl Wake for Looks {
     fn wake(self: Arc<Self>) {
-        self.found_room.store(poll(self.permits.acquire(1)).is_some(), Ordering::Relaxed);
+        self.found_space.store(poll(self.permits.acquire(1)).is_some(), Ordering::Relaxed);
     }
 }
 
 /// Otherwise a client would run into its own latches and in-memory locks.
 #[test]
 fn a_write_has_given_everything_back_when_its_client_is_answered() {
-    let has_room = |storage: Arc<dyn Storage>, context: RequestContext, write: &mut dyn FnMut()| {
-        let (permits, found_room) = (storage.permits().clone(), AtomicBool::new(false));
-        let looks = Arc::new(Looks { permits, found_room });
+    let has_space = |storage: Arc<dyn Storage>, context: RequestContext, write: &mut dyn FnMut()| {
+        let (permits, found_space) = (storage.permits().clone(), AtomicBool::new(false));
+        let looks = Arc::new(Looks { permits, found_space });
         let waker = Waker::from(looks.clone());
         let mut answer = storage.async_write(&context, WriteBatch::new(), permit(&*storage));
         assert!(Pin::new(&mut answer).poll(&mut Context::from_waker(&waker)).is_pending());
         write();
         assert!(matches!(poll(answer), Some(Ok(()))));
-        looks.found_room.load(Ordering::Relaxed)
+        looks.found_space.load(Ordering::Relaxed)
     };
     let (storage, worker) = setting();
-    assert!(has_room(storage, context(), &mut || worker.written().done(WRITTEN)));
+    assert!(has_space(storage, context(), &mut || worker.written().done(WRITTEN)));
 }
 
 #[test]
 fn a_leader_with_a_full_disk_refuses_new_data_without_proposing_it() {
     let (storage, worker) = setting();
     worker.elect();
-    storage.room.set_own(DiskRoom::Full);
+    storage.space.set_own(DiskUsage::Full);
     assert!(matches!(storage.check_disk_space(&context()), Err(Error::DiskFull { .. })));
     let frees = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
     worker.written().done(WRITTEN);
     assert!(matches!(poll(frees), Some(Ok(()))), "it may free space");
-    storage.room.set_own(DiskRoom::Exhausted);
+    storage.space.set_own(DiskUsage::Exhausted);
     let refused = storage.async_write(&context(), WriteBatch::new(), permit(&*storage));
     assert!(matches!(poll(refused), Some(Err(Error::DiskFull { .. }))));
     assert!(worker.store.borrow_mut().take_commands().is_empty());

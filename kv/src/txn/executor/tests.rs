@@ -14,7 +14,7 @@ use skerry_client::locks::TxnStatusClient;
 use skerry_proto::kvrpcpb::{
     self, CheckSecondaryLocksResponse, CheckTxnStatusRequest, CheckTxnStatusResponse,
 };
-use skerry_proto::metapb::DiskRoom;
+use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::memory::MemoryEngine;
 
@@ -339,15 +339,15 @@ fn on_a_full_disk_transactions_end_and_delete_and_bring_no_values() {
         world.write(put(user, ts, CommitMode::TwoPhases)).unwrap();
     }
     world.write(commit("committed", 10, 20)).unwrap();
-    world.storage.room.set_own(DiskRoom::Full);
+    world.storage.space.set_own(DiskUsage::Full);
     let refused = world.write(put("k", 30, CommitMode::TwoPhases)).map(drop);
-    let refused = refused.expect_err("there is no room");
+    let refused = refused.expect_err("there is no space");
     assert!(matches!(refused.to_wire(), Err(crate::Error::DiskFull { .. })), "{refused}");
     assert_eq!(world.get("k", 40).unwrap(), None, "nothing is locked");
     // A duplicate of a completed request still succeeds.
     world.write(put("committed", 10, CommitMode::TwoPhases)).expect("it was committed");
 
-    world.write(commit("prewritten", 11, 21)).expect("it has its room already");
+    world.write(commit("prewritten", 11, 21)).expect("it has its space already");
     world.write(Rollback { keys: vec![key("rolled back")], start_ts: Ts::from(12) }).unwrap();
     assert!(matches!(world.lock(lock("committed", 31, 31), None), Ok(LockOutcome::Done(_))));
     world.write(unlock("committed", 31)).unwrap();
@@ -484,7 +484,7 @@ fn a_request_that_waits_for_the_scheduler_releases_its_permit() {
 }
 
 #[test]
-fn a_lock_request_waits_without_room_and_is_to_ask_again_when_the_lock_is_gone() {
+fn a_lock_request_waits_without_space_and_is_to_ask_again_when_the_lock_is_gone() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let mut waiting = world.wait(lock("k", 11, 11));

@@ -200,7 +200,7 @@ fn an_answer_that_is_too_large_is_refused_and_fewer_keys_are_answered() {
     };
     for (fewer, all) in [(batch(&["a", "c"]), batch(&["a", "b", "c"])), (scan(2), scan(3))] {
         assert!(matches!(fewer, Ok(2)));
-        let Err(Error::Other(error)) = all else { panic!("more than there is room for") };
+        let Err(Error::Other(error)) = all else { panic!("more than there is space for") };
         assert!(matches!(*error, crate::Error::ReplyTooLarge { .. }), "{error}");
     }
 }

@@ -53,12 +53,12 @@ fn only_one_has_a_directory_open() {
 }
 
 #[test]
-fn a_start_without_room_gets_the_reserve_and_any_other_leaves_it() {
+fn a_start_without_space_gets_the_reserve_and_any_other_leaves_it() {
     let root = tempfile::tempdir().expect("a directory");
     let open = || drop(DataDirectory::open(root.path(), Purpose::SCHEDULER).expect("opens"));
     open();
     let reserve = Reserve::of(root.path());
-    reserve.make(1 << 20).expect("there is room");
+    reserve.make(1 << 20).expect("there is space");
     open();
     assert_eq!(reserve.held(), 1 << 20);
     // Larger than the free space, which is possible because the file is sparse.

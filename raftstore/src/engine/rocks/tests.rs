@@ -510,7 +510,7 @@ fn a_key_without_versions_is_not_searched_for() {
     assert_eq!(refusals_of_filters(not_asked), [0, 0]);
 }
 
-/// Twenty thousand keys in the last level, on an engine whose cache has room for all of them.
+/// Twenty thousand keys in the last level, on an engine whose cache has space for all of them.
 fn holding_much() -> (TempDir, RocksEngine) {
     let home = tempfile::tempdir().expect("temporary directory");
     let config =

@@ -156,7 +156,7 @@ fn any_contents(pairs: usize) -> impl Strategy<Value = Contents> {
 
 fn any_region() -> impl Strategy<Value = metapb::Region> {
     let bounds = (any_key(), any_key())
-        .prop_filter("a region has room", |(start, end)| end.is_empty() || start < end);
+        .prop_filter("a region has space", |(start, end)| end.is_empty() || start < end);
     bounds.prop_map(|(start, end)| metapb::Region {
         start_key: start.into(),
         end_key: end.into(),

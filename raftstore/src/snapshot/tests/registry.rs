@@ -34,13 +34,13 @@ fn as_many_as_may_be_are_at_it_and_the_next_one_waits_until_one_ends() {
     for activity in Activity::ALL {
         let limit = LIMITS.of(activity) as u64;
         let mut active: Vec<Registration> =
-            (0..limit).map(|region| manager.begin(id(region), activity).expect("room")).collect();
+            (0..limit).map(|region| manager.begin(id(region), activity).expect("space")).collect();
         let refusal = manager.begin(id(99), activity).expect_err("full");
         assert_eq!(refusal, Busy::Limit(limit as usize, activity));
         let ended = active.pop().expect("at least one");
         assert_eq!((ended.id(), ended.activity()), (id(limit - 1), activity));
         drop(ended);
-        drop(manager.begin(id(99), activity).expect("room again"));
+        drop(manager.begin(id(99), activity).expect("space again"));
     }
     assert_eq!(manager.counts(), Counts::default());
 }

@@ -9,7 +9,7 @@ use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, HardState, Message};
 use super::messages::heartbeat_to;
 use super::*;
 
-/// More than a thread's stack has room for, at any size of a frame.
+/// More than a thread's stack has space for, at any size of a frame.
 const DEEP: usize = 1_000_000;
 /// The numbers of the fields that lead to each part of a message: itself, an entry, the snapshot, its metadata, and its
 /// configuration.

@@ -31,7 +31,7 @@ use crate::{Error, apply, background};
 /// The number of raft workers, and of apply workers.
 const WORKERS: usize = 2;
 /// The byte limit of a queue.
-const ROOM: ByteSize = ByteSize::kib(64);
+const CAPACITY: ByteSize = ByteSize::kib(64);
 
 /// A fake network and scheduler that records its calls.
 #[derive(Default)]
@@ -71,7 +71,7 @@ fn router(outside: &Arc<Outside>) -> Arc<Router> {
         apply_workers: WORKERS,
         batch_messages_max: 1,
         message_size_max: ByteSize::kib(1),
-        messages_waiting_size_max: ROOM,
+        messages_waiting_size_max: CAPACITY,
         ..RaftConfig::default()
     };
     let parts = StoreParts {
@@ -213,7 +213,7 @@ fn an_actor_that_fails_ends_the_process() {
 }
 
 #[test]
-fn what_others_send_finds_limited_room_and_the_rest_is_counted() {
+fn what_others_send_finds_limited_capacity_and_the_rest_is_counted() {
     let router = router(&Arc::default());
     let handle = StoreHandle { router: router.clone() };
     let [region_id, _] = regions(&router);
@@ -221,7 +221,7 @@ fn what_others_send_finds_limited_room_and_the_rest_is_counted() {
     let message =
         RaftMessage { region_id: region_id.get(), message: content, ..RaftMessage::default() };
     let dropped = || router.environment.counters.messages_dropped.load(Ordering::Relaxed);
-    let most = ROOM.length() / 1_000;
+    let most = CAPACITY.length() / 1_000;
     handle.receive(vec![message.clone(); 100]);
     let waiting = router.workers[0].drain().len();
     assert!((most / 2..=most).contains(&waiting), "{waiting} of 100");
@@ -280,7 +280,7 @@ fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
     let (told, answers) = sync_channel::<(&str, Outcome<Written>)>(3);
     let reply = |name: &'static str| {
         let told = told.clone();
-        replies.reply(move |outcome| told.send((name, outcome)).expect("there is room"))
+        replies.reply(move |outcome| told.send((name, outcome)).expect("there is capacity"))
     };
     let write = |name| Command {
         context: RequestContext { region_id, ..RequestContext::default() },

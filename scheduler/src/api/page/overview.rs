@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::State;
 use axum::response::Response;
 use serde_json::{Value, json};
-use skerry_proto::metapb::DiskRoom;
+use skerry_proto::metapb::DiskUsage;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::Ts;
 
@@ -123,7 +123,7 @@ fn store(facts: &Facts, work: &Work, summary: &StoreSummary) -> Value {
         "capacity": stats.capacity,
         "available": stats.available,
         "used": stats.used_size,
-        "is_short": stats.disk_room() > DiskRoom::Enough,
+        "is_short": stats.disk_usage() > DiskUsage::Enough,
         "read_bytes": load.bytes_read,
         "written_bytes": load.bytes_written,
         "commands": commands::of_store(summary, &work.balancers),

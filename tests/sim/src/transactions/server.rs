@@ -34,7 +34,7 @@ use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
 use skerry_kv::storage::answer::Sender;
 use skerry_kv::storage::{
     Answer, ApiVersion, Permit, Permits, ReadPool, RegionView, ReplicatedStorage, RequestContext,
-    Room, Storage,
+    DiskSpace, Storage,
 };
 use skerry_kv::txn::delete_range::DeletionLog;
 use skerry_kv::txn::lock_waits::Edge;
@@ -212,7 +212,7 @@ impl Server {
     /// The executor over a store that has just started.
     pub fn new(id: StoreId, store: &Store, clock: Arc<dyn Clock>, settings: &Settings) -> Server {
         let permits = Permits::new(WRITES_MAX, 1 << 20);
-        let storage = ReplicatedStorage::new(id, store.handle().clone(), permits, Room::new(id));
+        let storage = ReplicatedStorage::new(id, store.handle().clone(), permits, DiskSpace::new(id));
         let gate = Arc::new(Gate { inner: storage.clone(), held: Mutex::default() });
         let stamps = Arc::new(Stamps { clock: clock.clone(), asked: Mutex::default() });
         let limits =

@@ -45,7 +45,7 @@ async fn open() -> (Arc<RaftTransport>, TcpListener, Receiver) {
 #[tokio::test]
 async fn a_message_is_on_the_wire_when_send_returns() {
     let (transport, _listener, receiver) = open().await;
-    transport.shared.room.set_own(DiskRoom::Full);
+    transport.shared.space.set_own(DiskUsage::Full);
     // No task runs from here on.
     let mut socket = receiver.socket.into_inner().into_std().expect("a socket");
     socket.set_nonblocking(false).expect("it can block");
@@ -54,7 +54,7 @@ async fn a_message_is_on_the_wire_when_send_returns() {
     let mut bytes = [0; 1_000];
     let count = std::io::Read::read(&mut socket, &mut bytes).expect("it has been written");
     let batch = line::decode(&mut bytes[..count].into(), 1_000).expect("valid").expect("whole");
-    assert_eq!((batch.disk_room(), batch.msgs), (DiskRoom::Full, messages(2, 4, 2, 10)));
+    assert_eq!((batch.disk_usage(), batch.msgs), (DiskUsage::Full, messages(2, 4, 2, 10)));
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ impl Line {
         let body = tonic::body::Body::new(axum::body::Body::from_stream(inbound));
         let call = admission
             .open(&Client::new(Some(tenant)), &Default::default(), &Default::default())
-            .expect("there is room");
+            .expect("there is capacity");
         let shape = Admission::shape_of("/tikvpb.Tikv/BatchCommands").expect("clients call it");
         let requests = Box::pin(Requests::new(&call, shape, &Default::default(), body).all());
         let answers =
@@ -227,7 +227,7 @@ async fn a_client_that_goes_away_waits_no_longer() {
 }
 
 #[tokio::test]
-async fn frames_wait_for_the_room_of_their_own_tenant_and_for_no_more_than_that() {
+async fn frames_wait_for_the_capacity_of_their_own_tenant_and_for_no_more_than_that() {
     let (world, admission) = (World::new(), Admission::new(1 << 20, 1 << 20, "a setting"));
     let [first, mut second, mut other] =
         ["a", "a", "b"].map(|it| Line::of(it, &world.service, &admission));
@@ -238,7 +238,7 @@ async fn frames_wait_for_the_room_of_their_own_tenant_and_for_no_more_than_that(
     assert_eq!(other.next().await.len(), 80);
     settle().await;
     let soon = tokio::time::timeout(Default::default(), second.next()).await;
-    assert!(soon.is_err(), "there is no room for both");
+    assert!(soon.is_err(), "there is no capacity for both");
     drop(first);
     assert_eq!(second.next().await.len(), 80);
     assert_eq!(world.storage.permits().waiting(), 0);
@@ -246,7 +246,7 @@ async fn frames_wait_for_the_room_of_their_own_tenant_and_for_no_more_than_that(
 
 /// Clients keep their streams open for days.
 #[tokio::test]
-async fn a_stream_that_has_all_its_answers_holds_no_room() {
+async fn a_stream_that_has_all_its_answers_holds_no_capacity() {
     let (world, admission) = (World::new(), Admission::new(1 << 20, 1 << 20, "a setting"));
     let [mut idle, mut second] = ["a"; 2].map(|it| Line::of(it, &world.service, &admission));
     idle.send((0..99).map(|id| (id, nothing(id)))).await;
@@ -257,7 +257,7 @@ async fn a_stream_that_has_all_its_answers_holds_no_room() {
     second.send((0..99).map(|id| (id, nothing(id)))).await;
     settle().await;
     let soon = tokio::time::timeout(Default::default(), second.next()).await;
-    assert!(soon.is_ok(), "there is room for it");
+    assert!(soon.is_ok(), "there is capacity for it");
 }
 
 #[tokio::test]
@@ -351,5 +351,5 @@ async fn a_client_with_very_many_commands_under_way_is_not_read_from() {
     while ids.len() < 2 {
         ids.extend(line.next().await.into_iter().map(|(id, _)| id));
     }
-    assert!(ids.contains(&0), "one is done, and there is room for the next");
+    assert!(ids.contains(&0), "one is done, and there is capacity for the next");
 }

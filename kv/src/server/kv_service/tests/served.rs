@@ -25,7 +25,7 @@ use crate::net::stage::{
 use crate::server::Services;
 use crate::server::deadlocks::DeadlockService;
 use crate::server::repair::RepairService;
-use crate::storage::{Room, Storage as _};
+use crate::storage::{DiskSpace, Storage as _};
 
 /// A server that was started, with its first client.
 struct Served {
@@ -67,7 +67,7 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let (own, resolver) = (StoreId::new(1), Arc::new(Resolver::new(unreachable_scheduler())));
     let (_end, stopping) = watch::channel(false);
     let handle = store.handle();
-    let inlet = RaftInlet::new(CLUSTER, own, handle, resolver, Room::new(own), stopping, silence());
+    let inlet = RaftInlet::new(CLUSTER, own, handle, resolver, DiskSpace::new(own), stopping, silence());
     let service = world.service_in(|store| store.inlet = Some(inlet));
     let config = ServerConfig { request_size_max: ByteSize(1 << 10), ..ServerConfig::default() };
     let Served { address, mut client, stop: _stop, serving: _serving } =

@@ -47,7 +47,7 @@ fn a_follower_that_acknowledges_nothing_is_not_sent_more_and_more() {
 }
 
 #[test]
-fn a_follower_whose_data_engine_is_slow_takes_no_more_than_it_has_room_for() {
+fn a_follower_whose_data_engine_is_slow_takes_no_more_than_it_has_space_for() {
     let mut cluster = Cluster::with_little_credit();
     let slow = cluster.leader(1).0 % 3 + 1;
     cluster.stop_applying(slow, 1);

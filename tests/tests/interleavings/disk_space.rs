@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use shuttle::thread;
-use skerry_proto::metapb::{DiskRoom, Peer, Region};
+use skerry_proto::metapb::{DiskUsage, Peer, Region};
 use skerry_proto::types::StoreId;
 
 use crate::in_any_order;
-use crate::kv::storage::room::Room;
+use crate::kv::storage::disk_space::DiskSpace;
 
 #[test]
-fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_room_again() {
+fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_space_again() {
     in_any_order(|| {
-        let room = Room::new(StoreId::new(1));
+        let space = DiskSpace::new(StoreId::new(1));
         let peer = |store_id| Peer { store_id, ..Peer::default() };
         let region = Arc::new(Region { peers: vec![peer(1), peer(2)], ..Region::default() });
-        room.on_report(StoreId::new(3), DiskRoom::Full);
-        let admit = || room.admit(DiskRoom::Full, || Some(region.clone()));
+        space.on_report(StoreId::new(3), DiskUsage::Full);
+        let admit = || space.admit(DiskUsage::Full, || Some(region.clone()));
         thread::scope(|scope| {
-            scope.spawn(|| room.on_report(StoreId::new(2), DiskRoom::Full));
-            scope.spawn(|| room.on_report(StoreId::new(3), DiskRoom::Enough));
+            scope.spawn(|| space.on_report(StoreId::new(2), DiskUsage::Full));
+            scope.spawn(|| space.on_report(StoreId::new(3), DiskUsage::Enough));
             // A concurrent write also checks, and expires old reports.
             let _ = admit();
         });
