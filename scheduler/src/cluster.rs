@@ -155,7 +155,7 @@ pub struct Cluster {
     unsaved: BTreeSet<RegionId>,
     /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
     timestamps_ms: u64,
-    /// The limit that stores are told, if it has a row, and the highest that an earlier tenure can have told them.
+    /// The limit that stores are told, if it has a row, and the highest that an earlier leader state can have told them.
     /// See [`old_copy`].
     watermark_ms: Option<u64>,
     inherited_watermark_ms: u64,

@@ -17,7 +17,7 @@ use skerry_proto::types::StoreId;
 
 use crate::location::{Crowding, broken_isolation};
 use crate::operator::limits::Way;
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 use crate::rules::{Claim, Fit};
 use crate::stores::{Liveness, SLOW, StoreRecord};
@@ -137,54 +137,54 @@ impl fmt::Display for Refusal {
 
 /// Checks that `store` may take a new replica of the region now. The replica on `leaves` is ignored.
 pub fn replica_target(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
     leaves: Option<StoreId>,
 ) -> Result<(), Reason> {
-    replica_place(picture, record, store, leaves)?;
-    takes_replica_now(picture, record, store)
+    replica_place(view, record, store, leaves)?;
+    takes_replica_now(view, record, store)
 }
 
 /// The part of [`replica_target`] that is about the store's current load.
 pub fn takes_replica_now(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
 ) -> Result<(), Reason> {
     keeps_up(store)?;
-    is_its_turn(picture, record, Slot::Receiver(store.id()))?;
-    takes_data(picture, store)?;
-    within_limit(picture, store.id(), Way::Add, record)
+    is_its_turn(view, record, Slot::Receiver(store.id()))?;
+    takes_data(view, store)?;
+    within_limit(view, store.id(), Way::Add, record)
 }
 
 /// Like [`replica_target`], but ignores the store's current load.
 pub fn replica_place(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
     leaves: Option<StoreId>,
 ) -> Result<(), Reason> {
-    replica_place_among(picture, record, store, leaves, || picture.peer_stores(record, leaves))
+    replica_place_among(view, record, store, leaves, || view.peer_stores(record, leaves))
 }
 
 /// Like [`replica_place`], but checks the isolation level against `others` instead of the present replicas.
 pub fn replica_place_among<'a>(
-    picture: &Picture<'a>,
+    view: &ClusterView<'a>,
     record: &RegionRecord,
     store: &StoreRecord,
     leaves: Option<StoreId>,
     others: impl FnOnce() -> Vec<&'a StoreRecord>,
 ) -> Result<(), Reason> {
-    stays(picture, store.id())?;
+    stays(view, store.id())?;
     if record.region.peer_on_store(store.id()).is_some() {
         return Err(Reason::HasReplica);
     }
-    has_space(picture, store, record.weight())?;
-    if let Some(fit) = picture.fit(record) {
+    has_space(view, store, record.weight())?;
+    if let Some(fit) = view.fit(record) {
         return keeps_rules(&fit, store, leaves);
     }
-    match broken_isolation(store, &others(), picture.settings.into()) {
+    match broken_isolation(store, &others(), view.settings.into()) {
         Some(place) => Err(Reason::Isolation(place)),
         None => Ok(()),
     }
@@ -204,30 +204,30 @@ fn keeps_rules(fit: &Fit<'_>, store: &StoreRecord, leaves: Option<StoreId>) -> R
 
 /// Whether moving a replica would put the region's replicas closer together.
 pub fn crowds(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     from: &StoreRecord,
     to: &StoreRecord,
 ) -> bool {
-    if let Some(fit) = picture.fit(record) {
+    if let Some(fit) = view.fit(record) {
         return !fit.moved(from.id(), to).is_as_good_as(&fit);
     }
     let (peer_stores, places) =
-        (picture.peer_stores(record, Some(from.id())), picture.settings.into());
+        (view.peer_stores(record, Some(from.id())), view.settings.into());
     Crowding::of(to, &peer_stores, places) > Crowding::of(from, &peer_stores, places)
 }
 
 /// Checks that the leader on `store` may send a snapshot to a new replica.
 pub fn snapshot_sender(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     store: StoreId,
 ) -> Result<(), Reason> {
-    is_its_turn(picture, record, Slot::Sender(store))?;
-    let sending = picture.stores.get(store).and_then(|record| record.heartbeat.as_ref());
+    is_its_turn(view, record, Slot::Sender(store))?;
+    let sending = view.stores.get(store).and_then(|record| record.heartbeat.as_ref());
     let sending = sending.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
-    let count = sending.max(counted(picture.operators.effect_on(store).feeding));
-    if count >= u64::from(picture.settings.max_snapshot_count) {
+    let count = sending.max(counted(view.operators.effect_on(store).feeding));
+    if count >= u64::from(view.settings.max_snapshot_count) {
         return Err(Reason::Snapshots(count));
     }
     Ok(())
@@ -235,41 +235,41 @@ pub fn snapshot_sender(
 
 /// Checks that a replica may be moved off `store` for balance.
 pub fn replica_source(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     store: StoreId,
 ) -> Result<(), Reason> {
-    within_limit(picture, store, Way::Remove, record)
+    within_limit(view, store, Way::Remove, record)
 }
 
 /// Whether the replica `peer` may lead its region.
 pub fn leader_target(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     peer: &Peer,
 ) -> Result<(), Reason> {
     let store = peer.store();
     // On an offline store, leadership would have to move again right away.
-    stays(picture, store)?;
-    if picture.no_leaders.contains(&store) {
+    stays(view, store)?;
+    if view.no_leaders.contains(&store) {
         return Err(Reason::EvictsLeaders);
     }
     if peer.is_learner() {
         return Err(Reason::NoVote);
     }
-    has_claim(picture, record, store)?;
+    has_claim(view, record, store)?;
     if !record.is_well(peer) {
         return Err(Reason::Unwell);
     }
-    picture.stores.get(store).map_or(Ok(()), keeps_up)?;
-    if picture.is_silent(store) { Err(Reason::Disconnected) } else { Ok(()) }
+    view.stores.get(store).map_or(Ok(()), keeps_up)?;
+    if view.is_silent(store) { Err(Reason::Disconnected) } else { Ok(()) }
 }
 
 /// Checks that the rules rank `store` at least as high as the current leader's store. An eviction overrides a leader
 /// rule, but not a follower rule.
-fn has_claim(picture: &Picture<'_>, record: &RegionRecord, store: StoreId) -> Result<(), Reason> {
-    let (Some(fit), Some(leader)) = (picture.fit(record), record.leader) else { return Ok(()) };
-    let enough = match picture.no_leaders.contains(&leader.store()) {
+fn has_claim(view: &ClusterView<'_>, record: &RegionRecord, store: StoreId) -> Result<(), Reason> {
+    let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else { return Ok(()) };
+    let enough = match view.no_leaders.contains(&leader.store()) {
         true => Claim::Voter,
         false => Claim::Leader,
     };
@@ -293,16 +293,16 @@ fn keeps_up(store: &StoreRecord) -> Result<(), Reason> {
 }
 
 /// Checks that the slot is not reserved for a more urgent region.
-fn is_its_turn(picture: &Picture<'_>, record: &RegionRecord, place: Slot) -> Result<(), Reason> {
-    match picture.waiting.kept_for(place) {
-        Some(need) if need < picture.need(record) => Err(Reason::Kept),
+fn is_its_turn(view: &ClusterView<'_>, record: &RegionRecord, place: Slot) -> Result<(), Reason> {
+    match view.waiting.kept_for(place) {
+        Some(need) if need < view.need(record) => Err(Reason::Kept),
         _ => Ok(()),
     }
 }
 
 /// Checks that the store is up and not being removed.
-fn stays(picture: &Picture<'_>, store: StoreId) -> Result<(), Reason> {
-    match picture.liveness(store) {
+fn stays(view: &ClusterView<'_>, store: StoreId) -> Result<(), Reason> {
+    match view.liveness(store) {
         Liveness::Up => Ok(()),
         Liveness::Disconnected => Err(Reason::Disconnected),
         Liveness::Down => Err(Reason::Down),
@@ -312,8 +312,8 @@ fn stays(picture: &Picture<'_>, store: StoreId) -> Result<(), Reason> {
 }
 
 /// Checks that the store's disk has space for `more_mib`. See the module docs.
-fn has_space(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Result<(), Reason> {
-    let Some(disk) = picture.disk(store, more_mib) else { return Ok(()) };
+fn has_space(view: &ClusterView<'_>, store: &StoreRecord, more_mib: u64) -> Result<(), Reason> {
+    let Some(disk) = view.disk(store, more_mib) else { return Ok(()) };
     // A disk that is short of space may still take the empty regions of a new cluster.
     let too_little = if more_mib > 1 { DiskUsage::Short } else { DiskUsage::Full };
     let reports_too_little =
@@ -322,7 +322,7 @@ fn has_space(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Resul
         return Err(Reason::Full);
     }
     let is_its_own = disk.own >= OWN_BYTES_MIN.min(disk.capacity / OWN_PART_MIN);
-    let allowed = picture.settings.low_space_ratio;
+    let allowed = view.settings.low_space_ratio;
     match is_its_own && disk.used() > allowed {
         true => Err(Reason::LowSpace((allowed * 100.0).round() as u32)),
         false => Ok(()),
@@ -330,34 +330,34 @@ fn has_space(picture: &Picture<'_>, store: &StoreRecord, more_mib: u64) -> Resul
 }
 
 /// Checks that the store is neither backed off nor at its limit of pending peers or snapshots.
-fn takes_data(picture: &Picture<'_>, store: &StoreRecord) -> Result<(), Reason> {
-    let arriving = counted(picture.operators.effect_on(store.id()).arriving);
-    let reported = u64::try_from(picture.regions.on(store.id()).pending.len()).unwrap_or(u64::MAX);
-    if store.intake.rests(picture.now, arriving) {
+fn takes_data(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), Reason> {
+    let arriving = counted(view.operators.effect_on(store.id()).arriving);
+    let reported = u64::try_from(view.regions.on(store.id()).pending.len()).unwrap_or(u64::MAX);
+    if store.intake.rests(view.now, arriving) {
         return Err(Reason::Fails(store.intake.failures));
     }
     let pending = arriving.max(reported);
-    if pending >= u64::from(picture.settings.max_pending_peer_count) {
+    if pending >= u64::from(view.settings.max_pending_peer_count) {
         return Err(Reason::Pending(pending));
     }
     let stats = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
     let snapshots =
         stats.map_or(0, |stats| u64::from(stats.receiving_snap_count + stats.applying_snap_count));
     let snapshots = snapshots.max(arriving);
-    if snapshots >= u64::from(picture.settings.max_snapshot_count) {
+    if snapshots >= u64::from(view.settings.max_snapshot_count) {
         return Err(Reason::Snapshots(snapshots));
     }
     Ok(())
 }
 
 fn within_limit(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     store: StoreId,
     way: Way,
     record: &RegionRecord,
 ) -> Result<(), Reason> {
-    let rate = picture.rate(store, way);
-    match picture.limits.allows(store, way, record.weight(), rate, picture.now) {
+    let rate = view.rate(store, way);
+    match view.limits.allows(store, way, record.weight(), rate, view.now) {
         true => Ok(()),
         false => Err(Reason::Limit(way, rate)),
     }

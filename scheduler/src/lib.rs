@@ -15,7 +15,7 @@
 //! | [`etcd_keys`] | the few keys that clients keep in etcd | `error`, `persist` |
 //! | [`operator`] | multi-step changes to a region | `region_tree` |
 //! | [`waiting`] | throttled repairs, most urgent first | nothing |
-//! | [`picture`], [`filter`] | read-only view for decisions; store eligibility | all above |
+//! | [`cluster_view`], [`filter`] | read-only view for decisions; store eligibility | all above |
 //! | [`checkers`] | find and repair the faults of one region | all above |
 //! | [`balance`] | evens out healthy regions across stores | all above |
 //! | [`activity`] | the requests of the last hour, for display | `moment` |
@@ -52,7 +52,7 @@ pub mod moment;
 pub mod names;
 pub mod operator;
 pub mod persist;
-pub mod picture;
+pub mod cluster_view;
 pub mod planted;
 pub mod recover;
 pub mod region_tree;

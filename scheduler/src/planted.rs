@@ -52,7 +52,7 @@ pub enum Planted {
     /// The saved timestamp limit is ignored after a restart.
     WindowForgotten,
     /// A member that leads again goes on with the state of its earlier term.
-    TenureSurvives,
+    LeaderStateSurvives,
     /// Timestamps rely on a confirmation of leadership that is older than the request.
     ConfirmedFirst,
     /// A new leader reads the rows before it has applied an entry of its own term.

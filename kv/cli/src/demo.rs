@@ -4,7 +4,7 @@
 //! * *balance*: a store joins, another dies, and replicas are rebalanced;
 //! * *failover*: the store with the most leaders is killed while clients write, and no acknowledged write is lost.
 //!
-//! Each starts its own cluster in a scratch directory ([`stage`]), shows it as the scheduler reports it ([`picture`],
+//! Each starts its own cluster in a scratch directory ([`stage`]), shows it as the scheduler reports it ([`cluster_view`],
 //! [`frame`]), prints a summary and cleans up. Output is full-screen on a terminal and plain text otherwise
 //! ([`screen`]). The [`director`] runs the steps in [`split`], [`balance`] and [`failover`].
 
@@ -20,7 +20,7 @@ mod crowd;
 mod director;
 mod failover;
 mod frame;
-mod picture;
+mod cluster_view;
 mod scheduler_failover;
 pub(crate) mod screen;
 mod split;

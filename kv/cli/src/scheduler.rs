@@ -94,7 +94,7 @@ async fn serve_with_backups(
     listener: TcpListener,
     stop: impl Future<Output = bool> + Send,
 ) -> skerry_kv::Result<()> {
-    let backups = schedule::keep(opened.tenure(), opened.address(), opened.logger());
+    let backups = schedule::keep(opened.leader_state(), opened.address(), opened.logger());
     tokio::select! {
         served = opened.serve(listener, Box::pin(stop)) => served,
         never = backups => match never {},

@@ -31,8 +31,8 @@ impl Generation {
         let numbers = serde_json::from_slice::<([u64; 4], u64)>(&content)
             .ok()
             .filter(|(numbers, sum)| checksum(numbers) == *sum);
-        let ([generation, tenure, timestamp_limit_ms, id_bound], _) = numbers.unwrap_or_default();
-        let state = Mutex::new((generation, Watermark { tenure, timestamp_limit_ms, id_bound }));
+        let ([generation, incarnation, timestamp_limit_ms, id_bound], _) = numbers.unwrap_or_default();
+        let state = Mutex::new((generation, Watermark { incarnation, timestamp_limit_ms, id_bound }));
         Arc::new(Generation { path, state, heard: Notify::new() })
     }
 
@@ -48,8 +48,8 @@ impl Generation {
 
     /// Saves the next generation. On a full disk the old one stays.
     pub(super) fn advance(&self) {
-        let (generation, Watermark { tenure, timestamp_limit_ms, id_bound }) = self.get();
-        let numbers = [generation + 1, tenure, timestamp_limit_ms, id_bound];
+        let (generation, Watermark { incarnation, timestamp_limit_ms, id_bound }) = self.get();
+        let numbers = [generation + 1, incarnation, timestamp_limit_ms, id_bound];
         let content = serde_json::json!([numbers, checksum(&numbers)]).to_string();
         if tokio::task::block_in_place(|| replace_file(&self.path, content.as_bytes())).is_ok() {
             self.state().0 += 1;

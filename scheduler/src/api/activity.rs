@@ -14,8 +14,8 @@ pub(super) async fn show(State(api): State<Api>, uri: Uri) -> axum::Json<Value> 
     let shows_keys = Parameters::of(&uri).key("keys") == b"show";
     let key = |key: &[u8]| shows_keys.then(|| key.escape_ascii().to_string());
     let (samples, slow, hot_keys) = {
-        let mut history = api.tenure.activity();
-        history.advance(api.tenure.now());
+        let mut history = api.leader_state.activity();
+        history.advance(api.leader_state.now());
         (history.samples(), history.slow(), history.hot_keys())
     };
     let slow = slow.into_iter().map(|(store, request): (u64, SlowRequest)| {

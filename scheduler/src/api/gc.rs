@@ -30,8 +30,8 @@ pub(super) fn router() -> Router<Api> {
 
 /// PD's format, in which barriers are service safe points.
 async fn safe_point(State(api): State<Api>) -> Answer<Value> {
-    let now = api.tenure.now();
-    let marks = api.tenure.cluster().marks()?.clone();
+    let now = api.leader_state.now();
+    let marks = api.leader_state.cluster().marks()?.clone();
     let service = |(name, barrier): (&BarrierName, &Barrier)| {
         let expired_at = barrier.expires_ms.map_or(i64::MAX.unsigned_abs(), |ms| ms / 1_000);
         let name = name.to_string();
@@ -46,8 +46,8 @@ async fn safe_point(State(api): State<Api>) -> Answer<Value> {
 }
 
 async fn status(State(api): State<Api>) -> Answer<Value> {
-    let now = api.tenure.now();
-    let gc = api.tenure.cluster().gc_status(now)?;
+    let now = api.leader_state.now();
+    let gc = api.leader_state.cluster().gc_status(now)?;
     let barrier = |(name, barrier): (&BarrierName, &Barrier)| {
         let left = barrier.expires_ms.map(|_| barrier.seconds_left(now.wall_ms));
         json!({
@@ -95,7 +95,7 @@ fn store(id: StoreId, standing: &StoreProgress, now: Moment) -> Value {
 
 /// Begins a round as soon as none is under way, without waiting for the interval to pass.
 async fn run(State(api): State<Api>) -> Answer<&'static str> {
-    api.tenure.cluster().want_collection()?;
+    api.leader_state.cluster().want_collection()?;
     Ok(Json("a round of garbage collection begins"))
 }
 
@@ -114,13 +114,13 @@ async fn put_up(
 ) -> Answer<&'static str> {
     let Wanted { ts, ttl_seconds } = parsed(&body)?;
     let (name, ttl) = (BarrierName::of(&name), ttl_seconds.unwrap_or(i64::MAX));
-    api.tenure.decide(|cluster, now| cluster.set_barrier(name, ts, ttl, now)).await?;
+    api.leader_state.decide(|cluster, now| cluster.set_barrier(name, ts, ttl, now)).await?;
     Ok(Json("the barrier stands"))
 }
 
 /// Deletes a barrier by its listed name, whatever its scope.
 async fn remove(State(api): State<Api>, Path(name): Path<String>) -> Answer<&'static str> {
-    let decided = api.tenure.decide(|cluster, now| {
+    let decided = api.leader_state.decide(|cluster, now| {
         let mut barriers = cluster.marks()?.barriers(now.wall_ms);
         let unknown = || Error::InvalidValue(format!("there is no barrier {name:?}"));
         let (found, _) = barriers.find(|(it, _)| it.to_string() == name).ok_or_else(unknown)?;

@@ -76,7 +76,7 @@ async fn regions(State(api): State<Api>, Path(kind): Path<String>, uri: Uri) -> 
 
 /// Up to `limit` of the busiest regions that each store leads.
 fn busiest(api: &Api, limit: usize) -> crate::Result<Vec<(StoreId, Arc<RegionRecord>)>> {
-    let cluster = api.tenure.cluster();
+    let cluster = api.leader_state.cluster();
     let leaders = cluster.stores()?.map(|store| store.id());
     let of_each =
         |leader| cluster.hot_regions(leader, limit).into_iter().map(move |it| (leader, it));

@@ -69,7 +69,7 @@ async fn list(State(api): State<Api>, uri: Uri) -> Answer<Page> {
     let wrong = |_| refused(format!("{token:?} is not a page token"));
     let start = if token.is_empty() { 0 } else { token.parse().map_err(wrong)? };
     let limit = parameters.limit(usize::MAX)?;
-    let mut found = api.tenure.cluster().keyspaces(start, 0)?;
+    let mut found = api.leader_state.cluster().keyspaces(start, 0)?;
     let next = found.get(limit).map(|next| next.id.unwrap_or_default().to_string());
     found.truncate(limit);
     let keyspaces = found.into_iter().map(|keyspace| Shape::new(keyspace).0).collect();
@@ -77,12 +77,12 @@ async fn list(State(api): State<Api>, uri: Uri) -> Answer<Page> {
 }
 
 async fn by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<Shape> {
-    Ok(Shape::new(api.tenure.cluster().keyspace_by_name(&name)?))
+    Ok(Shape::new(api.leader_state.cluster().keyspace_by_name(&name)?))
 }
 
 async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<Shape> {
     let id = id.parse().map_err(|_| refused(format!("{id:?} is not a keyspace id")))?;
-    Ok(Shape::new(api.tenure.cluster().keyspace_by_id(id)?))
+    Ok(Shape::new(api.leader_state.cluster().keyspace_by_id(id)?))
 }
 
 #[derive(Deserialize)]
@@ -96,11 +96,11 @@ struct New {
 async fn create(State(api): State<Api>, body: Bytes) -> Answer<Shape> {
     let New { name, config } = parsed(&body)?;
     let config = config.unwrap_or_default();
-    api.tenure.wait_for_stores().await;
-    let planned = api.tenure.cluster().plan_keyspace(&name)?;
+    api.leader_state.wait_for_stores().await;
+    let planned = api.leader_state.cluster().plan_keyspace(&name)?;
     cut(&api, planned).await?;
     let event = move |cluster: &mut Cluster, now| cluster.create_keyspace(&name, config, now);
-    let keyspace = api.tenure.decide(event).await?;
+    let keyspace = api.leader_state.decide(event).await?;
     let id = keyspace.id.unwrap_or_default();
     if id != planned {
         // A concurrent request took the planned id.
@@ -115,7 +115,7 @@ async fn cut(api: &Api, id: u32) -> Result<(), Refusal> {
     let bounds = [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_bounds(mode, id));
     let keys: Vec<Bytes> =
         bounds.into_iter().flat_map(|(start, end)| [start.into(), end.into()]).collect();
-    let several = moves::split(&api.tenure, &keys, LOOKS, moves::Caller::Admin).await?;
+    let several = moves::split(&api.leader_state, &keys, LOOKS, moves::Caller::Admin).await?;
     match several.failed.iter().next() {
         None => Ok(()),
         Some((region, reason)) => {
@@ -134,7 +134,7 @@ struct Configuration {
 
 async fn configure(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> Answer<Shape> {
     let Configuration { config } = parsed(&body)?;
-    let decided = api.tenure.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
+    let decided = api.leader_state.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
     Ok(Shape::new(decided.await?))
 }
 
@@ -149,6 +149,6 @@ async fn set_state(State(api): State<Api>, Path(name): Path<String>, body: Bytes
     let known = KeyspaceState::from_str_name(&state.to_uppercase());
     let state = known.ok_or_else(|| refused(format!("no state is called {state:?}")))?;
     let decided =
-        api.tenure.decide(move |cluster, now| cluster.set_keyspace_state(&name, state, now));
+        api.leader_state.decide(move |cluster, now| cluster.set_keyspace_state(&name, state, now));
     Ok(Shape::new(decided.await?))
 }

@@ -32,14 +32,14 @@ pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
             "health": is_healthy, "role": role, "leader_priority": member.leader_priority,
         })
     };
-    Json(api.tenure.members(&api.address).into_iter().map(shape).collect())
+    Json(api.leader_state.members(&api.address).into_iter().map(shape).collect())
 }
 
 async fn members(State(api): State<Api>) -> Json<Value> {
     let (listed, leader) =
-        (api.tenure.members(&api.address), MemberShape::new(&api.tenure.leader(&api.address)));
+        (api.leader_state.members(&api.address), MemberShape::new(&api.leader_state.leader(&api.address)));
     Json(json!({
-        "header": { "cluster_id": api.tenure.id.get() },
+        "header": { "cluster_id": api.leader_state.id.get() },
         "members": listed.iter().map(|listed| MemberShape::new(&listed.member)).collect::<Vec<_>>(),
         "leader": leader,
         "etcd_leader": leader,
@@ -47,16 +47,16 @@ async fn members(State(api): State<Api>) -> Json<Value> {
 }
 
 async fn leader(State(api): State<Api>) -> Json<MemberShape> {
-    Json(MemberShape::new(&api.tenure.leader(&api.address)))
+    Json(MemberShape::new(&api.leader_state.leader(&api.address)))
 }
 
 async fn resign(State(api): State<Api>) -> Answer<&'static str> {
-    api.tenure.hand_over(None).await?;
+    api.leader_state.hand_over(None).await?;
     Ok(Json("another member is taking over"))
 }
 
 async fn transfer(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
-    api.tenure.hand_over(Some(&name)).await?;
+    api.leader_state.hand_over(Some(&name)).await?;
     Ok(Json(format!("{name} is taking over")))
 }
 
@@ -72,7 +72,7 @@ async fn set_priority(
     body: Bytes,
 ) -> Answer<String> {
     let Priority { leader_priority } = parsed(&body)?;
-    let edited = api.tenure.edit_roster(|roster, _| {
+    let edited = api.leader_state.edit_roster(|roster, _| {
         roster.member(roster.named(&name)?)?.priority = leader_priority;
         Ok(())
     });
@@ -81,12 +81,12 @@ async fn set_priority(
 }
 
 async fn remove_by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
-    api.tenure.edit_roster(|roster, report| roster.remove(roster.named(&name)?, report)).await?;
+    api.leader_state.edit_roster(|roster, report| roster.remove(roster.named(&name)?, report)).await?;
     Ok(Json(format!("{name} is removed")))
 }
 
 async fn remove_by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
     let id = id.parse().map_err(|_| refused(format!("{id:?} is not a member id")))?;
-    api.tenure.edit_roster(|roster, report| roster.remove(id, report)).await?;
+    api.leader_state.edit_roster(|roster, report| roster.remove(id, report)).await?;
     Ok(Json(format!("member {id} is removed")))
 }

@@ -97,23 +97,23 @@ fn respond(leads: bool, mut readings: Vec<Reading>) -> Response {
 }
 
 fn of_leader(api: &Api) -> Vec<Reading> {
-    let (tenure, now) = (&api.tenure, api.tenure.now());
-    let is_bootstrapped = u64::from(tenure.cluster().is_bootstrapped());
+    let (leader_state, now) = (&api.leader_state, api.leader_state.now());
+    let is_bootstrapped = u64::from(leader_state.cluster().is_bootstrapped());
     let mut readings = vec![
         Reading::new("skerry_scheduler_bootstrapped", "1 if there is a cluster.", is_bootstrapped),
         Reading::new(
             "skerry_scheduler_timestamps_total",
             "Timestamps that this leader has allocated.",
-            tenure.timestamps_allocated(),
+            leader_state.timestamps_allocated(),
         ),
     ];
     let (name, help) = ("skerry_scheduler_member_up", "1 while the member answers its leader.");
-    readings.extend(tenure.members(&api.address).iter().map(|listed| {
+    readings.extend(leader_state.members(&api.address).iter().map(|listed| {
         Reading::new(name, help, u64::from(listed.is_healthy)).with("member", &listed.member.name)
     }));
     // These fail before bootstrap, when there is nothing to describe.
     for of_cluster in [of_stores, of_operators, of_collection] {
-        readings.extend(of_cluster(&tenure.cluster(), now).unwrap_or_default());
+        readings.extend(of_cluster(&leader_state.cluster(), now).unwrap_or_default());
     }
     if let Ok(facts) = api.facts() {
         readings.extend(of_regions(api, &facts).unwrap_or_default());
@@ -235,7 +235,7 @@ fn of_health(facts: &Facts) -> Vec<Reading> {
 }
 
 fn of_regions(api: &Api, facts: &Facts) -> Result<Vec<Reading>> {
-    let (check, regions) = (api.tenure.cluster().fault_check(facts.now)?, &facts.regions);
+    let (check, regions) = (api.leader_state.cluster().fault_check(facts.now)?, &facts.regions);
     let faulty = |fault: &str, count: usize| {
         Reading::new("skerry_scheduler_faulty_regions", "Regions by fault.", count as u64)
             .with("fault", fault)

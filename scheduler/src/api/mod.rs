@@ -59,7 +59,7 @@ pub(crate) use self::metrics::page_of_follower as metrics_of_follower;
 pub(crate) use self::settings::overridden;
 use self::text::calendar;
 use crate::Error;
-use crate::server::{COMPATIBLE_VERSION, Tenure};
+use crate::server::{COMPATIBLE_VERSION, LeaderState};
 
 const PREFIX: &str = "/pd/api/v1";
 const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";
@@ -67,7 +67,7 @@ const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";
 /// State shared by all handlers.
 #[derive(Clone)]
 struct Api {
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     /// The advertised address.
     address: Arc<str>,
     /// Has this node's certificates.
@@ -78,7 +78,7 @@ struct Api {
 type Answer<T> = Result<Json<T>, Refusal>;
 
 /// The router with its fallback, to which the gRPC services are added.
-pub(crate) fn router(tenure: Arc<Tenure>, address: &str, dialer: Dialer) -> Router {
+pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dialer) -> Router {
     let paths = Router::new()
         .route("/ping", get(async || ()))
         .route("/version", get(version))
@@ -116,7 +116,7 @@ pub(crate) fn router(tenure: Arc<Tenure>, address: &str, dialer: Dialer) -> Rout
         // etcd's health path, for probes that know no other.
         .route("/health", get(async || axum::Json(json!({ "health": "true" }))))
         .fallback(unknown_path)
-        .with_state(Api { tenure, address: address.into(), dialer })
+        .with_state(Api { leader_state, address: address.into(), dialer })
 }
 
 /// The router would answer HEAD wherever there is GET.
@@ -182,9 +182,9 @@ async fn version() -> Json<Value> {
 
 async fn status(State(api): State<Api>) -> Json<Value> {
     let (now_ms, timestamp_lead) =
-        (api.tenure.wait_for_time().await, api.tenure.cluster().timestamp_lead());
-    let format = api.tenure.cluster().format();
-    let began_ms = api.tenure.cluster().began().wall_ms;
+        (api.leader_state.wait_for_time().await, api.leader_state.cluster().timestamp_lead());
+    let format = api.leader_state.cluster().format();
+    let began_ms = api.leader_state.cluster().began().wall_ms;
     Json(json!({
         "version": format!("v{COMPATIBLE_VERSION}"),
         "skerry_version": env!("CARGO_PKG_VERSION"),
@@ -198,13 +198,13 @@ async fn status(State(api): State<Api>) -> Json<Value> {
 }
 
 async fn cluster(State(api): State<Api>) -> Answer<Value> {
-    let settings = api.tenure.cluster().settings()?;
+    let settings = api.leader_state.cluster().settings()?;
     Ok(Json(json!({ "id": settings.id, "max_peer_count": settings.max_peer_count })))
 }
 
 /// `is_initialized` is true once the first region is fully replicated, or there is more than one region.
 async fn cluster_status(State(api): State<Api>) -> Answer<Value> {
-    let cluster = api.tenure.cluster();
+    let cluster = api.leader_state.cluster();
     let wanted = cluster.rules()?.voters_at(b"");
     let first = cluster.region_by_key(b"")?;
     let is_whole = first

@@ -80,13 +80,13 @@ async fn operators(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal
     let is_wanted =
         |it: &&Operator| kinds.is_empty() || kinds.iter().any(|kind| kind == it.kind.name());
     let running: Vec<Operator> =
-        api.tenure.cluster().operators()?.filter(is_wanted).cloned().collect();
+        api.leader_state.cluster().operators()?.filter(is_wanted).cloned().collect();
     if !parameters.is_on("object") {
         return Ok(
             Json(running.iter().map(Operator::to_string).collect::<Vec<_>>()).into_response()
         );
     }
-    let now = api.tenure.now();
+    let now = api.leader_state.now();
     let shapes = running.iter().map(|it| OperatorShape::new(it, now));
     Ok(Json(shapes.collect::<Vec<_>>()).into_response())
 }
@@ -140,7 +140,7 @@ async fn records(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> 
     };
     let is_wanted = |ended: &&Ended| ended.at.wall_ms / 1_000 >= from;
     let mut ended: Vec<Ended> =
-        api.tenure.cluster().ended_operators()?.take_while(is_wanted).cloned().collect();
+        api.leader_state.cluster().ended_operators()?.take_while(is_wanted).cloned().collect();
     ended.reverse();
     if parameters.is_on("object") {
         let shapes: Vec<EndedShape> = ended.iter().map(EndedShape::new).collect();
@@ -152,7 +152,7 @@ async fn records(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> 
 
 async fn operator(State(api): State<Api>, Path(region): Path<String>) -> Answer<String> {
     let region = region_id(&region)?;
-    let cluster = api.tenure.cluster();
+    let cluster = api.leader_state.cluster();
     let running = cluster.operator(region)?.map(Operator::to_string);
     let ended = || {
         let mut ended = cluster.ended_operators().ok()?;
@@ -165,19 +165,19 @@ async fn operator(State(api): State<Api>, Path(region): Path<String>) -> Answer<
 
 async fn cancel(State(api): State<Api>, Path(region): Path<String>) -> Answer<String> {
     let region = region_id(&region)?;
-    let mut cluster = api.tenure.cluster();
+    let mut cluster = api.leader_state.cluster();
     if cluster.operator(region)?.is_none() {
         return Err(Error::NoOperator(region.get()).into());
     }
-    cluster.cancel_operator(region, "by hand", api.tenure.now())?;
+    cluster.cancel_operator(region, "by hand", api.leader_state.now())?;
     Ok(Json("The pending operator is canceled.".to_string()))
 }
 
 async fn cancel_all(State(api): State<Api>) -> Answer<String> {
-    let mut cluster = api.tenure.cluster();
+    let mut cluster = api.leader_state.cluster();
     let regions: Vec<RegionId> = cluster.operators()?.map(|operator| operator.region).collect();
     for region in &regions {
-        cluster.cancel_operator(*region, "by hand", api.tenure.now())?;
+        cluster.cancel_operator(*region, "by hand", api.leader_state.now())?;
     }
     Ok(Json(format!("{} operators are cancelled.", regions.len())))
 }
@@ -185,7 +185,7 @@ async fn cancel_all(State(api): State<Api>) -> Answer<String> {
 /// Skerry extension: why a region is, or is not, being scheduled.
 async fn explain(State(api): State<Api>, Path(region): Path<String>) -> Answer<Value> {
     let region = region_id(&region)?;
-    let lines = api.tenure.cluster().explain(region, api.tenure.now())?;
+    let lines = api.leader_state.cluster().explain(region, api.leader_state.now())?;
     Ok(Json(json!({ "region_id": region.get(), "lines": lines })))
 }
 
@@ -285,7 +285,7 @@ async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
         if regions.is_empty() {
             regions.push(RegionId::new(request.named("region_id", request.region_id)?));
         }
-        let several = moves::scatter(&api.tenure, "", &regions).await?;
+        let several = moves::scatter(&api.leader_state, "", &regions).await?;
         return match several.failed.into_values().next() {
             Some(reason) => Err(refused(reason)),
             None => Ok(created),
@@ -296,7 +296,7 @@ async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
         AdminRequest::Merge(_) => request.named("source_region_id", request.source_region_id)?,
         _ => request.named("region_id", request.region_id)?,
     });
-    api.tenure.decide(move |cluster, now| cluster.add_operator(region, &wish, now)).await?;
-    api.tenure.wake_streams();
+    api.leader_state.decide(move |cluster, now| cluster.add_operator(region, &wish, now)).await?;
+    api.leader_state.wake_streams();
     Ok(created)
 }

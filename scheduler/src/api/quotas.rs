@@ -16,7 +16,7 @@ pub(super) fn router() -> Router<Api> {
 }
 
 async fn list(State(api): State<Api>) -> Json<Vec<TenantUsage>> {
-    Json(api.tenure.cluster().tenants(api.tenure.now()))
+    Json(api.leader_state.cluster().tenants(api.leader_state.now()))
 }
 
 #[derive(Deserialize)]
@@ -29,7 +29,7 @@ struct Quota {
 
 async fn set(State(api): State<Api>, body: Bytes) -> Answer<String> {
     let Quota { tenant, quota_bytes } = parsed(&body)?;
-    api.tenure.decide(|cluster, now| cluster.set_quota(&tenant, quota_bytes, now)).await?;
+    api.leader_state.decide(|cluster, now| cluster.set_quota(&tenant, quota_bytes, now)).await?;
     Ok(Json(match quota_bytes {
         Some(bytes) => format!("{tenant} may store {}", size(bytes)),
         None => format!("{tenant} has no quota"),

@@ -60,14 +60,14 @@ fn shaped(records: Vec<Arc<RegionRecord>>) -> RegionsShape {
 
 async fn regions(State(api): State<Api>) -> Answer<RegionsShape> {
     build_blocking(move || {
-        let records = api.tenure.regions_in(KeyBounds::ALL, usize::MAX)?;
+        let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         Ok(shaped(records))
     })
     .await
 }
 
 async fn count(State(api): State<Api>) -> Answer<Value> {
-    let count = api.tenure.cluster().region_count()?;
+    let count = api.leader_state.cluster().region_count()?;
     Ok(Json(json!({ "count": count })))
 }
 
@@ -76,7 +76,7 @@ async fn by_range(State(api): State<Api>, uri: Uri) -> Answer<RegionsShape> {
     let limit = parameters.limit(TOP)?;
     build_blocking(move || {
         let range = KeyBounds::new(parameters.key("key"), parameters.key("end_key"));
-        let records = api.tenure.regions_in(range, limit)?;
+        let records = api.leader_state.regions_in(range, limit)?;
         Ok(shaped(records))
     })
     .await
@@ -99,7 +99,7 @@ async fn on_store(
         _ => return Err(refused("a type is all, leader, follower, learner or pending")),
     };
     build_blocking(move || {
-        let mut records = api.tenure.regions_on(id)?;
+        let mut records = api.leader_state.regions_on(id)?;
         records.retain(|it| it.region.peer_on_store(id).is_some_and(|peer| is_wanted(it, peer)));
         Ok(shaped(records))
     })
@@ -116,11 +116,11 @@ async fn of_keyspace(
     let id = number.ok_or_else(|| refused(format!("{id:?} is not a keyspace id")))?;
     let limit = Parameters::of(&uri).limit(TOP)?;
     build_blocking(move || {
-        api.tenure.cluster().keyspace_by_id(id.get())?;
+        api.leader_state.cluster().keyspace_by_id(id.get())?;
         let mut records = Vec::new();
         for mode in [KeyMode::Raw, KeyMode::Transactional] {
             let (start, end) = keyspace_bounds(mode, id);
-            records.extend(api.tenure.regions_in(KeyBounds::new(&start, &end), limit)?);
+            records.extend(api.leader_state.regions_in(KeyBounds::new(&start, &end), limit)?);
         }
         records.dedup_by_key(|record| record.id());
         records.truncate(limit);
@@ -132,7 +132,7 @@ async fn of_keyspace(
 /// The adjacent regions on both sides, where known.
 async fn siblings(State(api): State<Api>, Path(id): Path<String>) -> Answer<RegionsShape> {
     let id = region_id(&id)?;
-    let cluster = api.tenure.cluster();
+    let cluster = api.leader_state.cluster();
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
     let before = cluster.region_before_key(&record.region.start_key)?;
     let behind = match &record.region.end_key[..] {
@@ -148,8 +148,8 @@ async fn check(State(api): State<Api>, Path(fault): Path<String>) -> Answer<Regi
         || Refusal(StatusCode::NOT_FOUND, format!("regions are not checked for {fault:?}"));
     let fault = Fault::parse(&fault).ok_or_else(unknown)?;
     build_blocking(move || {
-        let fault_check = api.tenure.cluster().fault_check(api.tenure.now())?;
-        let mut records = api.tenure.regions_in(KeyBounds::ALL, usize::MAX)?;
+        let fault_check = api.leader_state.cluster().fault_check(api.leader_state.now())?;
+        let mut records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         records.retain(|record| fault_check.is_broken(fault, record));
         records.sort_unstable_by_key(|record| record.id());
         Ok(shaped(records))
@@ -184,7 +184,7 @@ async fn histogram(
 ) -> Answer<Vec<Bar>> {
     let width = Parameters::of(&uri).number("bound", usual)?;
     build_blocking(move || {
-        let records = api.tenure.regions_in(KeyBounds::ALL, usize::MAX)?;
+        let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         let mut counts: BTreeMap<u64, u64> = BTreeMap::new();
         for record in &records {
             *counts.entry(measure(record) / width).or_default() += 1;
@@ -202,7 +202,7 @@ async fn histogram(
 /// The ranges that no known region covers.
 async fn holes(State(api): State<Api>) -> Answer<Vec<[String; 2]>> {
     build_blocking(move || {
-        let records = api.tenure.regions_in(KeyBounds::ALL, usize::MAX)?;
+        let records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         let (mut holes, mut covered) = (Vec::new(), Some(&b""[..]));
         for record in &records {
             let region = &record.region;
@@ -233,7 +233,7 @@ async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Ans
     };
     let limit = Parameters::of(&uri).limit(TOP)?;
     build_blocking(move || {
-        let mut records = api.tenure.regions_in(KeyBounds::ALL, usize::MAX)?;
+        let mut records = api.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?;
         records.sort_by_key(|record| (Reverse(measure(record)), record.id()));
         records.truncate(limit);
         Ok(shaped(records))
@@ -243,7 +243,7 @@ async fn top(State(api): State<Api>, Path(order): Path<String>, uri: Uri) -> Ans
 
 async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<RegionShape> {
     let id = region_id(&id)?;
-    let found = api.tenure.cluster().region_by_id(id)?;
+    let found = api.leader_state.cluster().region_by_id(id)?;
     let record = found.ok_or(Error::UnknownRegion(id.get()))?;
     Ok(Json(RegionShape::new(&record)))
 }
@@ -253,7 +253,7 @@ async fn by_key(State(api): State<Api>, uri: Uri) -> Answer<RegionShape> {
     let escaped = uri.path().rsplit_once("/region/key/").map_or("", |(_, key)| key);
     // Clients use query escaping, where a plus is a space.
     let key = percent_decoded(&escaped.replace('+', " "));
-    let found = api.tenure.cluster().region_by_key(&key)?;
+    let found = api.leader_state.cluster().region_by_key(&key)?;
     let none = || {
         let sentence = format!("no region is known that contains key {}", hexadecimal(&key));
         Refusal(StatusCode::NOT_FOUND, sentence)
@@ -279,7 +279,7 @@ async fn split(State(api): State<Api>, body: Bytes) -> Answer<Value> {
         return Err(refused("no keys to split at"));
     }
     let several =
-        moves::split(&api.tenure, &keys, request.retry_limit, moves::Caller::Admin).await?;
+        moves::split(&api.leader_state, &keys, request.retry_limit, moves::Caller::Admin).await?;
     let ids: Vec<u64> = several.well.iter().map(|id| id.get()).collect();
     let percentage = several.percentage();
     Ok(Json(json!({ "processed-percentage": percentage, "regions-id": ids })))
@@ -309,10 +309,10 @@ async fn scatter(State(api): State<Api>, body: Bytes) -> Answer<Value> {
             ));
         };
         let (start, end) = (key(start)?, key(end)?);
-        let records = api.tenure.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
+        let records = api.leader_state.regions_in(KeyBounds::new(&start, &end), usize::MAX)?;
         regions = records.iter().map(|record| record.id()).collect();
     }
-    let several = moves::scatter(&api.tenure, &request.group, &regions).await?;
+    let several = moves::scatter(&api.leader_state, &request.group, &regions).await?;
     let failed = several.failed.iter().map(|(id, reason)| (id.get().to_string(), reason.clone()));
     let failed: serde_json::Map<String, Value> =
         failed.map(|(id, reason)| (id, Value::from(reason))).collect();

@@ -21,7 +21,7 @@ pub(super) fn router() -> Router<Api> {
 
 async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
     let id = store_id(&id)?;
-    api.tenure.decide(move |cluster, now| cluster.declare_lost(id, now)).await?;
+    api.leader_state.decide(move |cluster, now| cluster.declare_lost(id, now)).await?;
     Ok(Json("The store is refused from now on.".to_string()))
 }
 
@@ -29,28 +29,28 @@ async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> Answer<
 async fn release(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<Release> {
     let (id, request) = (store_id(&id)?, parsed::<Request>(&body)?);
     let what = request.what.clone();
-    let release = api.tenure.decide(move |cluster, now| cluster.release(id, &request, now)).await?;
-    api.tenure.wake_streams();
+    let release = api.leader_state.decide(move |cluster, now| cluster.release(id, &request, now)).await?;
+    api.leader_state.wake_streams();
     if release == Release::Done {
-        warn!(api.tenure.logger, "a store has given up corrupted replicas"; "store" => id.get(), "corrupted" => what);
+        warn!(api.leader_state.logger, "a store has given up corrupted replicas"; "store" => id.get(), "corrupted" => what);
     }
     Ok(Json(release))
 }
 
 async fn corruptions(State(api): State<Api>) -> Json<Vec<String>> {
-    Json(api.tenure.cluster().corruptions(api.tenure.now()).map(ToString::to_string).collect())
+    Json(api.leader_state.cluster().corruptions(api.leader_state.now()).map(ToString::to_string).collect())
 }
 
 async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {
-    Json(api.tenure.cluster().alarms())
+    Json(api.leader_state.cluster().alarms())
 }
 
 async fn raise_alarm(State(api): State<Api>, body: Bytes) -> Answer<()> {
     let alarm = parsed::<Alarm>(&body)?;
-    warn!(api.tenure.logger, "{}. {}", alarm.title, alarm.advice);
-    Ok(Json(api.tenure.decide(|cluster, _| Ok(cluster.raise_alarm(&alarm))).await?))
+    warn!(api.leader_state.logger, "{}. {}", alarm.title, alarm.advice);
+    Ok(Json(api.leader_state.decide(|cluster, _| Ok(cluster.raise_alarm(&alarm))).await?))
 }
 
 async fn disarm(State(api): State<Api>) -> Answer<Vec<Alarm>> {
-    Ok(Json(api.tenure.decide(|cluster, _| Ok(cluster.disarm())).await?))
+    Ok(Json(api.leader_state.decide(|cluster, _| Ok(cluster.disarm())).await?))
 }

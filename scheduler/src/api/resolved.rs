@@ -21,7 +21,7 @@ pub(super) fn router() -> Router<Api> {
 /// `scope` is `cluster` or comma-separated store ids. A missing store gets `u64::MAX`, which clients read as unknown.
 async fn of_scope(State(api): State<Api>, uri: Uri) -> Answer<Value> {
     let scope = Parameters::of(&uri).texts("scope").next().unwrap_or_default();
-    let cluster = api.tenure.cluster();
+    let cluster = api.leader_state.cluster();
     let (mut lowest, mut stores) = (cluster.resolved_ts()?, BTreeMap::new());
     if scope == "cluster" {
         let present = cluster.stores()?.filter(|store| !store.is_tombstone());
@@ -38,7 +38,7 @@ async fn of_scope(State(api): State<Api>, uri: Uri) -> Answer<Value> {
 }
 
 async fn of_store(State(api): State<Api>, Path(store): Path<String>) -> Answer<Value> {
-    let ts = api.tenure.cluster().store(store_id(&store)?)?.resolved_ts;
+    let ts = api.leader_state.cluster().store(store_id(&store)?)?.resolved_ts;
     Ok(shape(ts, &BTreeMap::new()))
 }
 

@@ -42,12 +42,12 @@ pub(super) fn router() -> Router<Api> {
 type Done = Answer<&'static str>;
 
 async fn edit(api: &Api, edits: Vec<Edit>) -> Done {
-    api.tenure.decide(move |cluster, _| cluster.edit_rules(edits)).await?;
+    api.leader_state.decide(move |cluster, _| cluster.edit_rules(edits)).await?;
     Ok(Json("The placement rules are updated."))
 }
 
 fn book(api: &Api) -> crate::Result<Book> {
-    Ok(api.tenure.cluster().rules()?.book().clone())
+    Ok(api.leader_state.cluster().rules()?.book().clone())
 }
 
 // ---- Rules ------------------------------------------------------------------------------------------
@@ -113,16 +113,16 @@ async fn batch(State(api): State<Api>, body: Bytes) -> Done {
 // ---- Regions under their rules ----------------------------------------------------------------------
 
 async fn of_region(State(api): State<Api>, Path(id): Path<String>) -> Answer<Vec<Rule>> {
-    let (id, cluster) = (region_id(&id)?, api.tenure.cluster());
+    let (id, cluster) = (region_id(&id)?, api.leader_state.cluster());
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
     Ok(Json(cluster.rules()?.at(&record.region.start_key).cloned().collect()))
 }
 
 async fn fit(State(api): State<Api>, Path(id): Path<String>) -> Answer<Value> {
-    let (id, cluster) = (region_id(&id)?, api.tenure.cluster());
+    let (id, cluster) = (region_id(&id)?, api.leader_state.cluster());
     let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
     let (mut fits, mut orphans) = (Vec::new(), record.region.peers.clone());
-    for (rule, stores) in cluster.fit(&record, api.tenure.now()).served() {
+    for (rule, stores) in cluster.fit(&record, api.leader_state.now()).served() {
         let serves = |peer: &mut Peer| stores.iter().any(|store| store.id() == peer.store());
         let peers: Vec<_> = orphans.extract_if(.., serves).map(|it| PeerShape::new(&it)).collect();
         fits.push(json!({ "rule": rule, "peers": peers }));
@@ -138,10 +138,10 @@ async fn replicated(State(api): State<Api>, uri: Uri) -> Done {
     let (start, end) = (named("startKey")?, named("endKey")?);
     build_blocking(move || {
         let range = KeyBounds::new(&start, &end);
-        let records = api.tenure.regions_in(range, usize::MAX)?;
-        let now = api.tenure.now();
+        let records = api.leader_state.regions_in(range, usize::MAX)?;
+        let now = api.leader_state.now();
         let is_done = covers(&records, range)
-            && records.iter().all(|record| api.tenure.cluster().is_replicated(record, now));
+            && records.iter().all(|record| api.leader_state.cluster().is_replicated(record, now));
         Ok(if is_done { "REPLICATED" } else { "INPROGRESS" })
     })
     .await

@@ -53,7 +53,7 @@ async fn schedulers(State(api): State<Api>, uri: Uri) -> Answer<Vec<String>> {
             return Err(refused(format!("status is {other:?}; it must be paused or disabled")));
         }
     };
-    let statuses = api.tenure.cluster().balancers(api.tenure.now())?;
+    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
     let wanted = statuses.iter().filter(|it| !is_paused || it.pauses_for.is_some());
     Ok(Json(wanted.map(|standing| full_name(standing.spec.name)).collect()))
 }
@@ -88,13 +88,13 @@ impl Diagnosis {
 }
 
 async fn diagnoses(State(api): State<Api>) -> Answer<Vec<Diagnosis>> {
-    let statuses = api.tenure.cluster().balancers(api.tenure.now())?;
+    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
     Ok(Json(statuses.into_iter().map(Diagnosis::new).collect()))
 }
 
 async fn diagnosis(State(api): State<Api>, Path(name): Path<String>) -> Answer<Diagnosis> {
     let name = named(&name)?;
-    let statuses = api.tenure.cluster().balancers(api.tenure.now())?;
+    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
     let found = statuses.into_iter().find(|standing| standing.spec.name == name);
     let found = found.ok_or_else(|| refused(format!("{} is not enabled", name.text())))?;
     Ok(Json(Diagnosis::new(found)))
@@ -112,7 +112,7 @@ async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
     parsed::<Value>(&body)?["name"].as_str().map(named).transpose()?;
     let request: New = parsed(&body)?;
     let (name, store) = (named(&request.name)?, request.store_id.map(StoreId::new));
-    api.tenure.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
+    api.leader_state.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
     Ok(Json("The scheduler is created.".to_string()))
 }
 
@@ -124,7 +124,7 @@ async fn remove(State(api): State<Api>, Path(text): Path<String>) -> Answer<Stri
         Some((name, store)) => (named(name)?, Some(StoreId::new(store))),
         None => (named(&text)?, None),
     };
-    api.tenure.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
+    api.leader_state.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
     Ok(Json("The scheduler is removed.".to_string()))
 }
 
@@ -139,14 +139,14 @@ fn stores_of(spec: &Spec) -> Value {
 }
 
 async fn configurations(State(api): State<Api>) -> Answer<Value> {
-    let statuses = api.tenure.cluster().balancers(api.tenure.now())?;
+    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
     let each = statuses.iter().map(|it| (full_name(it.spec.name), stores_of(&it.spec)));
     Ok(Json(each.collect::<Map<_, _>>().into()))
 }
 
 async fn configuration(State(api): State<Api>, Path(name): Path<String>) -> Answer<Value> {
     let name = named(&name)?;
-    let statuses = api.tenure.cluster().balancers(api.tenure.now())?;
+    let statuses = api.leader_state.cluster().balancers(api.leader_state.now())?;
     let found = statuses.iter().find(|standing| standing.spec.name == name);
     let found = found.ok_or_else(|| refused(format!("{} is not enabled", name.text())))?;
     Ok(Json(stores_of(&found.spec)))
@@ -167,7 +167,7 @@ async fn add_store(
     if store.is_none() {
         return Err(absent("balancers have no settings of their own: their limits are in /config"));
     }
-    api.tenure.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
+    api.leader_state.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
     Ok(Json("The scheduler has been applied to the store.".to_string()))
 }
 
@@ -176,7 +176,7 @@ async fn remove_store(
     Path((name, store)): Path<(String, String)>,
 ) -> Answer<String> {
     let (name, store) = (named(&name)?, Some(store_id(&store)?));
-    api.tenure.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
+    api.leader_state.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
     Ok(Json("The store is removed from the scheduler.".to_string()))
 }
 
@@ -194,7 +194,7 @@ async fn pause(State(api): State<Api>, Path(name): Path<String>, body: Bytes) ->
         return Err(refused(format!("delay is {delay} s; it must be at most {PAUSE_SECONDS_MAX}")));
     }
     let only = (name != "all").then(|| named(&name)).transpose()?;
-    let decided = api.tenure.decide(|cluster, now| {
+    let decided = api.leader_state.decide(|cluster, now| {
         let all = cluster.balancers(now)?.iter().map(|status| status.spec.name).collect();
         for name in only.map_or(all, |name| vec![name]) {
             cluster.pause_balancer(name, Duration::from_secs(delay), now)?;

@@ -95,11 +95,11 @@ pub(crate) fn overridden(cluster: &Cluster, config: &SchedulerConfig) -> Vec<Ove
 }
 
 async fn whole(State(api): State<Api>) -> Answer<Value> {
-    let now = api.tenure.now();
-    let cluster = api.tenure.cluster();
+    let now = api.leader_state.now();
+    let cluster = api.leader_state.cluster();
     let (schedule, replication) = durable(&cluster)?;
     let mut whole = json!({ "schedule": schedule, "replication": replication });
-    let others = overridden(&cluster, &api.tenure.config);
+    let others = overridden(&cluster, &api.leader_state.config);
     let others: Map<String, Value> = others.into_iter().map(|it| (it.name, it.file)).collect();
     if !others.is_empty() {
         whole["file"] = others.into();
@@ -121,26 +121,26 @@ async fn defaults() -> Json<Value> {
 }
 
 async fn schedule(State(api): State<Api>) -> Answer<Value> {
-    Ok(Json(durable(&api.tenure.cluster())?.0.into()))
+    Ok(Json(durable(&api.leader_state.cluster())?.0.into()))
 }
 
 async fn replication(State(api): State<Api>) -> Answer<Value> {
-    Ok(Json(durable(&api.tenure.cluster())?.1.into()))
+    Ok(Json(durable(&api.leader_state.cluster())?.1.into()))
 }
 
 /// The lowest version among the stores.
 async fn cluster_version(State(api): State<Api>) -> Answer<String> {
-    Ok(Json(api.tenure.cluster().version()?))
+    Ok(Json(api.leader_state.cluster().version()?))
 }
 
 async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<String> {
     let temporary = Parameters::of(&uri).seconds("ttlSecond")?;
     let Translated { replicas, settings, without_effect } =
-        translated(parsed(&body)?, api.tenure.config.replicas_max)?;
+        translated(parsed(&body)?, api.leader_state.config.replicas_max)?;
     if temporary.is_some() && replicas.is_some() {
         return Err(refused(format!("{REPLICAS} cannot be changed temporarily")));
     }
-    let decided = api.tenure.decide(move |cluster, now| {
+    let decided = api.leader_state.decide(move |cluster, now| {
         if let Some(time) = temporary {
             cluster.change_settings_for(&settings, time, now)?;
             return Ok(cluster.save_temporary(now));
@@ -157,7 +157,7 @@ async fn change(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<String>
     if !without_effect.is_empty() {
         let names = without_effect.join(", ");
         // pd-ctl does not print the answer.
-        warn!(api.tenure.logger, "these PD settings have no effect here"; "names" => &names);
+        warn!(api.leader_state.logger, "these PD settings have no effect here"; "names" => &names);
         answer += &format!(" Without effect here: {names}.");
     }
     Ok(Json(answer))

@@ -56,7 +56,7 @@ async fn region(State(api): State<Api>, uri: Uri) -> Answer<RegionStatistics> {
     let parameters = Parameters::of(&uri);
     build_blocking(move || {
         let range = KeyBounds::new(parameters.key("start_key"), parameters.key("end_key"));
-        let records = api.tenure.regions_in(range, usize::MAX)?;
+        let records = api.leader_state.regions_in(range, usize::MAX)?;
         let mut statistics = RegionStatistics::default();
         match parameters.is_on("count") {
             true => statistics.count = records.len(),

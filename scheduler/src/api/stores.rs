@@ -39,7 +39,7 @@ pub(super) fn router() -> Router<Api> {
 /// All stores in these states.
 async fn listed(api: Api, states: Vec<Liveness>) -> Answer<StoresShape> {
     build_blocking(move || {
-        let summaries = api.tenure.cluster().summaries(api.tenure.now())?;
+        let summaries = api.leader_state.cluster().summaries(api.leader_state.now())?;
         let wanted = summaries.iter().filter(|summary| states.contains(&summary.liveness));
         let stores: Vec<_> = wanted.map(StoreShape::new).collect();
         Ok(StoresShape { count: stores.len(), stores })
@@ -92,7 +92,7 @@ fn liveness(text: &str) -> Result<Liveness, Refusal> {
 async fn store(State(api): State<Api>, Path(id): Path<String>) -> Answer<StoreShape> {
     let id = store_id(&id)?;
     build_blocking(move || {
-        let summary = api.tenure.cluster().summary(id, api.tenure.now())?;
+        let summary = api.leader_state.cluster().summary(id, api.leader_state.now())?;
         Ok(StoreShape::new(&summary))
     })
     .await
@@ -100,7 +100,7 @@ async fn store(State(api): State<Api>, Path(id): Path<String>) -> Answer<StoreSh
 
 /// The distinct labels of all stores.
 async fn labels(State(api): State<Api>) -> Answer<Vec<Value>> {
-    let cluster = api.tenure.cluster();
+    let cluster = api.leader_state.cluster();
     let all = cluster.stores()?.flat_map(|record| &record.store.labels);
     let distinct: BTreeSet<_> = all.map(|label| (&label.key, &label.value)).collect();
     Ok(Json(distinct.iter().map(|(key, value)| json!({ "key": key, "value": value })).collect()))
@@ -117,14 +117,14 @@ async fn by_label(State(api): State<Api>, uri: Uri) -> Answer<StoresShape> {
     let matches = |label: &StoreLabel| {
         label.key.to_lowercase().contains(&name) && label.value.to_lowercase().contains(&value)
     };
-    let summaries = api.tenure.cluster().summaries(api.tenure.now())?;
+    let summaries = api.leader_state.cluster().summaries(api.leader_state.now())?;
     let wanted = summaries.iter().filter(|summary| summary.record.store.labels.iter().any(matches));
     let stores: Vec<_> = wanted.map(StoreShape::new).collect();
     Ok(Json(StoresShape { count: stores.len(), stores }))
 }
 
 async fn limits(State(api): State<Api>) -> Answer<BTreeMap<u64, LimitShape>> {
-    let summaries = api.tenure.cluster().summaries(api.tenure.now())?;
+    let summaries = api.leader_state.cluster().summaries(api.leader_state.now())?;
     let alive = summaries.iter().filter(|summary| summary.liveness != Liveness::Tombstone);
     Ok(Json(alive.map(|summary| (summary.record.store.id, LimitShape::new(summary))).collect()))
 }
@@ -138,9 +138,9 @@ async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Ans
 }
 
 async fn empty(api: &Api, id: StoreId, is_destroyed: bool) -> Answer<String> {
-    let decided = api.tenure.decide(|cluster, now| cluster.remove_store(id, is_destroyed, now));
+    let decided = api.leader_state.decide(|cluster, now| cluster.remove_store(id, is_destroyed, now));
     let warning = decided.await?;
-    api.tenure.wake_streams();
+    api.leader_state.wake_streams();
     let begun = "The store is set as Offline.".to_string();
     Ok(Json(
         warning.map_or(begun.clone(), |warning| {
@@ -154,7 +154,7 @@ async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> 
     let wanted = Parameters::of(&uri).texts("state").next().unwrap_or_default();
     match StoreState::from_str_name(&wanted) {
         Some(StoreState::Up) => {
-            api.tenure.decide(|cluster, _| cluster.restore_store(id)).await?;
+            api.leader_state.decide(|cluster, _| cluster.restore_store(id)).await?;
             Ok(Json("The store's state is updated.".to_string()))
         }
         Some(StoreState::Offline) => empty(&api, id, false).await,
@@ -166,7 +166,7 @@ async fn set_state(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> 
 }
 
 async fn remove_tombstones(State(api): State<Api>) -> Answer<String> {
-    let count = api.tenure.decide(|cluster, _| cluster.remove_tombstones()).await?;
+    let count = api.leader_state.decide(|cluster, _| cluster.remove_tombstones()).await?;
     Ok(Json(format!("{count} tombstones are removed.")))
 }
 
@@ -182,7 +182,7 @@ async fn set_labels(
 ) -> Answer<String> {
     let (id, wanted) = (store_id(&id)?, parsed::<BTreeMap<String, String>>(&body)?);
     let is_only = Parameters::of(&uri).is_on("force");
-    let decided = api.tenure.decide(move |cluster, _| {
+    let decided = api.leader_state.decide(move |cluster, _| {
         let label = |(key, value)| StoreLabel { key, value };
         let mut labels: Vec<StoreLabel> = wanted.clone().into_iter().map(label).collect();
         let known = cluster.store(id)?.store.labels.iter().filter(|it| !is_reserved_label(&it.key));
@@ -202,7 +202,7 @@ async fn delete_label(
 ) -> Answer<String> {
     let key = serde_json::from_slice(&body).map_err(|_| refused("the body is not a label key"))?;
     let (id, label) = (store_id(&id)?, StoreLabel { key, value: String::new() });
-    api.tenure.decide(move |cluster, _| cluster.set_labels(id, &[label])).await?;
+    api.leader_state.decide(move |cluster, _| cluster.set_labels(id, &[label])).await?;
     Ok(Json("The store's label is deleted.".to_string()))
 }
 
@@ -219,7 +219,7 @@ async fn set_weights(
     body: Bytes,
 ) -> Answer<String> {
     let (id, wanted): (_, Weights) = (store_id(&id)?, parsed(&body)?);
-    let decided = api.tenure.decide(move |cluster, _| {
+    let decided = api.leader_state.decide(move |cluster, _| {
         let known = cluster.store(id)?.tuning;
         let leader = wanted.leader.unwrap_or(known.leader_weight);
         let region = wanted.region.unwrap_or(known.region_weight);
@@ -273,14 +273,14 @@ impl Limit {
 async fn set_limit(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<String> {
     let (id, limit): (_, Limit) = (store_id(&id)?, parsed(&body)?);
     let ways = limit.ways()?;
-    api.tenure.decide(move |cluster, _| limit.decide(&ways, &[id], cluster)).await?;
+    api.leader_state.decide(move |cluster, _| limit.decide(&ways, &[id], cluster)).await?;
     Ok(Json("The store's limit is updated.".to_string()))
 }
 
 async fn set_limits(State(api): State<Api>, body: Bytes) -> Answer<String> {
     let limit: Limit = parsed(&body)?;
     let ways = limit.ways()?;
-    let decided = api.tenure.decide(move |cluster, _| {
+    let decided = api.leader_state.decide(move |cluster, _| {
         let alive = cluster.stores()?.filter(|record| !record.is_tombstone());
         let stores: Vec<StoreId> = alive.map(|record| record.id()).collect();
         limit.decide(&ways, &stores, cluster)

@@ -32,7 +32,7 @@ async fn raise(State(api): State<Api>, body: Bytes) -> Answer<&'static str> {
     let Wanted { tso, force_use_larger } = parsed(&body)?;
     let wanted: u64 = tso.parse().map_err(|_| refused(format!("{tso:?} is not a timestamp")))?;
     let wanted = Ts::from(wanted);
-    let jump_ms = wanted.physical_ms().saturating_sub(api.tenure.now().wall_ms);
+    let jump_ms = wanted.physical_ms().saturating_sub(api.leader_state.now().wall_ms);
     if jump_ms > if force_use_larger { FORCED_JUMP_MS_MAX } else { JUMP_MS_MAX } {
         let hours = jump_ms / 3_600_000;
         return Err(refused(format!(
@@ -40,6 +40,6 @@ async fn raise(State(api): State<Api>, body: Bytes) -> Answer<&'static str> {
              is refused"
         )));
     }
-    api.tenure.raise_timestamps_above(wanted).await?;
+    api.leader_state.raise_timestamps_above(wanted).await?;
     Ok(Json("all further timestamps are higher"))
 }

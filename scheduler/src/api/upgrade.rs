@@ -24,7 +24,7 @@ async fn status(State(api): State<Api>) -> Answer<Value> {
             "format": marked,
         })
     };
-    let cluster = api.tenure.cluster();
+    let cluster = api.leader_state.cluster();
     let stores: Vec<Value> = cluster.stores()?.filter(|it| !it.is_tombstone()).map(store).collect();
     Ok(Json(
         json!({ "format": cluster.format(), "newest_format": format::NEWEST, "stores": stores }),
@@ -33,5 +33,5 @@ async fn status(State(api): State<Api>) -> Answer<Value> {
 
 /// The caller must have checked that all schedulers of a group read the new format.
 async fn finish(State(api): State<Api>) -> Answer<u32> {
-    Ok(Json(api.tenure.decide(|cluster, _| cluster.finish_upgrade()).await?))
+    Ok(Json(api.leader_state.decide(|cluster, _| cluster.finish_upgrade()).await?))
 }

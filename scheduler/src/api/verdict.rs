@@ -29,20 +29,20 @@ pub(super) async fn show(State(api): State<Api>) -> Answer<Value> {
 impl Api {
     /// Returns every region with its condition, in the order of keys; none before bootstrap.
     pub(super) fn surveyed_regions(&self) -> Result<Vec<(Arc<RegionRecord>, Condition)>> {
-        if !self.tenure.cluster().is_bootstrapped() {
+        if !self.leader_state.cluster().is_bootstrapped() {
             return Ok(Vec::new());
         }
-        let survey = Survey::new(&self.tenure.cluster(), self.tenure.now())?;
-        Ok(survey.judge(self.tenure.regions_in(KeyBounds::ALL, usize::MAX)?))
+        let survey = Survey::new(&self.leader_state.cluster(), self.leader_state.now())?;
+        Ok(survey.judge(self.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?))
     }
 
     /// Visits all regions, and so belongs on a blocking thread.
     pub(super) fn facts(&self) -> Result<Facts> {
-        let (tenure, regions) = (&self.tenure, self.surveyed_regions()?);
-        let (members, knows_time) = (tenure.members(&self.address), tenure.knows_time());
-        let mut facts = Facts::of(&tenure.cluster(), regions, tenure.now());
-        (facts.knows_time, facts.is_time_disputed) = (knows_time, tenure.is_time_disputed());
-        let (clock, mut nodes) = (tenure.majority_clock.as_ref(), Vec::new());
+        let (leader_state, regions) = (&self.leader_state, self.surveyed_regions()?);
+        let (members, knows_time) = (leader_state.members(&self.address), leader_state.knows_time());
+        let mut facts = Facts::of(&leader_state.cluster(), regions, leader_state.now());
+        (facts.knows_time, facts.is_time_disputed) = (knows_time, leader_state.is_time_disputed());
+        let (clock, mut nodes) = (leader_state.majority_clock.as_ref(), Vec::new());
         for listed in members {
             let address = listed.member.client_urls[0].split_once("://").unwrap_or_default().1;
             let name = format!("{} at {address}", listed.member.name);

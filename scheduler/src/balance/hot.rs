@@ -6,7 +6,7 @@
 //! 3. *Move the leader's replica* from the store with the most leader load to one with less.
 //! 4. *Split* a region if another store could take half its load, but not all.
 //!
-//! The last three cost a copy or cannot be undone, so they are only for regions that stay hot ([`Picture::stays_hot`]).
+//! The last three cost a copy or cannot be undone, so they are only for regions that stay hot ([`ClusterView::stays_hot`]).
 //!
 //! **Invariants.** Each move narrows the gap in write load between two stores, or narrows the gap in leader load
 //! without widening that in write load, so balancing terminates. A split halves the size, and is not requested below
@@ -28,7 +28,7 @@ use crate::checkers::replica::is_steady;
 use crate::filter::{leader_target, replica_place};
 use crate::moment::Moment;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::{HOT_RATE, RegionRecord};
 use crate::rules::Fit;
 
@@ -84,17 +84,17 @@ impl Loads {
 }
 
 pub(super) fn plan(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     splits: &mut Splits,
     report: &mut Report,
 ) -> Option<Plan> {
     splits.retain(|id, (_, asked)| {
-        picture.now.since(*asked) < SPLIT_MEMORY
-            || picture.regions.get(*id).is_some_and(|it| picture.stays_hot(it))
+        view.now.since(*asked) < SPLIT_MEMORY
+            || view.regions.get(*id).is_some_and(|it| view.stays_hot(it))
     });
-    let mut stores = stores_up(picture);
-    stores.retain(|id| !picture.no_leaders.contains(id));
-    let Some(led) = Loads::of(&stores, |id| picture.rate_score(id)) else {
+    let mut stores = stores_up(view);
+    stores.retain(|id| !view.no_leaders.contains(id));
+    let Some(led) = Loads::of(&stores, |id| view.rate_score(id)) else {
         report.summary = "no store may lead".to_string();
         return None;
     };
@@ -102,54 +102,54 @@ pub(super) fn plan(
     if led.is_even() {
         report.summary =
             format!("even: {busy} serves {most} bytes a second, {idle} serves {least}");
-        return move_written(picture, &stores, report);
+        return move_written(view, &stores, report);
     }
     report.summary =
         format!("{busy} serves {most} bytes a second, and none of that load can go elsewhere");
-    let hot = || busiest(picture, &picture.regions.on(busy).hot);
-    let lasting = || hot().filter(|record| picture.stays_hot(record));
+    let hot = || busiest(view, &view.regions.on(busy).hot);
+    let lasting = || hot().filter(|record| view.stays_hot(record));
     hot()
-        .find_map(|record| transfer(picture, record, &led, report))
-        .or_else(|| move_written(picture, &stores, report))
-        .or_else(|| lasting().find_map(|record| move_leader(picture, record, &led, report)))
-        .or_else(|| lasting().find_map(|record| split(picture, record, &led, splits, report)))
+        .find_map(|record| transfer(view, record, &led, report))
+        .or_else(|| move_written(view, &stores, report))
+        .or_else(|| lasting().find_map(|record| move_leader(view, record, &led, report)))
+        .or_else(|| lasting().find_map(|record| split(view, record, &led, splits, report)))
 }
 
 /// Whether the move does not widen the gap in write load between the two stores.
 pub(super) fn keeps_writes_even(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     from: StoreId,
     to: StoreId,
 ) -> bool {
     let rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
-    rate == 0 || picture.write_score(to).saturating_add(rate) <= picture.write_score(from)
+    rate == 0 || view.write_score(to).saturating_add(rate) <= view.write_score(from)
 }
 
 /// The busiest regions that have neither an operator nor a cooldown.
 fn busiest<'a>(
-    picture: &'a Picture<'_>,
+    view: &'a ClusterView<'_>,
     rates: &'a BTreeSet<(u64, RegionId)>,
 ) -> impl Iterator<Item = &'a RegionRecord> {
-    let records = rates.iter().rev().take(LOOKED_AT).filter_map(|(_, id)| picture.regions.get(*id));
-    records.map(|record| &**record).filter(|record| is_at_rest(picture, record))
+    let records = rates.iter().rev().take(LOOKED_AT).filter_map(|(_, id)| view.regions.get(*id));
+    records.map(|record| &**record).filter(|record| is_at_rest(view, record))
 }
 
 fn transfer(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     led: &Loads,
     report: &mut Report,
 ) -> Option<Plan> {
     let (id, rate) = (record.id(), record.rate());
-    for store in led.takers(rate, picture.stays_hot(record)) {
+    for store in led.takers(rate, view.stays_hot(record)) {
         let Some(heir) = record.region.peer_on_store(store) else { continue };
-        if !is_steady(picture, record) {
+        if !is_steady(view, record) {
             report.note(|| format!("{id} has a replica that is not keeping up"));
-        } else if let Err(reason) = leader_target(picture, record, heir) {
+        } else if let Err(reason) = leader_target(view, record, heir) {
             report.note(|| format!("{id} cannot be led from {store}: it {reason}"));
         } else {
-            let load = picture.rate_score(store);
+            let load = view.rate_score(store);
             report.summary =
                 format!("hands {id} with {rate} bytes a second to {store}, which serves {load}");
             return Some(hand_over(record, heir, "balance-hot-region", Kind::HotRegion));
@@ -158,48 +158,48 @@ fn transfer(
     None
 }
 
-fn move_written(picture: &Picture<'_>, stores: &[StoreId], report: &mut Report) -> Option<Plan> {
-    let writes = Loads::of(stores, |id| picture.write_score(id)).filter(|it| !it.is_even())?;
-    let hot = busiest(picture, &picture.regions.on(writes.busy).written);
-    hot.filter(|record| picture.stays_hot(record)).find_map(|record| {
+fn move_written(view: &ClusterView<'_>, stores: &[StoreId], report: &mut Report) -> Option<Plan> {
+    let writes = Loads::of(stores, |id| view.write_score(id)).filter(|it| !it.is_even())?;
+    let hot = busiest(view, &view.regions.on(writes.busy).written);
+    hot.filter(|record| view.stays_hot(record)).find_map(|record| {
         let takers: Vec<StoreId> = writes.takers(record.write_rate(), true).collect();
-        let (to, goal) = move_one(picture, record, writes.busy, &takers, report)?;
+        let (to, goal) = move_one(view, record, writes.busy, &takers, report)?;
         report.summary = format!("moves {} from {} to {to}", record.id(), writes.busy);
         Some(for_load(record, "move-hot-replica", Task::Reach(goal)))
     })
 }
 
 fn move_leader(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     led: &Loads,
     report: &mut Report,
 ) -> Option<Plan> {
     let is_able = |to: &StoreId| {
-        could_take_over(picture, record, led.busy, *to)
-            && keeps_writes_even(picture, record, led.busy, *to)
+        could_take_over(view, record, led.busy, *to)
+            && keeps_writes_even(view, record, led.busy, *to)
     };
     let takers: Vec<StoreId> = led.takers(record.rate(), true).filter(is_able).collect();
-    let (to, goal) = move_one(picture, record, led.busy, &takers, report)?;
+    let (to, goal) = move_one(view, record, led.busy, &takers, report)?;
     report.summary = format!("moves {} and its leader from {} to {to}", record.id(), led.busy);
     Some(for_load(record, "move-hot-leader", Task::Reach(goal.led_from(to))))
 }
 
 /// Whether `to` may take over both the leader's replica and leadership.
 fn could_take_over(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     from: StoreId,
     to: StoreId,
 ) -> bool {
-    let Some(store) = picture.stores.get(to) else { return false };
+    let Some(store) = view.stores.get(to) else { return false };
     let has_claim = |fit: Fit<'_>| fit.moved(from, store).claim(to) >= fit.claim(from);
-    replica_place(picture, record, store, Some(from)).is_ok()
-        && picture.fit(record).is_none_or(has_claim)
+    replica_place(view, record, store, Some(from)).is_ok()
+        && view.fit(record).is_none_or(has_claim)
 }
 
 fn split(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     led: &Loads,
     splits: &mut Splits,
@@ -207,19 +207,19 @@ fn split(
 ) -> Option<Plan> {
     let (id, rate) = (record.id(), record.rate());
     let could_lead = |to: StoreId| match record.region.peer_on_store(to) {
-        Some(peer) => leader_target(picture, record, peer).is_ok(),
-        None => could_take_over(picture, record, led.busy, to),
+        Some(peer) => leader_target(view, record, peer).is_ok(),
+        None => could_take_over(view, record, led.busy, to),
     };
     let has_taker = |rate| led.takers(rate, true).any(could_lead);
     let helps = has_taker(rate / 2) && !has_taker(rate);
-    if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(picture, record) {
+    if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(view, record) {
         return None;
     }
     if splits.get(&id).is_some_and(|(size_mib, _)| record.size_mib >= *size_mib) {
         report.note(|| format!("{id} was to be split, and has not become smaller"));
         return None;
     }
-    splits.insert(id, (record.size_mib, picture.now));
+    splits.insert(id, (record.size_mib, view.now));
     report.summary = format!("splits {id}, which has {rate} bytes a second");
     let step = Step::Split { policy: CheckPolicy::Approximate, keys: Vec::new() };
     Some(for_load(record, "split-hot-region", Task::Do(step)))

@@ -20,7 +20,7 @@ use super::{
 use crate::checkers::replica::is_steady;
 use crate::filter::leader_target;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 
 /// Balancing starts only at a difference of more than this many leaders.
@@ -30,20 +30,20 @@ const LEADERS_MIN: f64 = 2.0;
 const REST: f64 = 0.2;
 
 pub(super) fn plan(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     granted: &BTreeSet<StoreId>,
     hysteresis: &mut Hysteresis,
     rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
-    let mut stores = stores_up(picture);
-    stores.retain(|id| !granted.contains(id) && !picture.no_leaders.contains(id));
-    let scored = by_score(&stores, |id| picture.leader_score(id, 0));
+    let mut stores = stores_up(view);
+    stores.retain(|id| !granted.contains(id) && !view.no_leaders.contains(id));
+    let scored = by_score(&stores, |id| view.leader_score(id, 0));
     let (Some(most), Some(fewest)) = (scored.first(), scored.last()) else {
         report.summary = "no store may lead".to_string();
         return None;
     };
-    let tolerance = mean(&scored) * f64::from(picture.settings.balance_tolerance_percent) / 100.0;
+    let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
     let begins_above = tolerance.max(LEADERS_MIN);
     if !hysteresis.is_worth(most.1 - fewest.1, begins_above, (tolerance * REST).max(1.0)) {
         report.summary = format!(
@@ -52,25 +52,25 @@ pub(super) fn plan(
         );
         return None;
     }
-    let (led, follows) = (picture.regions.on(most.0), picture.regions.on(fewest.0));
+    let (led, follows) = (view.regions.on(most.0), view.regions.on(fewest.0));
     for _ in 0..TRIES {
-        let Some(record) = pick(picture, led.leaders.pick(rng.draw()), report) else { continue };
-        if let Some(plan) = best_heir(picture, record, &stores, report) {
+        let Some(record) = pick(view, led.leaders.pick(rng.draw()), report) else { continue };
+        if let Some(plan) = best_heir(view, record, &stores, report) {
             return Some(plan);
         }
     }
     for _ in 0..TRIES {
         let picked = follows.replicas.pick(rng.draw());
-        let Some(record) = pick(picture, picked, report) else { continue };
-        if let Some(plan) = best_heir(picture, record, &[fewest.0], report) {
+        let Some(record) = pick(view, picked, report) else { continue };
+        if let Some(plan) = best_heir(view, record, &[fewest.0], report) {
             return Some(plan);
         }
     }
-    let has_rules = !picture.rules.is_plain(KeyBounds::ALL);
+    let has_rules = !view.rules.is_plain(KeyBounds::ALL);
     for (store, _) in scored.iter().skip(1).filter(|_| has_rules) {
-        let picked = picture.regions.on(*store).leaders.pick(rng.draw());
-        let Some(record) = pick(picture, picked, report) else { continue };
-        if let Some(plan) = best_heir(picture, record, &stores, report) {
+        let picked = view.regions.on(*store).leaders.pick(rng.draw());
+        let Some(record) = pick(view, picked, report) else { continue };
+        if let Some(plan) = best_heir(view, record, &stores, report) {
             return Some(plan);
         }
     }
@@ -80,12 +80,12 @@ pub(super) fn plan(
 
 /// Returns the region if its leadership may be transferred.
 fn pick<'a>(
-    picture: &Picture<'a>,
+    view: &ClusterView<'a>,
     id: Option<RegionId>,
     report: &mut Report,
 ) -> Option<&'a RegionRecord> {
-    let record = picture.regions.get(id?).filter(|record| is_at_rest(picture, record))?;
-    if !is_steady(picture, record) {
+    let record = view.regions.get(id?).filter(|record| is_at_rest(view, record))?;
+    if !is_steady(view, record) {
         report.note(|| format!("{} has a replica that is not keeping up", record.id()));
         return None;
     }
@@ -94,50 +94,50 @@ fn pick<'a>(
 
 /// Plans a transfer to the voter with the lowest leader score among `stores`, if that improves the balance.
 fn best_heir(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     stores: &[StoreId],
     report: &mut Report,
 ) -> Option<Plan> {
     let source = record.leader?.store();
-    if !picture.is_up(source) {
+    if !view.is_up(source) {
         return None;
     }
-    let after = picture.leader_score(source, -1);
+    let after = view.leader_score(source, -1);
     let improves = |peer: &&Peer| {
         peer.store() != source
             && stores.contains(&peer.store())
-            && after >= picture.leader_score(peer.store(), 1)
-            && keeps_load_even(picture, record, source, peer.store())
+            && after >= view.leader_score(peer.store(), 1)
+            && keeps_load_even(view, record, source, peer.store())
     };
     let mut heirs: Vec<&Peer> = record.voters().filter(improves).collect();
-    let score = |peer: &Peer| picture.leader_score(peer.store(), 0);
+    let score = |peer: &Peer| view.leader_score(peer.store(), 0);
     heirs.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.id.cmp(&b.id)));
-    heirs.into_iter().find_map(|heir| offer(picture, record, heir, "balance-leader", report))
+    heirs.into_iter().find_map(|heir| offer(view, record, heir, "balance-leader", report))
 }
 
 /// Whether the transfer does not widen the gap in load between the two stores. Always true unless the region is busy.
 fn keeps_load_even(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     from: StoreId,
     to: StoreId,
 ) -> bool {
     let rate = i64::try_from(record.rate()).unwrap_or(i64::MAX);
     record.rate() < BUSY_RATE
-        || picture.rate_score(to).saturating_add(rate) <= picture.rate_score(from)
+        || view.rate_score(to).saturating_add(rate) <= view.rate_score(from)
 }
 
 /// Plans a transfer to `heir` if it may lead; otherwise notes the reason in `report`.
 pub(super) fn offer(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     heir: &Peer,
     name: &'static str,
     report: &mut Report,
 ) -> Option<Plan> {
     let (id, to) = (record.id(), heir.store());
-    if let Err(reason) = leader_target(picture, record, heir) {
+    if let Err(reason) = leader_target(view, record, heir) {
         report.note(|| format!("{id} cannot be led from {to}: it {reason}"));
         return None;
     }

@@ -26,7 +26,7 @@ use skerry_raftstore::time::splitmix64;
 
 use crate::moment::Moment;
 use crate::operator::{Kind, Plan};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::{HOT_RATE, RegionRecord};
 use crate::{Error, Result};
 
@@ -298,8 +298,8 @@ impl Balancers {
     }
 
     /// Returns the next plan of the balancer at index `place`, if any.
-    pub fn next(&mut self, place: usize, picture: &Picture<'_>) -> Option<Plan> {
-        let now = picture.now;
+    pub fn next(&mut self, place: usize, view: &ClusterView<'_>) -> Option<Plan> {
+        let now = view.now;
         let granted: BTreeSet<StoreId> = self
             .specs_of(Name::GrantLeader)
             .flat_map(|spec| &spec.stores)
@@ -313,7 +313,7 @@ impl Balancers {
         }
         balancer.paused_until = None;
         let name = balancer.spec.name;
-        let (running, limit) = (picture.operators.count(name.kind()), limit(name.kind(), picture));
+        let (running, limit) = (view.operators.count(name.kind()), limit(name.kind(), view));
         if running >= limit {
             let kind = name.kind().name();
             let summary =
@@ -327,14 +327,14 @@ impl Balancers {
         let slow_before = slow_store.store();
         let stores: Vec<StoreId> = balancer.spec.stores.iter().copied().map(StoreId::new).collect();
         let plan = match name {
-            Name::BalanceLeader => leader::plan(picture, &granted, hysteresis, rng, &mut report),
-            Name::BalanceRegion => region::plan(picture, hysteresis, rng, &mut report),
-            Name::BalanceHotRegion => hot::plan(picture, &mut self.splits, &mut report),
-            Name::EvictSlowStore => slow::plan(picture, slow_store, rng, &mut report),
-            Name::EvictLeader => stores::evict(picture, &stores, "evict-leader", rng, &mut report),
-            Name::GrantLeader => stores::grant(picture, &stores, rng, &mut report),
-            Name::ShuffleLeader => shuffle::leader(picture, rng, &mut report),
-            Name::ShuffleRegion => shuffle::region(picture, rng, &mut report),
+            Name::BalanceLeader => leader::plan(view, &granted, hysteresis, rng, &mut report),
+            Name::BalanceRegion => region::plan(view, hysteresis, rng, &mut report),
+            Name::BalanceHotRegion => hot::plan(view, &mut self.splits, &mut report),
+            Name::EvictSlowStore => slow::plan(view, slow_store, rng, &mut report),
+            Name::EvictLeader => stores::evict(view, &stores, "evict-leader", rng, &mut report),
+            Name::GrantLeader => stores::grant(view, &stores, rng, &mut report),
+            Name::ShuffleLeader => shuffle::leader(view, rng, &mut report),
+            Name::ShuffleRegion => shuffle::region(view, rng, &mut report),
         };
         balancer.report = report;
         if self.slow_store.store() != slow_before {
@@ -349,8 +349,8 @@ impl Balancers {
 }
 
 /// How many operators of a kind may run.
-pub fn limit(kind: Kind, picture: &Picture<'_>) -> usize {
-    let settings = picture.settings;
+pub fn limit(kind: Kind, view: &ClusterView<'_>) -> usize {
+    let settings = view.settings;
     let limit = match kind {
         Kind::Leader => settings.leader_schedule_limit,
         Kind::Region => settings.region_schedule_limit,
@@ -363,9 +363,9 @@ pub fn limit(kind: Kind, picture: &Picture<'_>) -> usize {
 }
 
 /// The stores that are up, by id.
-fn stores_up(picture: &Picture<'_>) -> Vec<StoreId> {
-    let ids = picture.stores.iter().map(|record| record.id());
-    ids.filter(|id| picture.is_up(*id)).collect()
+fn stores_up(view: &ClusterView<'_>) -> Vec<StoreId> {
+    let ids = view.stores.iter().map(|record| record.id());
+    ids.filter(|id| view.is_up(*id)).collect()
 }
 
 /// Stores by score, the highest first.
@@ -380,13 +380,13 @@ fn mean(scored: &[(StoreId, f64)]) -> f64 {
 }
 
 /// Whether no operator involves the region.
-fn is_free(picture: &Picture<'_>, id: RegionId) -> bool {
-    !picture.operators.is_busy(id)
+fn is_free(view: &ClusterView<'_>, id: RegionId) -> bool {
+    !view.operators.is_busy(id)
 }
 
 /// Whether the region has no operator and, if busy, no recent leader move by a balancer. Each move stalls its clients.
-fn is_at_rest(picture: &Picture<'_>, record: &RegionRecord) -> bool {
+fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
     let id = record.id();
     let is_busy = record.rate() >= BUSY_RATE;
-    is_free(picture, id) && !(is_busy && picture.operators.has_just_moved(id))
+    is_free(view, id) && !(is_busy && view.operators.has_just_moved(id))
 }

@@ -17,7 +17,7 @@ use super::{Hysteresis, Report, SeededRng, TRIES, by_score, is_free, mean, store
 use crate::checkers::replica::{heirs, is_whole};
 use crate::filter::{crowds, replica_source, replica_target, snapshot_sender};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 
 /// Balancing starts only at a difference of more than this many average regions.
@@ -27,18 +27,18 @@ const REGIONS_MIN: f64 = 3.0;
 const REST: f64 = 0.2;
 
 pub(super) fn plan(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     hysteresis: &mut Hysteresis,
     rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
-    let scored = by_score(&stores_up(picture), |id| picture.region_score(id, 0));
+    let scored = by_score(&stores_up(view), |id| view.region_score(id, 0));
     let (Some(fullest), Some(emptiest)) = (scored.first(), scored.last()) else {
         report.summary = "no store is up".to_string();
         return None;
     };
-    let tolerance = mean(&scored) * f64::from(picture.settings.balance_tolerance_percent) / 100.0;
-    let usual = usual_weight(picture, &scored);
+    let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
+    let usual = usual_weight(view, &scored);
     let begins_above = tolerance.max(REGIONS_MIN * usual);
     let difference = fullest.1 - emptiest.1;
     if !hysteresis.is_worth(difference, begins_above, tolerance * REST) {
@@ -56,17 +56,17 @@ pub(super) fn plan(
         if score - emptiest.1 <= tolerance * REST {
             break;
         }
-        for id in candidates(picture, *source, rng) {
-            let Some(record) = picture.regions.get(id) else { continue };
+        for id in candidates(view, *source, rng) {
+            let Some(record) = view.regions.get(id) else { continue };
             let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
-            let after = picture.region_score(*source, -size);
+            let after = view.region_score(*source, -size);
             let improves = |target: &&StoreId| {
-                after > picture.region_score(**target, size)
-                    && keeps_load(picture, record, *source, **target)
+                after > view.region_score(**target, size)
+                    && keeps_load(view, record, *source, **target)
             };
             let better: Vec<StoreId> = targets.iter().filter(improves).copied().collect();
             is_possible |= !better.is_empty();
-            if let Some((_, goal)) = move_one(picture, record, *source, &better, report) {
+            if let Some((_, goal)) = move_one(view, record, *source, &better, report) {
                 report.summary = format!("moves {id} off {source}");
                 let (name, kind, priority) = ("balance-region", Kind::Region, Priority::Balance);
                 return Some(Plan { region: id, name, kind, priority, task: Task::Reach(goal) });
@@ -83,65 +83,65 @@ pub(super) fn plan(
 }
 
 /// Whether the move preserves the work of the hot region balancer. See the module docs.
-fn keeps_load(picture: &Picture<'_>, record: &RegionRecord, from: StoreId, to: StoreId) -> bool {
-    !picture.stays_hot(record)
-        || (!record.is_led_from(from) && keeps_writes_even(picture, record, from, to))
+fn keeps_load(view: &ClusterView<'_>, record: &RegionRecord, from: StoreId, to: StoreId) -> bool {
+    !view.stays_hot(record)
+        || (!record.is_led_from(from) && keeps_writes_even(view, record, from, to))
 }
 
 /// The average weight of a replica, in terms of scores.
-fn usual_weight(picture: &Picture<'_>, scored: &[(StoreId, f64)]) -> f64 {
-    let count: usize = scored.iter().map(|(id, _)| picture.regions.replicas_on(*id)).sum();
+fn usual_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
+    let count: usize = scored.iter().map(|(id, _)| view.regions.replicas_on(*id)).sum();
     scored.iter().map(|(_, score)| score).sum::<f64>() / count.max(1) as f64
 }
 
 /// Samples regions with a replica on `source`, cheapest to move first.
-fn candidates(picture: &Picture<'_>, source: StoreId, rng: &mut SeededRng) -> Vec<RegionId> {
-    let tally = picture.regions.on(source);
+fn candidates(view: &ClusterView<'_>, source: StoreId, rng: &mut SeededRng) -> Vec<RegionId> {
+    let tally = view.regions.on(source);
     let pending = tally.pending.iter().copied().take(TRIES);
     let picks: Vec<RegionId> = (0..TRIES).filter_map(|_| tally.replicas.pick(rng.draw())).collect();
     let is_led_here =
-        |id: &RegionId| picture.regions.get(*id).is_some_and(|record| record.is_led_from(source));
+        |id: &RegionId| view.regions.get(*id).is_some_and(|record| record.is_led_from(source));
     let (led, following): (Vec<RegionId>, Vec<RegionId>) = picks.into_iter().partition(is_led_here);
     let all = pending.chain(following).chain(led);
-    all.filter(|id| is_free(picture, *id)).collect()
+    all.filter(|id| is_free(view, *id)).collect()
 }
 
 /// Plans a move of the replica on `source` to the first eligible store of `targets`. Returns that store and the goal.
 pub(super) fn move_one(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     record: &RegionRecord,
     source: StoreId,
     targets: &[StoreId],
     report: &mut Report,
 ) -> Option<(StoreId, Goal)> {
     let id = record.id();
-    if !is_whole(picture, record, Some(source)) {
+    if !is_whole(view, record, Some(source)) {
         report.note(|| format!("{id} is not whole"));
         return None;
     }
     let leader = record.leader?.store();
     let checks =
-        [replica_source(picture, record, source), snapshot_sender(picture, record, leader)];
+        [replica_source(view, record, source), snapshot_sender(view, record, leader)];
     for (store, check) in [source, leader].into_iter().zip(checks) {
         if let Err(reason) = check {
             report.note(|| format!("{id} cannot move: {store} {reason}"));
             return None;
         }
     }
-    let own = picture.stores.get(source)?;
-    let heirs = heirs(picture, record);
+    let own = view.stores.get(source)?;
+    let heirs = heirs(view, record);
     // Under a rule for the leader, the new replica may be the only one to take over.
-    let must_lead = !picture.is_plain(record) && heirs == [source] && leader == source;
+    let must_lead = !view.is_plain(record) && heirs == [source] && leader == source;
     let target = targets.iter().copied().find(|target| {
-        let Some(store) = picture.stores.get(*target) else { return false };
-        if let Err(reason) = replica_target(picture, record, store, Some(source)) {
+        let Some(store) = view.stores.get(*target) else { return false };
+        if let Err(reason) = replica_target(view, record, store, Some(source)) {
             report.note(|| format!("{id} cannot move to {target}: it {reason}"));
             return false;
         }
-        if must_lead && picture.no_leaders.contains(target) {
+        if must_lead && view.no_leaders.contains(target) {
             return false;
         }
-        let is_worse = crowds(picture, record, own, store);
+        let is_worse = crowds(view, record, own, store);
         if is_worse {
             report.note(|| format!("{id} would be less isolated on {target}"));
         }

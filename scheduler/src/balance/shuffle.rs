@@ -8,20 +8,20 @@ use super::{Report, SeededRng, TRIES, is_free, stores_up};
 use crate::checkers::replica::{heirs, is_whole};
 use crate::filter::{leader_target, replica_target, snapshot_sender};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 
 /// More than a few at once only get into each other's way.
 const RUNNING_MAX: usize = 4;
 
 pub(super) fn leader(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
-    let record = pick(picture, Kind::Leader, rng, report)?;
+    let record = pick(view, Kind::Leader, rng, report)?;
     let leader = record.leader?.id;
-    let may_lead = |peer: &&Peer| peer.id != leader && leader_target(picture, record, peer).is_ok();
+    let may_lead = |peer: &&Peer| peer.id != leader && leader_target(view, record, peer).is_ok();
     let candidates: Vec<&Peer> = record.voters().filter(may_lead).collect();
     let heir = draw(&candidates, rng)?;
     report.summary = format!("hands {} to {}", record.id(), heir.store());
@@ -29,43 +29,43 @@ pub(super) fn leader(
 }
 
 pub(super) fn region(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
-    let record = pick(picture, Kind::Region, rng, report)?;
-    snapshot_sender(picture, record, record.leader?.store()).ok()?;
+    let record = pick(view, Kind::Region, rng, report)?;
+    snapshot_sender(view, record, record.leader?.store()).ok()?;
     let source = draw(&record.region.peers, rng)?.store();
     let fits = |id: &StoreId| {
-        let store = picture.stores.get(*id);
-        store.is_some_and(|store| replica_target(picture, record, store, Some(source)).is_ok())
+        let store = view.stores.get(*id);
+        store.is_some_and(|store| replica_target(view, record, store, Some(source)).is_ok())
     };
-    let targets: Vec<StoreId> = stores_up(picture).into_iter().filter(fits).collect();
+    let targets: Vec<StoreId> = stores_up(view).into_iter().filter(fits).collect();
     let target = draw(&targets, rng)?;
     report.summary = format!("moves {} from {source} to {target}", record.id());
     let goal = Goal::unchanged(record).moved(source, target);
-    let task = Task::Reach(goal.with_heirs(heirs(picture, record)));
+    let task = Task::Reach(goal.with_heirs(heirs(view, record)));
     let (kind, priority) = (Kind::Region, Priority::Balance);
     Some(Plan { region: record.id(), name: "shuffle-region", kind, priority, task })
 }
 
 /// Picks a random healthy region without an operator.
 fn pick<'a>(
-    picture: &Picture<'a>,
+    view: &ClusterView<'a>,
     kind: Kind,
     rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<&'a RegionRecord> {
     report.summary = "nothing was found to shuffle".to_string();
-    if picture.operators.count(kind) >= RUNNING_MAX {
+    if view.operators.count(kind) >= RUNNING_MAX {
         return None;
     }
-    let stores = stores_up(picture);
+    let stores = stores_up(view);
     for _ in 0..TRIES {
         let store = draw(&stores, rng)?;
-        let id = picture.regions.on(store).leaders.pick(rng.draw());
-        let record = id.filter(|id| is_free(picture, *id)).and_then(|id| picture.regions.get(id));
-        if let Some(record) = record.filter(|record| is_whole(picture, record, None)) {
+        let id = view.regions.on(store).leaders.pick(rng.draw());
+        let record = id.filter(|id| is_free(view, *id)).and_then(|id| view.regions.get(id));
+        if let Some(record) = record.filter(|record| is_whole(view, record, None)) {
             return Some(record);
         }
     }

@@ -18,7 +18,7 @@ use skerry_proto::types::StoreId;
 use super::{Report, SeededRng, stores, stores_up};
 use crate::moment::Moment;
 use crate::operator::Plan;
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::stores::{Liveness, SLOW};
 
 /// The highest score that counts as healthy.
@@ -41,20 +41,20 @@ impl SlowStore {
     }
 
     /// Picks a slow store, or releases the current one if it has recovered or is gone.
-    fn look(&mut self, picture: &Picture<'_>) {
+    fn look(&mut self, view: &ClusterView<'_>) {
         let Some(store) = self.store else {
-            self.store = slowest(picture);
+            self.store = slowest(view);
             self.well_since = None;
             return;
         };
-        let score = picture.slow_score(store);
-        let is_there = matches!(picture.liveness(store), Liveness::Up | Liveness::Disconnected);
-        self.well_since = match score <= WELL && picture.is_up(store) {
-            true => self.well_since.or(Some(picture.now)),
+        let score = view.slow_score(store);
+        let is_there = matches!(view.liveness(store), Liveness::Up | Liveness::Disconnected);
+        self.well_since = match score <= WELL && view.is_up(store) {
+            true => self.well_since.or(Some(view.now)),
             false => None,
         };
         let has_recovered =
-            self.well_since.is_some_and(|since| picture.now.since(since) >= RECOVERY);
+            self.well_since.is_some_and(|since| view.now.since(since) >= RECOVERY);
         if has_recovered || !is_there {
             *self = SlowStore::default();
         }
@@ -62,31 +62,31 @@ impl SlowStore {
 }
 
 /// The slowest slow store, unless most stores are slow.
-fn slowest(picture: &Picture<'_>) -> Option<StoreId> {
-    let all = stores_up(picture);
+fn slowest(view: &ClusterView<'_>) -> Option<StoreId> {
+    let all = stores_up(view);
     let slow: Vec<StoreId> =
-        all.iter().copied().filter(|id| picture.slow_score(*id) >= SLOW).collect();
-    let worst = slow.iter().copied().max_by_key(|id| (picture.slow_score(*id), *id));
+        all.iter().copied().filter(|id| view.slow_score(*id) >= SLOW).collect();
+    let worst = slow.iter().copied().max_by_key(|id| (view.slow_score(*id), *id));
     worst.filter(|_| slow.len() * 2 <= all.len() && all.len() > 1)
 }
 
 pub(super) fn plan(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     slow_store: &mut SlowStore,
     rng: &mut SeededRng,
     report: &mut Report,
 ) -> Option<Plan> {
-    slow_store.look(picture);
+    slow_store.look(view);
     let Some(store) = slow_store.store else {
         report.summary = "no store is slow, or most are".to_string();
         return None;
     };
-    let plan = stores::evict(picture, &[store], "evict-slow-store", rng, report);
+    let plan = stores::evict(view, &[store], "evict-slow-store", rng, report);
     if plan.is_none() {
-        let (score, left) = (picture.slow_score(store), picture.regions.on(store).leaders.len());
+        let (score, left) = (view.slow_score(store), view.regions.on(store).leaders.len());
         report.summary = match slow_store.well_since {
             Some(since) => {
-                let (well, wanted) = (picture.now.since(since).as_secs(), RECOVERY.as_secs());
+                let (well, wanted) = (view.now.since(since).as_secs(), RECOVERY.as_secs());
                 format!(
                     "{store} has been healthy for {well} s of {wanted} and leads {left} regions"
                 )

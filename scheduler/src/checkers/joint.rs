@@ -5,11 +5,11 @@ use skerry_raftstore::region::is_joint;
 
 use super::Verdict;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 
-pub fn check(_: &Picture<'_>, record: &RegionRecord) -> Verdict {
+pub fn check(_: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     planted!(JointNeverLeft, return Verdict::Well);
     if !is_joint(&record.region) {
         return Verdict::Well;

@@ -13,35 +13,35 @@ use skerry_proto::metapb::Peer;
 
 use super::Verdict;
 use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 
 /// The name of the operator that abandons a learner.
 pub const GIVE_UP: &str = "remove-starved-learner";
 
-pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let learners = || record.region.peers.iter().filter(|peer| peer.is_learner());
     let plan = |name, task| {
         let (kind, priority) = (Kind::Replica, Priority::Repair);
         Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
     };
-    let ready = learners().find(|peer| record.is_well(peer) && picture.is_up(peer.store()));
-    planted!(LearnerPromotedUnseen, let ready = learners().find(|peer| picture.is_up(peer.store())));
-    let lacks_voters = record.voters().count() < picture.replicas_max && picture.is_plain(record);
+    let ready = learners().find(|peer| record.is_well(peer) && view.is_up(peer.store()));
+    planted!(LearnerPromotedUnseen, let ready = learners().find(|peer| view.is_up(peer.store())));
+    let lacks_voters = record.voters().count() < view.replicas_max && view.is_plain(record);
     if let Some(ready) = ready.filter(|_| lacks_voters) {
         return plan("promote-learner", Task::Do(Step::Promote(*ready)));
     }
     // For a learner the leader's report alone is enough: no quorum depends on it.
     let is_hopeless = |peer: &&Peer| {
-        picture.must_leave(record, peer) || record.silence_of(peer) > picture.patience.down
+        view.must_leave(record, peer) || record.silence_of(peer) > view.patience.down
     };
     if let Some(hopeless) = learners().find(is_hopeless) {
         let goal = Goal::unchanged(record).without(hopeless.store());
         return plan("remove-lost-learner", Task::Reach(goal));
     }
     let is_starved =
-        |peer: &&Peer| picture.is_starved(record, peer) && !picture.is_kept(record, peer);
+        |peer: &&Peer| view.is_starved(record, peer) && !view.is_kept(record, peer);
     if let Some(starved) = learners().find(is_starved) {
         let goal = Goal::unchanged(record).without(starved.store());
         return plan(GIVE_UP, Task::Reach(goal));

@@ -23,18 +23,18 @@ use crate::balance::limit;
 use crate::filter::{replica_place_among, snapshot_sender, takes_replica_now};
 use crate::keyspace::VERSION_LABEL;
 use crate::operator::{Goal, Kind, Operator, Plan, Priority, Step, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 
 /// Why a merge does not start.
 type Obstacle = String;
 
-pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     // A merge that has to wait is no problem, so it never counts as stuck.
-    let has_slot = picture.operators.count(Kind::Merge) < limit(Kind::Merge, picture);
-    let is_wanted = has_slot && !picture.is_heartbeat && is_small(picture, record);
-    match is_wanted.then(|| choose(picture, record)) {
+    let has_slot = view.operators.count(Kind::Merge) < limit(Kind::Merge, view);
+    let is_wanted = has_slot && !view.is_heartbeat && is_small(view, record);
+    match is_wanted.then(|| choose(view, record)) {
         Some(Ok(task)) => {
             let (name, kind, priority) = ("merge-region", Kind::Merge, Priority::Balance);
             Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
@@ -44,15 +44,15 @@ pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
 }
 
 /// Says why a small region is not being merged.
-pub fn explain(picture: &Picture<'_>, record: &RegionRecord) -> Option<String> {
-    if !is_small(picture, record) || picture.operators.is_busy(record.id()) {
+pub fn explain(view: &ClusterView<'_>, record: &RegionRecord) -> Option<String> {
+    if !is_small(view, record) || view.operators.is_busy(record.id()) {
         return None;
     }
-    choose(picture, record).err().map(|obstacle| format!("small, but not merged: {obstacle}"))
+    choose(view, record).err().map(|obstacle| format!("small, but not merged: {obstacle}"))
 }
 
-fn is_small(picture: &Picture<'_>, record: &RegionRecord) -> bool {
-    let settings = picture.settings;
+fn is_small(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+    let settings = view.settings;
     record
         .size_bound
         .is_some_and(|bytes| bytes.div_ceil(1 << 20).max(1) <= settings.max_merge_region_size)
@@ -60,18 +60,18 @@ fn is_small(picture: &Picture<'_>, record: &RegionRecord) -> bool {
 }
 
 /// Returns the merge into the smaller of the neighbours that qualify.
-fn choose(picture: &Picture<'_>, source: &RegionRecord) -> Result<Task, Obstacle> {
-    is_at_rest(picture, source)?;
+fn choose(view: &ClusterView<'_>, source: &RegionRecord) -> Result<Task, Obstacle> {
+    is_at_rest(view, source)?;
     let Region { start_key, end_key, .. } = &source.region;
-    let right = picture.regions.by_key(end_key).filter(|_| !end_key.is_empty());
+    let right = view.regions.by_key(end_key).filter(|_| !end_key.is_empty());
     let mut neighbours: Vec<_> =
-        picture.regions.previous(start_key).into_iter().chain(right).collect();
+        view.regions.previous(start_key).into_iter().chain(right).collect();
     neighbours.sort_by_key(|record| record.size_bound.unwrap_or(u64::MAX));
     let mut obstacles = Vec::new();
     for target in neighbours {
-        let fits = is_at_rest(picture, target).and_then(|()| fit_together(picture, source, target));
-        match fits.and_then(|()| task(picture, source, target)) {
-            Ok(task) if may_move_now(picture, source, target) => return Ok(task),
+        let fits = is_at_rest(view, target).and_then(|()| fit_together(view, source, target));
+        match fits.and_then(|()| task(view, source, target)) {
+            Ok(task) if may_move_now(view, source, target) => return Ok(task),
             Ok(_) => {
                 obstacles.push(format!("the stores of {} take no replica just now", target.id()))
             }
@@ -81,15 +81,15 @@ fn choose(picture: &Picture<'_>, source: &RegionRecord) -> Result<Task, Obstacle
     Err(if obstacles.is_empty() { "it has no neighbour".to_string() } else { obstacles.join("; ") })
 }
 
-fn is_at_rest(picture: &Picture<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
+fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
     let (id, interval) =
-        (record.id(), Duration::from_millis(picture.settings.split_merge_interval_ms));
+        (record.id(), Duration::from_millis(view.settings.split_merge_interval_ms));
     let reason = match record.size_bound {
-        _ if picture.now.since(record.split_at) < interval => {
+        _ if view.now.since(record.split_at) < interval => {
             "is younger than split-merge-interval"
         }
-        _ if picture.operators.is_busy(id) => "is part of another operator",
-        _ if picture.operators.has_just_failed_to_merge(id) => "has just failed to merge",
+        _ if view.operators.is_busy(id) => "is part of another operator",
+        _ if view.operators.has_just_failed_to_merge(id) => "has just failed to merge",
         _ if !record.hot_for().is_zero() => "is hot",
         None => "has not been measured yet",
         Some(_) => return Ok(()),
@@ -99,7 +99,7 @@ fn is_at_rest(picture: &Picture<'_>, record: &RegionRecord) -> Result<(), Obstac
 
 /// Checks that neither the stores nor the scheduler would split the merged region.
 fn fit_together(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     source: &RegionRecord,
     target: &RegionRecord,
 ) -> Result<(), Obstacle> {
@@ -108,56 +108,56 @@ fn fit_together(
     let exceeds = |amount: u64, limit: u64| limit > 0 && amount >= limit;
     let would_split =
         |it: &StoreStats| exceeds(bytes, it.split_size) || exceeds(keys, it.split_keys);
-    let mut stores = target.region.peers.iter().filter_map(|peer| stats_of(picture, peer));
-    match stores.any(would_split) || exceeds(bytes >> 20, picture.settings.split_size_mib) {
+    let mut stores = target.region.peers.iter().filter_map(|peer| stats_of(view, peer));
+    match stores.any(would_split) || exceeds(bytes >> 20, view.settings.split_size_mib) {
         true => Err(format!("together with {} it would be split again", target.id())),
         false => Ok(()),
     }
 }
 
 /// Whether the limits on moves allow the replicas that the source needs on the target's stores.
-fn may_move_now(picture: &Picture<'_>, source: &RegionRecord, target: &RegionRecord) -> bool {
-    let sends = |leader: Peer| snapshot_sender(picture, source, leader.store()).is_ok();
+fn may_move_now(view: &ClusterView<'_>, source: &RegionRecord, target: &RegionRecord) -> bool {
+    let sends = |leader: Peer| snapshot_sender(view, source, leader.store()).is_ok();
     let mut missing =
         target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none());
     missing.all(|peer| {
-        let store = picture.stores.get(peer.store());
+        let store = view.stores.get(peer.store());
         source.leader.is_some_and(sends)
-            && store.is_some_and(|it| takes_replica_now(picture, source, it).is_ok())
+            && store.is_some_and(|it| takes_replica_now(view, source, it).is_ok())
     })
 }
 
 /// Returns the merge of `source` into `target`, if that is safe. Sizes and ages do not matter here.
 pub fn task(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     source: &RegionRecord,
     target: &RegionRecord,
 ) -> Result<Task, Obstacle> {
-    check_boundary(picture, &source.region, &target.region)?;
+    check_boundary(view, &source.region, &target.region)?;
     for record in [source, target] {
-        check_health(picture, record)?;
+        check_health(view, record)?;
     }
-    if picture.operators.is_busy(target.id()) {
+    if view.operators.is_busy(target.id()) {
         return Err(format!("{} is part of another operator", target.id()));
     }
     for peer in
         target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none())
     {
-        let store = picture.stores.get(peer.store()).expect("it is up");
-        let others = || picture.peer_stores(target, Some(peer.store()));
-        let placed = replica_place_among(picture, source, store, None, others);
+        let store = view.stores.get(peer.store()).expect("it is up");
+        let others = || view.peer_stores(target, Some(peer.store()));
+        let placed = replica_place_among(view, source, store, None, others);
         placed.map_err(|reason| format!("{} {reason}", peer.store()))?;
     }
-    let goal = Goal::unchanged(target).with_heirs(heirs(picture, source));
+    let goal = Goal::unchanged(target).with_heirs(heirs(view, source));
     Ok(Task::Merge(goal, target.region.clone()))
 }
 
-fn check_boundary(picture: &Picture<'_>, source: &Region, target: &Region) -> Result<(), Obstacle> {
+fn check_boundary(view: &ClusterView<'_>, source: &Region, target: &Region) -> Result<(), Obstacle> {
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
-    let rules = |region: &Region| picture.rules.at(&region.start_key).collect::<Vec<_>>();
+    let rules = |region: &Region| view.rules.at(&region.start_key).collect::<Vec<_>>();
     let reason = match () {
         () if !precedes(left, right) => "is not a neighbour",
-        () if is_fixed(picture, &left.end_key) => "lies across a boundary that clients rely on",
+        () if is_fixed(view, &left.end_key) => "lies across a boundary that clients rely on",
         () if rules(left) != rules(right) => "has other placement rules",
         () => return Ok(()),
     };
@@ -165,20 +165,20 @@ fn check_boundary(picture: &Picture<'_>, source: &Region, target: &Region) -> Re
 }
 
 /// Whether a boundary belongs to the API version or to a keyspace.
-fn is_fixed(picture: &Picture<'_>, boundary: &[u8]) -> bool {
+fn is_fixed(view: &ClusterView<'_>, boundary: &[u8]) -> bool {
     let Ok((key, [])) = decode_bytes(boundary) else { return false };
-    match picture.stores.iter().any(|store| store.label(VERSION_LABEL) == Some("2")) {
+    match view.stores.iter().any(|store| store.label(VERSION_LABEL) == Some("2")) {
         true => key.len() <= keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len(),
         false => key == V1_LAST_CUT,
     }
 }
 
-fn check_health(picture: &Picture<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
+fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
     let peers = || record.region.peers.iter();
     let is_marked =
-        |peer: &Peer| stats_of(picture, peer).is_some_and(|it| it.format >= format::MERGES);
-    let is_well = |peer: &Peer| picture.is_up(peer.store()) && record.is_well(peer);
-    let formats = (picture.format >= format::MERGES, peers().all(is_marked));
+        |peer: &Peer| stats_of(view, peer).is_some_and(|it| it.format >= format::MERGES);
+    let is_well = |peer: &Peer| view.is_up(peer.store()) && record.is_well(peer);
+    let formats = (view.format >= format::MERGES, peers().all(is_marked));
     planted!(FormatIgnored, let formats = (true, true));
     let id = record.id();
     if !formats.0 {
@@ -195,19 +195,19 @@ fn check_health(picture: &Picture<'_>, record: &RegionRecord) -> Result<(), Obst
     }
 }
 
-fn stats_of<'a>(picture: &Picture<'a>, peer: &Peer) -> Option<&'a StoreStats> {
-    Some(&picture.stores.get(peer.store())?.heartbeat.as_ref()?.stats)
+fn stats_of<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
+    Some(&view.stores.get(peer.store())?.heartbeat.as_ref()?.stats)
 }
 
 /// Returns the reason if `operator` is a merge that can no longer succeed.
 pub fn cancel_reason(
-    picture: &Picture<'_>,
+    view: &ClusterView<'_>,
     operator: &Operator,
     source: &RegionRecord,
 ) -> Option<String> {
     let target = operator.merge_target()?;
     let is_unchanged =
-        picture.regions.get(target.region_id()).is_some_and(|it| it.region == *target);
+        view.regions.get(target.region_id()).is_some_and(|it| it.region == *target);
     match (operator.versions_passed(source), operator.step()) {
         (0, _) if is_unchanged => None,
         (0, _) => Some(format!("{} has changed", target.region_id())),

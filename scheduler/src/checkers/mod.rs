@@ -10,13 +10,13 @@
 //! 5. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
 //!
 //! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
-//! [`Picture::is_prepared`]; otherwise they would take the first store that reports for the only one.
+//! [`ClusterView::is_prepared`]; otherwise they would take the first store that reports for the only one.
 
 use std::fmt;
 
 use crate::filter::{Reason, Refusal};
 use crate::operator::{Kind, Plan};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 use crate::waiting::Slot;
 
@@ -128,13 +128,13 @@ impl fmt::Display for Blocked {
 }
 
 /// Runs the checkers on a region.
-pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let at_any_time = [joint::check, learner::check];
-    let placement = if picture.is_plain(record) { replica::check } else { rule::check };
+    let placement = if view.is_plain(record) { replica::check } else { rule::check };
     let when_prepared = [placement, split::check];
-    let later = when_prepared.iter().filter(|_| picture.is_prepared);
-    match first_to_do(at_any_time.iter().chain(later).map(|checker| checker(picture, record))) {
-        Verdict::Well if picture.is_prepared => merge::check(picture, record),
+    let later = when_prepared.iter().filter(|_| view.is_prepared);
+    match first_to_do(at_any_time.iter().chain(later).map(|checker| checker(view, record))) {
+        Verdict::Well if view.is_prepared => merge::check(view, record),
         verdict => verdict,
     }
 }

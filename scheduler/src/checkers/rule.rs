@@ -21,7 +21,7 @@ use super::{Blocked, Verdict, first_to_do};
 use crate::filter::{Reason, Refusal, leader_target, replica_target, snapshot_sender};
 use crate::location::Crowding;
 use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 use crate::rules::{Fit, Replica, Rule};
 use crate::stores::StoreRecord;
@@ -29,25 +29,25 @@ use crate::stores::StoreRecord;
 /// Keys of one split; the last part is split again if there are more.
 const SPLIT_KEYS_MAX: usize = 64;
 
-pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
-    let (Some(fit), Some(leader)) = (picture.fit(record), record.leader) else {
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else {
         return Verdict::Well;
     };
-    let boundaries = picture.rules.boundaries(record.region.bounds());
+    let boundaries = view.rules.boundaries(record.region.bounds());
     let keys: Vec<_> = boundaries.take(SPLIT_KEYS_MAX).cloned().collect();
     if !keys.is_empty() {
         let task = Task::Do(Step::Split { policy: CheckPolicy::Usekey, keys });
         let (name, kind, priority) = ("split-by-rule", Kind::Split, Priority::Repair);
         return Verdict::Do(Plan { region: record.id(), name, kind, priority, task });
     }
-    let case = Case { picture, record, leader: leader.store(), fit };
+    let case = Case { view, record, leader: leader.store(), fit };
     let steps = [Case::fill, Case::change_role, Case::hand_over, Case::remove, Case::spread];
     first_to_do(steps.iter().map(|step| step(&case)))
 }
 
 /// One region under its rules.
 struct Case<'a> {
-    picture: &'a Picture<'a>,
+    view: &'a ClusterView<'a>,
     record: &'a RegionRecord,
     leader: StoreId,
     fit: Fit<'a>,
@@ -71,8 +71,8 @@ impl<'a> Case<'a> {
         let Some(old) = self.spare(&after, |peer| new.votes && !peer.is_learner()) else {
             return Verdict::Do(self.plan("add-by-rule", goal));
         };
-        let name = match self.picture.must_leave(self.record, old) {
-            true if self.picture.is_dead(self.record, old) => REPLACE_DOWN,
+        let name = match self.view.must_leave(self.record, old) {
+            true if self.view.is_dead(self.record, old) => REPLACE_DOWN,
             true => "replace-offline-replica",
             false => "move-by-rule",
         };
@@ -82,17 +82,17 @@ impl<'a> Case<'a> {
     /// The best voter or learner for a free seat of `fit`, or why no store will do.
     fn recruit(&self, fit: &Fit<'a>, votes: bool) -> Result<Replica<'a>, Vec<Refusal>> {
         let (open, mut refusals, mut able) = (fit.open(), Vec::new(), Vec::new());
-        for store in self.picture.stores.iter().filter(|store| !store.is_tombstone()) {
+        for store in self.view.stores.iter().filter(|store| !store.is_tombstone()) {
             let new = Replica { store, votes };
             match self.try_replica(fit, &open, new) {
                 Ok(after) => able.push(((fit.on(store.id()).is_none(), after.closeness()), new)),
                 Err(reason) => refusals.push(Refusal { store: store.id(), reason }),
             }
         }
-        let score = |new: &Replica<'_>| self.picture.region_score(new.store.id(), 0);
+        let score = |new: &Replica<'_>| self.view.region_score(new.store.id(), 0);
         able.sort_by(|a, b| a.0.cmp(&b.0).then(score(&a.1).total_cmp(&score(&b.1))));
         let ((needs_data, _), best) = able.into_iter().next().ok_or(refusals)?;
-        match snapshot_sender(self.picture, self.record, self.leader) {
+        match snapshot_sender(self.view, self.record, self.leader) {
             Err(reason) if needs_data => Err(vec![Refusal { store: self.leader, reason }]),
             _ => Ok(best),
         }
@@ -110,11 +110,11 @@ impl<'a> Case<'a> {
         }
         // A learner that is still catching up will do: its promotion waits for the data.
         let can_rise = |peer: &Peer| {
-            let is_alive = self.picture.is_up(peer.store()) && !self.record.is_silent(peer);
+            let is_alive = self.view.is_up(peer.store()) && !self.record.is_silent(peer);
             new.votes && peer.is_learner() && is_alive
         };
         if !self.record.region.peer_on_store(new.store.id()).is_some_and(can_rise) {
-            replica_target(self.picture, self.record, new.store, None)?;
+            replica_target(self.view, self.record, new.store, None)?;
         }
         let after = fit.with(new);
         // Filling a voter seat is worth vacating a learner seat.
@@ -139,7 +139,7 @@ impl<'a> Case<'a> {
     fn with_role(&self, changed: Replica<'a>) -> Option<Goal> {
         let (store, after) = (changed.store.id(), self.fit.with(changed));
         let peer = self.record.region.peer_on_store(store)?;
-        let is_ready = self.record.is_well(peer) && self.picture.is_up(store);
+        let is_ready = self.record.is_well(peer) && self.view.is_up(store);
         if !is_ready || after.new_breach(&self.fit, changed.store).is_some() {
             return None;
         }
@@ -160,8 +160,8 @@ impl<'a> Case<'a> {
             if claim <= own {
                 continue;
             }
-            match leader_target(self.picture, self.record, peer) {
-                Ok(()) => able.push((claim, self.picture.leader_score(store, 0), store)),
+            match leader_target(self.view, self.record, peer) {
+                Ok(()) => able.push((claim, self.view.leader_score(store, 0), store)),
                 Err(reason) => refusals.push(Refusal { store, reason }),
             }
         }
@@ -188,41 +188,41 @@ impl<'a> Case<'a> {
 
     /// Whether a replica may be removed without replacement. See the module's invariant.
     fn may_go(&self, peer: &Peer) -> bool {
-        let Case { picture, record, leader, fit } = self;
+        let Case { view, record, leader, fit } = self;
         if fit.lacking().any(Rule::votes) {
             return false;
         }
         if peer.is_learner() {
-            return !picture.is_kept(record, peer);
+            return !view.is_kept(record, peer);
         }
-        let has_heir = || heirs(picture, record).iter().any(|heir| heir != leader);
+        let has_heir = || heirs(view, record).iter().any(|heir| heir != leader);
         let keeps_majority = !record.is_well(peer) || record.voters().all(|it| record.is_well(it));
         keeps_majority && (peer.store() != *leader || has_heir())
     }
 
     /// The least valuable of the replicas that `fit` can do without.
     fn spare(&self, fit: &Fit<'a>, may_go: impl Fn(&Peer) -> bool) -> Option<&'a Peer> {
-        let Case { picture, record, leader, .. } = self;
+        let Case { view, record, leader, .. } = self;
         let ranked = record.region.peers.iter().filter(|peer| may_go(peer)).filter_map(|peer| {
-            let (rest, stays) = (fit.without(peer.store()), !picture.must_leave(record, peer));
+            let (rest, stays) = (fit.without(peer.store()), !view.must_leave(record, peer));
             let worth = (stays, record.is_well(peer), rest.closeness(), peer.store() == *leader);
-            let score = picture.region_score(peer.store(), 0);
+            let score = view.region_score(peer.store(), 0);
             (rest.seated() == fit.seated()).then_some((worth, score, peer))
         });
         ranked.min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1))).map(|(_, _, peer)| peer)
     }
 
     fn spread(&self) -> Verdict {
-        let picture = &Picture { is_optional: true, ..*self.picture };
-        if picture.is_heartbeat || !is_whole(picture, self.record, None) {
+        let view = &ClusterView { is_optional: true, ..*self.view };
+        if view.is_heartbeat || !is_whole(view, self.record, None) {
             return Verdict::Well;
         }
         let is_possible = |(from, to): &(StoreId, &StoreRecord)| {
-            snapshot_sender(picture, self.record, self.leader).is_ok()
-                && replica_target(picture, self.record, to, Some(*from)).is_ok()
+            snapshot_sender(view, self.record, self.leader).is_ok()
+                && replica_target(view, self.record, to, Some(*from)).is_ok()
         };
         let judged = self.larger_places().into_iter().filter(is_possible).map(|(from, to)| {
-            (self.fit.moved(from, to).closeness(), picture.region_score(to.id(), 0), from, to.id())
+            (self.fit.moved(from, to).closeness(), view.region_score(to.id(), 0), from, to.id())
         });
         let best = judged.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
         if let Some((_, _, from, to)) = best.filter(|best| best.0 < self.fit.closeness()) {
@@ -247,7 +247,7 @@ impl<'a> Case<'a> {
                 }
                 let rest: Vec<_> =
                     stores.iter().copied().filter(|it| it.id() != from.id()).collect();
-                let admitted = self.picture.stores.iter().filter(|to| rule.admits(to));
+                let admitted = self.view.stores.iter().filter(|to| rule.admits(to));
                 let better = admitted.filter(|to| Crowding::of(to, &rest, rule.into()) < now);
                 moves.extend(better.map(|to| (from.id(), to)));
             }
@@ -256,7 +256,7 @@ impl<'a> Case<'a> {
     }
 
     fn plan(&self, name: &'static str, goal: Goal) -> Plan {
-        let task = Task::Reach(goal.with_heirs(heirs(self.picture, self.record)));
+        let task = Task::Reach(goal.with_heirs(heirs(self.view, self.record)));
         Plan {
             region: self.record.id(),
             name,

@@ -5,11 +5,11 @@ use skerry_proto::pdpb::CheckPolicy;
 
 use super::Verdict;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 
-pub fn check(picture: &Picture<'_>, record: &RegionRecord) -> Verdict {
-    let limit = picture.settings.split_size_mib;
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    let limit = view.settings.split_size_mib;
     if limit == 0 || record.size_mib < limit {
         return Verdict::Well;
     }

@@ -114,14 +114,14 @@ impl Cluster {
             AdminRequest::Split { policy, keys } => return split(record, *policy, keys),
             AdminRequest::Merge(target) => {
                 let target = self.regions.get(*target).ok_or(Error::UnknownRegion(target.get()))?;
-                let task = merge::task(&self.picture(now), record, target);
+                let task = merge::task(&self.view(now), record, target);
                 return task
                     .map_err(|reason| invalid(format!("{} is not merged: {reason}", record.id())));
             }
             AdminRequest::TransferPeer { from, to } => {
                 self.has_replica(record, *from)?;
                 self.check_place(record, *to, Some(*from), now)?;
-                match self.picture(now).is_plain(record) {
+                match self.view(now).is_plain(record) {
                     true => goal.without(*from).with_voter(*to),
                     false => goal.moved(*from, *to),
                 }
@@ -153,7 +153,7 @@ impl Cluster {
                 goal
             }
         };
-        Ok(Task::Reach(goal.with_heirs(heirs(&self.picture(now), record))))
+        Ok(Task::Reach(goal.with_heirs(heirs(&self.view(now), record))))
     }
 
     fn has_replica(&self, record: &RegionRecord, store: StoreId) -> Result<()> {
@@ -171,16 +171,16 @@ impl Cluster {
         now: Moment,
     ) -> Result<()> {
         let known = self.stores.get(store).ok_or(Error::NoSuchStore(store.get()))?;
-        let refused = replica_place(&self.picture(now), record, known, leaves);
+        let refused = replica_place(&self.view(now), record, known, leaves);
         refused.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))
     }
 
     /// Checks the new stores of a region that will have replicas on exactly `stores`.
     fn check_places(&self, record: &RegionRecord, stores: &[StoreId], now: Moment) -> Result<()> {
-        let picture = self.picture(now);
+        let view = self.view(now);
         let all = || stores.iter().filter_map(|id| self.stores.get(*id)).collect();
         for store in stores.iter().filter(|id| record.region.peer_on_store(**id).is_none()) {
-            let refused = replica_place_among(&picture, record, self.store(*store)?, None, all);
+            let refused = replica_place_among(&view, record, self.store(*store)?, None, all);
             refused.map_err(|reason| invalid(format!("{store} {reason}: {}", record.region)))?;
         }
         Ok(())
@@ -192,7 +192,7 @@ impl Cluster {
         if record.is_led_from(to) {
             return Err(invalid(format!("{to} leads {} already", record.region)));
         }
-        let refused = leader_target(&self.picture(now), record, heir);
+        let refused = leader_target(&self.view(now), record, heir);
         refused.map_err(|reason| invalid(format!("{to} {reason}: {}", record.region)))?;
         Ok(Task::Do(Step::Transfer(*heir)))
     }

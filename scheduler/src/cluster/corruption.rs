@@ -4,7 +4,7 @@
 //!
 //! 1. Nothing happens unless every region concerned has a leader and a healthy majority elsewhere.
 //! 2. Each region removes the replica by an ordinary membership change. That commit *proves* the majority, however
-//!    stale the scheduler's picture is, and even if two stores ask at once.
+//!    stale the scheduler's view is, and even if two stores ask at once.
 //! 3. The store deletes the data, and the checkers make up for the missing replicas, under new ids.
 //!
 //! A store that gives up *all* replicas has lost its tombstones too. It is buried, and joins as a new store.

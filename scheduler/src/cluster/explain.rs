@@ -31,7 +31,7 @@ impl Cluster {
         self.settings()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?;
         let mut lines = vec![describe(record)];
-        lines.extend(self.picture(now).fit(record).iter().flat_map(seats));
+        lines.extend(self.view(now).fit(record).iter().flat_map(seats));
         if self.schedule.current().halt_scheduling {
             lines.push("scheduling is halted".to_string());
         }
@@ -54,7 +54,7 @@ impl Cluster {
             None => lines.extend(self.wish_for(record, has_problem, now)),
         }
         lines.extend(overdue_learners(record, now));
-        lines.extend(crate::checkers::merge::explain(&self.picture(now), record));
+        lines.extend(crate::checkers::merge::explain(&self.view(now), record));
         for standing in self.balancers.statuses(now) {
             let name = format!("{region} ");
             let reasons = standing.report.reasons.iter().filter(|it| it.starts_with(&name));
@@ -105,7 +105,7 @@ impl Cluster {
 
     /// Describes the unresponsive replicas, and when each will be replaced.
     fn silences(&self, record: &RegionRecord, now: Moment) -> Vec<String> {
-        let picture = self.picture(now);
+        let view = self.view(now);
         let mut sentences = Vec::new();
         for peer in &record.region.peers {
             let Some(store) = self.stores.get(peer.store()) else { continue };
@@ -115,7 +115,7 @@ impl Cluster {
                 continue;
             };
             let takes = |other: &StoreRecord| {
-                filter::replica_place(&picture, record, other, Some(store.id())).is_ok()
+                filter::replica_place(&view, record, other, Some(store.id())).is_ok()
             };
             let condition = match self.stores.iter().any(takes) {
                 true => "",
@@ -135,7 +135,7 @@ impl Cluster {
         now: Moment,
     ) -> Option<(String, Option<Duration>)> {
         let (patience, silence) = (self.patience(), store.silence(now));
-        if self.picture(now).is_dead(record, peer) || store.is_tombstone() {
+        if self.view(now).is_dead(record, peer) || store.is_tombstone() {
             return None;
         }
         let is_missed = record.is_silent(peer);
@@ -155,7 +155,7 @@ impl Cluster {
             let absence = format!(
                 "{peer} has not answered its leader for {seconds} s, although its store sends heartbeats"
             );
-            (absence, Some(self.picture(now).peer_down_timeout(store.id())))
+            (absence, Some(self.view(now).peer_down_timeout(store.id())))
         })
     }
 
@@ -165,7 +165,7 @@ impl Cluster {
         let Some(leader) = record.leader else {
             return Some("nothing can be done before its leader reports".to_string());
         };
-        if !self.picture(now).is_reachable(leader.store()) {
+        if !self.view(now).is_reachable(leader.store()) {
             return Some(format!(
                 "nothing can be done before {} or another leader reports",
                 leader.store()

@@ -37,9 +37,9 @@ const GENERATIONS_UNSAVED: u64 = 20;
 
 impl Cluster {
     pub fn watermark(&self) -> Watermark {
-        let tenure = self.began.wall_ms ^ self.began.monotonic.as_nanos() as u64;
+        let incarnation = self.began.wall_ms ^ self.began.monotonic.as_nanos() as u64;
         Watermark {
-            tenure,
+            incarnation,
             timestamp_limit_ms: self.watermark_ms.unwrap_or(self.timestamps_ms),
             id_bound: self.ids.bound(),
         }
@@ -56,10 +56,10 @@ impl Cluster {
     pub fn is_old_copy(&self, report: &StoreReport) -> bool {
         planted!(OldCopyBelieved, return false);
         let (own, seen) = (self.watermark(), report.watermark.unwrap_or_default());
-        // The present limit may have passed that of an earlier tenure by now.
-        let of_this_tenure = if seen.tenure == own.tenure { own.timestamp_limit_ms } else { 0 };
+        // The present limit may have passed that of an earlier leader state by now.
+        let of_this_incarnation = if seen.incarnation == own.incarnation { own.timestamp_limit_ms } else { 0 };
         report.id_max.max(seen.id_bound) > own.id_bound
-            || seen.timestamp_limit_ms > self.inherited_watermark_ms.max(of_this_tenure)
+            || seen.timestamp_limit_ms > self.inherited_watermark_ms.max(of_this_incarnation)
     }
 
     /// For an old copy: the Unix millisecond above which timestamps must go on.

@@ -130,7 +130,7 @@ impl Cluster {
             else {
                 continue;
             };
-            let need = self.picture(now).need(&record);
+            let need = self.view(now).need(&record);
             match self.verdict(&record, now) {
                 Verdict::Do(plan) if begun < STARTS_MAX => {
                     changes.extend(self.start(plan, &record, now)?);
@@ -153,7 +153,7 @@ impl Cluster {
     /// Whether a region has no operator and a reachable leader. If the leader is unreachable, its successor will
     /// report.
     fn can_take_operator(&self, record: &RegionRecord, now: Moment) -> bool {
-        let is_reachable = |leader: Peer| self.picture(now).is_reachable(leader.store());
+        let is_reachable = |leader: Peer| self.view(now).is_reachable(leader.store());
         self.operators.get(record.id()).is_none() && record.leader.is_some_and(is_reachable)
     }
 
@@ -161,7 +161,7 @@ impl Cluster {
     fn walk(&mut self, now: Moment) -> Vec<RegionId> {
         let (mut found, mut has_found, mut last) = (Vec::new(), false, None);
         let mut stuck = std::mem::take(&mut self.patrol.stuck);
-        let picture = self.picture(now);
+        let view = self.view(now);
         let looks = self.patrol.looks(self.regions.len());
         for record in self.regions.after(self.patrol.last, looks) {
             last = Some(record.id());
@@ -178,7 +178,7 @@ impl Cluster {
                     stuck.insert(record.id());
                 }
                 Verdict::Do(_) | Verdict::Stuck(_) => {
-                    found.push((picture.need(record), record.id()))
+                    found.push((view.need(record), record.id()))
                 }
             }
         }

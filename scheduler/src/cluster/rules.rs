@@ -39,12 +39,12 @@ impl Cluster {
 
     /// Which replica of a region serves which rule.
     pub fn fit(&self, record: &RegionRecord, now: Moment) -> Fit<'_> {
-        self.picture(now).seat(record)
+        self.view(now).seat(record)
     }
 
     /// Whether a region has exactly the required replicas, all healthy.
     pub fn is_replicated(&self, record: &RegionRecord, now: Moment) -> bool {
-        is_whole(&self.picture(now), record, None)
+        is_whole(&self.view(now), record, None)
     }
 
     /// To be called whenever the rules or the settings may have changed.

@@ -25,7 +25,7 @@ use crate::location::{Crowding, broken_isolation};
 use crate::moment::Moment;
 use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::persist::Change;
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 use crate::rules::Fit;
 use crate::stores::StoreRecord;
@@ -167,25 +167,25 @@ impl Cluster {
         let Some(record) = self.regions.get(id).cloned() else {
             return Ok(Err(format!("{id} is unknown")));
         };
-        let picture = self.picture(now);
-        if !is_whole(&picture, &record, None) {
+        let view = self.view(now);
+        if !is_whole(&view, &record, None) {
             return Ok(Err(format!("{} is not whole", record.region)));
         }
         if !self.operators.has_capacity(id, Priority::Admin) {
             return Ok(Err(format!("{id} has an operator already")));
         }
         spread.remove(id);
-        let fit = picture.fit(&record).map(|fit| refitted(&picture, &record, fit, spread));
+        let fit = view.fit(&record).map(|fit| refitted(&view, &record, fit, spread));
         let (voters, learners) = match &fit {
             Some(fit) => (stores_of(fit, true), stores_of(fit, false)),
-            None => (chosen(&picture, &record, spread), Vec::new()),
+            None => (chosen(&view, &record, spread), Vec::new()),
         };
         let leads = |store: &&StoreId| {
             let peer = record.region.peer_on_store(**store);
-            let refused = peer.map(|peer| leader_target(&picture, &record, peer));
+            let refused = peer.map(|peer| leader_target(&view, &record, peer));
             // Claims are compared below, as they will be after the moves.
             matches!(refused, None | Some(Ok(()) | Err(Reason::Role)))
-                && !picture.no_leaders.contains(store)
+                && !view.no_leaders.contains(store)
         };
         let count = |store: &&StoreId| {
             let own = !record.is_led_from(**store);
@@ -193,7 +193,7 @@ impl Cluster {
             (claim, spread.leaders.get(store).copied().unwrap_or(0), own, **store)
         };
         let leader = voters.iter().filter(leads).min_by_key(count).copied();
-        let heirs = heirs(&picture, &record);
+        let heirs = heirs(&view, &record);
         spread.add(id, Place { replicas: [&voters[..], &learners].concat(), leader });
         let goal = Goal { voters, learners, leader, heirs };
         let (kind, priority) = (Kind::Admin, Priority::Admin);
@@ -259,17 +259,17 @@ impl Cluster {
 
 /// Picks the stores for a region's voters one by one. Prefers the fewest replicas of the group, then the greatest
 /// distance from earlier picks, then a store that already has a replica.
-fn chosen(picture: &Picture<'_>, record: &RegionRecord, spread: &Spread) -> Vec<StoreId> {
+fn chosen(view: &ClusterView<'_>, record: &RegionRecord, spread: &Spread) -> Vec<StoreId> {
     let has = |store: StoreId| record.region.peer_on_store(store).is_some();
     let may = |store: &&StoreRecord| {
-        has(store.id()) || replica_place(picture, record, store, None).is_ok()
+        has(store.id()) || replica_place(view, record, store, None).is_ok()
     };
-    let mut left: Vec<&StoreRecord> = picture.stores.iter().filter(may).collect();
+    let mut left: Vec<&StoreRecord> = view.stores.iter().filter(may).collect();
     let mut chosen: Vec<&StoreRecord> = Vec::new();
-    while chosen.len() < picture.replicas_max && !left.is_empty() {
+    while chosen.len() < view.replicas_max && !left.is_empty() {
         let rank = |store: &&StoreRecord| {
             let count = spread.replicas.get(&store.id()).copied().unwrap_or(0);
-            let crowding = Crowding::of(store, &chosen, picture.settings.into());
+            let crowding = Crowding::of(store, &chosen, view.settings.into());
             (count, crowding, !has(store.id()), store.id())
         };
         let best = left.iter().copied().min_by_key(rank).expect("some are left");
@@ -277,7 +277,7 @@ fn chosen(picture: &Picture<'_>, record: &RegionRecord, spread: &Spread) -> Vec<
         chosen.push(best);
         // Present stores stay eligible, so that the region never ends up with fewer replicas.
         left.retain(|store| {
-            has(store.id()) || broken_isolation(store, &chosen, picture.settings.into()).is_none()
+            has(store.id()) || broken_isolation(store, &chosen, view.settings.into()).is_none()
         });
     }
     chosen.into_iter().map(StoreRecord::id).collect()
@@ -286,7 +286,7 @@ fn chosen(picture: &Picture<'_>, record: &RegionRecord, spread: &Spread) -> Vec<
 /// Like [`chosen`], under placement rules: moves each replica to the store that has the fewest replicas of the group
 /// and fits equally well.
 fn refitted<'a>(
-    picture: &Picture<'a>,
+    view: &ClusterView<'a>,
     record: &RegionRecord,
     mut fit: Fit<'a>,
     spread: &Spread,
@@ -296,10 +296,10 @@ fn refitted<'a>(
         let is_better = |to: &&StoreRecord| {
             count(to.id()) < count(from)
                 && fit.on(to.id()).is_none()
-                && replica_place(picture, record, to, None).is_ok()
+                && replica_place(view, record, to, None).is_ok()
                 && fit.moved(from, to).is_as_good_as(&fit)
         };
-        if let Some(to) = picture.stores.iter().filter(is_better).min_by_key(|to| count(to.id())) {
+        if let Some(to) = view.stores.iter().filter(is_better).min_by_key(|to| count(to.id())) {
             fit = fit.moved(from, to);
         }
     }

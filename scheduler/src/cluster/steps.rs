@@ -28,7 +28,7 @@ use crate::moment::Moment;
 use crate::operator::limits::Way;
 use crate::operator::{Ending, Kind, Order, Plan, Task};
 use crate::persist::Change;
-use crate::picture::Picture;
+use crate::cluster_view::ClusterView;
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 use crate::waiting::Slot;
@@ -58,9 +58,9 @@ impl Cluster {
     /// Whether the region's leader needs an instruction.
     pub fn wants_step(&self, id: RegionId, now: Moment) -> bool {
         let Some(record) = self.regions.get(id) else { return false };
-        let picture = self.picture(now);
+        let view = self.view(now);
         let running = self.operators.get(id);
-        match running.filter(|it| picture.cancel_reason(it, record).is_none()) {
+        match running.filter(|it| view.cancel_reason(it, record).is_none()) {
             Some(operator) => operator.order(record).is_some(),
             None => running.is_some() || matches!(self.repair_verdict(record, now), Verdict::Do(_)),
         }
@@ -134,8 +134,8 @@ impl Cluster {
     }
 
     /// The read-only view for checkers and balancers.
-    pub(super) fn picture(&self, now: Moment) -> Picture<'_> {
-        Picture {
+    pub(super) fn view(&self, now: Moment) -> ClusterView<'_> {
+        ClusterView {
             stores: &self.stores,
             regions: &self.regions,
             operators: &self.operators,
@@ -157,25 +157,25 @@ impl Cluster {
 
     /// Runs the checkers after a heartbeat: repairs only, no optimisations.
     fn repair_verdict(&self, record: &RegionRecord, now: Moment) -> Verdict {
-        self.judge(record, &Picture { is_heartbeat: true, ..self.picture(now) })
+        self.judge(record, &ClusterView { is_heartbeat: true, ..self.view(now) })
     }
 
     /// Runs the checkers, subject to the operator limits.
     pub(super) fn verdict(&self, record: &RegionRecord, now: Moment) -> Verdict {
-        self.judge(record, &self.picture(now))
+        self.judge(record, &self.view(now))
     }
 
-    fn judge(&self, record: &RegionRecord, picture: &Picture<'_>) -> Verdict {
+    fn judge(&self, record: &RegionRecord, view: &ClusterView<'_>) -> Verdict {
         if !self.is_bootstrapped()
             || record.leader.is_none()
             || self.schedule.current().halt_scheduling
         {
             return Verdict::Well;
         }
-        let verdict = checkers::check(picture, record);
+        let verdict = checkers::check(view, record);
         let Verdict::Do(plan) = &verdict else { return verdict };
         // Leaving a joint configuration is never put off: the region can do nothing else.
-        match !matches!(plan.task, Task::Reach(_)) || has_slot(picture, plan, record) {
+        match !matches!(plan.task, Task::Reach(_)) || has_slot(view, plan, record) {
             true => verdict,
             false => Verdict::Stuck(Blocked::crowded_out(plan, self.operators.count(plan.kind))),
         }
@@ -213,7 +213,7 @@ impl Cluster {
             })
             .collect();
         for (store, way) in moved {
-            let rate = self.picture(now).rate(store, way);
+            let rate = self.view(now).rate(store, way);
             self.limits.take(store, way, record.weight(), rate, now);
         }
         Ok(changes)
@@ -237,9 +237,9 @@ impl Cluster {
         let no_leaders = balancers.no_leaders().clone();
         for place in 0..balancers.len() {
             for _ in 0..STARTS_MAX {
-                let picture =
-                    Picture { no_leaders: &no_leaders, is_optional: true, ..self.picture(now) };
-                let Some(plan) = balancers.next(place, &picture) else { break };
+                let view =
+                    ClusterView { no_leaders: &no_leaders, is_optional: true, ..self.view(now) };
+                let Some(plan) = balancers.next(place, &view) else { break };
                 let record = self.regions.get(plan.region).expect("it was chosen just now").clone();
                 match self.start(plan, &record, now) {
                     Ok(more) => changes.extend(more),
@@ -256,20 +256,20 @@ impl Cluster {
 
     /// Drops the pushes queued for unreachable stores, which would keep waking the streams of all other stores.
     fn drop_unreachable_pushes(&mut self, now: Moment) {
-        let picture = self.picture(now);
+        let view = self.view(now);
         let queued = self.operators.stores_with_steps();
         let unreachable: Vec<StoreId> =
-            queued.filter(|store| !picture.is_reachable(*store)).collect();
+            queued.filter(|store| !view.is_reachable(*store)).collect();
         for store in unreachable {
             self.operators.take_queued(store, usize::MAX);
         }
     }
 
     fn end_hopeless(&mut self, now: Moment) {
-        let picture = self.picture(now);
+        let view = self.view(now);
         let is_hopeless = |region: RegionId| {
             let operator = self.operators.get(region)?;
-            picture.cancel_reason(operator, self.regions.get(region)?)
+            view.cancel_reason(operator, self.regions.get(region)?)
         };
         let running = self.operators.iter().map(|operator| operator.region);
         let hopeless: Vec<(RegionId, String)> =
@@ -281,7 +281,7 @@ impl Cluster {
 
     fn end_if_hopeless(&mut self, record: &RegionRecord, now: Moment) {
         let operator = self.operators.get(record.id());
-        let reason = operator.and_then(|it| self.picture(now).cancel_reason(it, record));
+        let reason = operator.and_then(|it| self.view(now).cancel_reason(it, record));
         if let Some(reason) = reason {
             self.operators.end(record.id(), Ending::Cancelled(reason), now);
         }
@@ -294,16 +294,16 @@ impl Cluster {
 }
 
 /// Whether the concurrency limits allow `plan` to start.
-fn has_slot(picture: &Picture<'_>, plan: &Plan, record: &RegionRecord) -> bool {
-    let (running, limit) = (picture.operators.count(plan.kind), balance::limit(plan.kind, picture));
+fn has_slot(view: &ClusterView<'_>, plan: &Plan, record: &RegionRecord) -> bool {
+    let (running, limit) = (view.operators.count(plan.kind), balance::limit(plan.kind, view));
     if plan.kind != Kind::Replica {
         return running < limit;
     }
-    let need = picture.need(record);
+    let need = view.need(record);
     // Reserve slots for regions that have lost a replica, so that emptying a store cannot starve them.
-    let wanted = picture.rules.voters_at(&record.region.start_key);
+    let wanted = view.rules.voters_at(&record.region.start_key);
     let kept = if need < wanted { 0 } else { limit / RESERVED_SHARE };
-    let is_its_turn = picture.waiting.kept_for(Slot::Repair).is_none_or(|first| need <= first);
+    let is_its_turn = view.waiting.kept_for(Slot::Repair).is_none_or(|first| need <= first);
     running + kept < limit && is_its_turn
 }
 

@@ -72,7 +72,7 @@ impl Cluster {
         if record.is_tombstone() {
             return Err(Error::StoreTombstone(id.get()));
         }
-        if destroyed && self.picture(now).is_reachable(id) {
+        if destroyed && self.view(now).is_reachable(id) {
             return Err(invalid(format!("{id} still sends heartbeats: its disk is not gone")));
         }
         let store = offline(&record.store, destroyed);
@@ -82,7 +82,7 @@ impl Cluster {
     /// Buries a store at once, with whatever it holds, so that it can never come back.
     pub fn declare_lost(&self, id: StoreId, now: Moment) -> Result<Decision<()>> {
         let record = self.store(id)?;
-        if !record.is_tombstone() && self.picture(now).is_reachable(id) {
+        if !record.is_tombstone() && self.view(now).is_reachable(id) {
             let (silent, patience) = (record.silence(now).as_secs(), self.disconnected.as_secs());
             return Err(invalid(format!(
                 "{id} was heard from {silent} s ago; a store counts as lost after {patience} s of silence"
@@ -94,8 +94,8 @@ impl Cluster {
 
     /// Describes the first rule that would have too few stores without `leaving`.
     fn shortage(&self, leaving: &StoreRecord, now: Moment) -> Option<String> {
-        let picture = self.picture(now);
-        let stays = |store: &&StoreRecord| store.id() != leaving.id() && picture.is_up(store.id());
+        let view = self.view(now);
+        let stays = |store: &&StoreRecord| store.id() != leaving.id() && view.is_up(store.id());
         self.rules.applying().filter(|rule| rule.admits(leaving)).find_map(|rule| {
             let others = self.stores.iter().filter(stays).filter(|it| rule.admits(it)).count();
             let wanted = rule.count as usize;

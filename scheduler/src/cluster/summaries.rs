@@ -87,8 +87,8 @@ impl Cluster {
     }
 
     pub fn summary(&self, id: StoreId, now: Moment) -> Result<StoreSummary> {
-        let (record, picture) = (self.store(id)?, self.picture(now));
-        let liveness = match picture.liveness(id) {
+        let (record, view) = (self.store(id)?, self.view(now));
+        let liveness = match view.liveness(id) {
             Liveness::Up if record.has_stopped() => Liveness::Disconnected,
             liveness => liveness,
         };
@@ -96,10 +96,10 @@ impl Cluster {
         Ok(StoreSummary {
             record: record.clone(),
             liveness,
-            leader_score: picture.leader_score(id, 0),
-            region_score: picture.region_score(id, 0),
-            add_limit: picture.rate(id, Way::Add),
-            remove_limit: picture.rate(id, Way::Remove),
+            leader_score: view.leader_score(id, 0),
+            region_score: view.region_score(id, 0),
+            add_limit: view.rate(id, Way::Add),
+            remove_limit: view.rate(id, Way::Remove),
             replicas: held.replicas.len(),
             leaders: held.leaders.len(),
             replica_mib: held.reported_mib,
@@ -116,9 +116,9 @@ impl Cluster {
     /// Copies the state needed to check regions for faults.
     pub fn fault_check(&self, now: Moment) -> Result<FaultCheck> {
         self.settings()?;
-        let picture = self.picture(now);
+        let view = self.view(now);
         let ids = self.stores.iter().map(StoreRecord::id);
-        let leaving = ids.filter(|id| picture.liveness(*id) == Liveness::Offline).collect();
+        let leaving = ids.filter(|id| view.liveness(*id) == Liveness::Offline).collect();
         Ok(FaultCheck { rules: self.rules.clone(), leaving })
     }
 }

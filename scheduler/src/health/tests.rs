@@ -158,8 +158,8 @@ fn a_certificate_is_a_warning_a_month_before_its_end_and_a_fault_on_its_last_day
 
 #[test]
 fn each_kind_of_evidence_shows_an_old_scheduler() {
-    let own = cluster("").watermark().tenure;
-    for (id_max, id_bound, tenure, timestamp_limit_ms, is_old) in [
+    let own = cluster("").watermark().incarnation;
+    for (id_max, id_bound, incarnation, timestamp_limit_ms, is_old) in [
         (100, 100, 9, 1_000, false),
         (101, 0, 9, 0, true),
         (0, 101, 9, 0, true),
@@ -171,7 +171,7 @@ fn each_kind_of_evidence_shows_an_old_scheduler() {
         cluster.install(vec![Change::TimestampLimit(2_000)], at(1));
         let report = StoreReport {
             id_max,
-            watermark: Some(Watermark { tenure, timestamp_limit_ms, id_bound }),
+            watermark: Some(Watermark { incarnation, timestamp_limit_ms, id_bound }),
             ..leading()
         };
         let changes = cluster.catch_up_with(STORE, &report).unwrap().changes;

@@ -2,7 +2,7 @@
 //! scheduler. `docs/schedulers.md` describes their use.
 //!
 //! ```text
-//!   client ─► any member's gateway ─┬─ leads: Tenure ── rows, with its term ─► Group ─► raftstore, one region
+//!   client ─► any member's gateway ─┬─ leads: Leader state ── rows, with its term ─► Group ─► raftstore, one region
 //!                                   └─ does not: passes the call to the leader
 //! ```
 //!
@@ -14,7 +14,7 @@
 //! | [`seat`] | a member's identity on disk; from a single scheduler to a group, and back |
 //! | [`clock`] | the median of the members' clocks |
 //!
-//! Nothing here needs a runtime, so the simulator runs all of it, together with [`crate::server::Tenure`].
+//! Nothing here needs a runtime, so the simulator runs all of it, together with [`crate::server::LeaderState`].
 //! `kv/src/node/member/` adds the threads and the network.
 //!
 //! **Invariant.** The leader decides and the followers copy rows. Nothing is computed when an entry is applied, so

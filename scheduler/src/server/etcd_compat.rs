@@ -24,7 +24,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::Tenure;
+use super::LeaderState;
 use super::reply::{Reply, status as status_of, stopping};
 
 /// The revision of the meta storage, which is always empty.
@@ -33,26 +33,26 @@ const REVISION: i64 = 1;
 /// Implements the services of this module. Cheap to clone.
 #[derive(Clone)]
 pub(super) struct EtcdCompat {
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     address: String,
 }
 
 impl EtcdCompat {
-    pub(super) fn new(tenure: Arc<Tenure>, address: String) -> EtcdCompat {
-        EtcdCompat { tenure, address }
+    pub(super) fn new(leader_state: Arc<LeaderState>, address: String) -> EtcdCompat {
+        EtcdCompat { leader_state, address }
     }
 
     fn header(&self) -> Option<ResponseHeader> {
         Some(ResponseHeader {
-            cluster_id: self.tenure.id.get(),
-            member_id: self.tenure.group().map_or(1, |(group, _)| group.member_id),
-            revision: self.tenure.cluster().etcd_revision(),
-            raft_term: self.tenure.group().map_or(1, |(_, term)| term.get()),
+            cluster_id: self.leader_state.id.get(),
+            member_id: self.leader_state.group().map_or(1, |(group, _)| group.member_id),
+            revision: self.leader_state.cluster().etcd_revision(),
+            raft_term: self.leader_state.group().map_or(1, |(_, term)| term.get()),
         })
     }
 
     async fn change(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let decided = self.tenure.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
+        let decided = self.leader_state.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
         let answer = decided.map_err(|error| status_of(&error))?;
         Ok(TxnResponse { header: self.header(), ..answer })
     }
@@ -68,7 +68,7 @@ impl EtcdCompat {
 #[tonic::async_trait]
 impl Cluster for EtcdCompat {
     async fn member_list(&self, _: Request<MemberListRequest>) -> Reply<MemberListResponse> {
-        let members = self.tenure.members(&self.address).into_iter().map(
+        let members = self.leader_state.members(&self.address).into_iter().map(
             |Listed { member, votes, .. }| Member {
                 id: member.member_id,
                 name: member.name,
@@ -85,7 +85,7 @@ impl Cluster for EtcdCompat {
 #[tonic::async_trait]
 impl Kv for EtcdCompat {
     async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
-        let found = self.tenure.cluster().etcd_range(request.get_ref());
+        let found = self.leader_state.cluster().etcd_range(request.get_ref());
         let found = found.map_err(|error| status_of(&error))?;
         Ok(Response::new(RangeResponse { header: self.header(), ..found }))
     }
@@ -119,14 +119,14 @@ impl Kv for EtcdCompat {
 #[tonic::async_trait]
 impl MetaStorage for EtcdCompat {
     async fn get(&self, _: Request<GetRequest>) -> Reply<GetResponse> {
-        let cluster_id = self.tenure.id.get();
+        let cluster_id = self.leader_state.id.get();
         let header = Some(meta_storagepb::ResponseHeader { cluster_id, revision: REVISION });
         Ok(Response::new(GetResponse { header, ..GetResponse::default() }))
     }
 
     /// There are no keys, so the stream is silent until the scheduler stops.
     async fn watch(&self, _: Request<WatchRequest>) -> Reply<BoxStream<WatchResponse>> {
-        let mut stop = self.tenure.stop.subscribe();
+        let mut stop = self.leader_state.stop.subscribe();
         let (sender, stream) = mpsc::channel(1);
         tokio::spawn(async move {
             tokio::select! {

@@ -1,8 +1,8 @@
-//! The port of a scheduler. It outlives tenures, so that any member answers any client.
+//! The port of a scheduler. It outlives leader states, so that any member answers any client.
 //!
 //! | this member | a request is |
 //! | --- | --- |
-//! | leads | served by the tenure, once leadership is confirmed |
+//! | leads | served by the leader state, once leadership is confirmed |
 //! | knows the leader | passed on to it |
 //! | knows no leader | held until there is one, because clients give up quickly or sleep for long after an error |
 //!
@@ -44,7 +44,7 @@ use tower::ServiceExt;
 use super::guard::refusing_foreign_sites;
 use super::health::Probe;
 use super::relay::Relay;
-use super::{Tenure, log_overridden, routes};
+use super::{LeaderState, log_overridden, routes};
 use crate::config::SchedulerConfig;
 use crate::{Error, Result, api};
 
@@ -80,7 +80,7 @@ const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]
 pub(super) enum Leader {
-    Here(Arc<Tenure>, Routes),
+    Here(Arc<LeaderState>, Routes),
     /// A member id, and the channel to that member.
     Elsewhere(u64, Channel),
 }
@@ -112,24 +112,24 @@ impl Gateway {
         })
     }
 
-    /// Serves requests from `tenure` until it ends or `until` resolves, and then closes it.
-    pub async fn lead(&self, tenure: &Arc<Tenure>, until: impl Future<Output = ()>) {
-        log_overridden(tenure);
+    /// Serves requests from `leader_state` until it ends or `until` resolves, and then closes it.
+    pub async fn lead(&self, leader_state: &Arc<LeaderState>, until: impl Future<Output = ()>) {
+        log_overridden(leader_state);
         self.leader.send_replace(Some(Leader::Here(
-            Arc::clone(tenure),
-            routes(tenure, &self.address, &self.security),
+            Arc::clone(leader_state),
+            routes(leader_state, &self.address, &self.security),
         )));
         tokio::select! {
-            () = tenure.run() => {}
+            () = leader_state.run() => {}
             () = until => {}
         }
         self.leader.send_replace(None);
         // If this fails, the stores report the regions to the next leader.
-        let _ = tenure.save_regions().await;
-        tenure.close().await;
+        let _ = leader_state.save_regions().await;
+        leader_state.close().await;
     }
 
-    /// Passes requests on to this member from now on, unless there is a tenure here.
+    /// Passes requests on to this member from now on, unless there is a leader state here.
     pub fn follow(&self, member_id: u64, address: &str, channel: Channel) {
         *self.leader_address.lock().expect("no holder panics") = address.to_string();
         self.leader.send_if_modified(|leader| match leader {
@@ -143,9 +143,9 @@ impl Gateway {
         });
     }
 
-    pub fn tenure(&self) -> Option<Arc<Tenure>> {
-        let Some(Leader::Here(tenure, _)) = &*self.leader.borrow() else { return None };
-        Some(Arc::clone(tenure))
+    pub fn leader_state(&self) -> Option<Arc<LeaderState>> {
+        let Some(Leader::Here(leader_state, _)) = &*self.leader.borrow() else { return None };
+        Some(Arc::clone(leader_state))
     }
 
     /// Resolves once another member is known to lead.
@@ -196,8 +196,8 @@ impl Gateway {
                 async {
                     shutdown.await;
                     self.stop.send_replace(true);
-                    if let Some(tenure) = self.tenure() {
-                        tenure.stop.send_replace(true);
+                    if let Some(leader_state) = self.leader_state() {
+                        leader_state.stop.send_replace(true);
                     }
                 },
             );
@@ -255,7 +255,7 @@ impl Gateway {
         let was_passed_on = request.headers().contains_key(PASSED_ON);
         let leader = self.leader.borrow().clone();
         match leader {
-            Some(Leader::Here(tenure, routes)) if is_local || tenure.group().is_none() => {
+            Some(Leader::Here(leader_state, routes)) if is_local || leader_state.group().is_none() => {
                 call(routes, request).await
             }
             _ if path == "/metrics" => crate::api::metrics_of_follower(),
@@ -282,8 +282,8 @@ impl Gateway {
             let request = Request::from_parts(head.clone(), Body::from(body.clone()));
             async move {
                 let response = match leader {
-                    Leader::Here(tenure, routes) => {
-                        tenure.confirm().await.map_err(|_| no_leader())?;
+                    Leader::Here(leader_state, routes) => {
+                        leader_state.confirm().await.map_err(|_| no_leader())?;
                         call(routes, request).await
                     }
                     Leader::Elsewhere(_, channel) => pass_on(channel, request).await?,

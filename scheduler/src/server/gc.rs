@@ -17,7 +17,7 @@ use skerry_proto::types::StoreId;
 use skerry_security::{Peer, Scopes};
 use tonic::Request;
 
-use super::Tenure;
+use super::LeaderState;
 use super::reply::{Reply, admit, reply};
 use crate::cluster::Cluster;
 use crate::cluster::collection::Advance;
@@ -36,44 +36,44 @@ fn named(scope: Option<KeyspaceScope>) -> Scope {
 }
 
 pub(super) async fn get_safe_point(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     scope: Scope,
     request: GetGcSafePointRequest,
 ) -> Reply<GetGcSafePointResponse> {
-    admit(tenure, request.header.as_ref())?;
-    let safe_point = tenure.cluster().marks_of(scope).map(|marks| marks.gc());
-    reply(tenure, safe_point, |header, safe_point| GetGcSafePointResponse {
+    admit(leader_state, request.header.as_ref())?;
+    let safe_point = leader_state.cluster().marks_of(scope).map(|marks| marks.gc());
+    reply(leader_state, safe_point, |header, safe_point| GetGcSafePointResponse {
         header,
         safe_point: safe_point.unwrap_or_default(),
     })
 }
 
 pub(super) async fn update_safe_point(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     scope: Scope,
     request: UpdateGcSafePointRequest,
 ) -> Reply<UpdateGcSafePointResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let wanted = request.safe_point;
-    let raised = tenure.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
-    reply(tenure, raised, |header, safe_point| UpdateGcSafePointResponse {
+    let raised = leader_state.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
+    reply(leader_state, raised, |header, safe_point| UpdateGcSafePointResponse {
         header,
         new_safe_point: safe_point.unwrap_or_default(),
     })
 }
 
 pub(super) async fn update_service(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     scope: Scope,
     request: UpdateServiceGcSafePointRequest,
 ) -> Reply<UpdateServiceGcSafePointResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let UpdateServiceGcSafePointRequest { service_id, ttl, safe_point, .. } = request;
     let name = String::from_utf8_lossy(&service_id).into_owned();
     let event = |cluster: &mut Cluster, now| {
         cluster.update_service_safe_point(scope, &name, ttl, safe_point, now)
     };
-    reply(tenure, tenure.decide(event).await, |header, lowest| {
+    reply(leader_state, leader_state.decide(event).await, |header, lowest| {
         let lowest = lowest.unwrap_or_default();
         UpdateServiceGcSafePointResponse {
             header,
@@ -85,11 +85,11 @@ pub(super) async fn update_service(
 }
 
 pub(super) async fn get_safe_point_v2(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: GetGcSafePointV2Request,
 ) -> Reply<GetGcSafePointV2Response> {
     let older = GetGcSafePointRequest { header: request.header };
-    let answer = get_safe_point(tenure, scope_of(request.keyspace_id), older).await?;
+    let answer = get_safe_point(leader_state, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|GetGcSafePointResponse { header, safe_point }| GetGcSafePointV2Response {
         header,
         safe_point,
@@ -97,12 +97,12 @@ pub(super) async fn get_safe_point_v2(
 }
 
 pub(super) async fn get_all_safe_points_v2(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: GetAllGcSafePointV2Request,
 ) -> Reply<GetAllGcSafePointV2Response> {
-    admit(tenure, request.header.as_ref())?;
-    let all = tenure.cluster().all_marks();
-    reply(tenure, all, |header, all| {
+    admit(leader_state, request.header.as_ref())?;
+    let all = leader_state.cluster().all_marks();
+    reply(leader_state, all, |header, all| {
         let keyspaces = all.into_iter().flatten().filter(|(scope, _)| scope.is_some());
         let points = keyspaces
             .map(|(id, marks)| GcSafePointV2 { keyspace_id: id, gc_safe_point: marks.gc() });
@@ -111,24 +111,24 @@ pub(super) async fn get_all_safe_points_v2(
 }
 
 pub(super) async fn update_safe_point_v2(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: UpdateGcSafePointV2Request,
 ) -> Reply<UpdateGcSafePointV2Response> {
     let UpdateGcSafePointV2Request { header, safe_point, .. } = request;
     let older = UpdateGcSafePointRequest { header, safe_point };
-    let answer = update_safe_point(tenure, scope_of(request.keyspace_id), older).await?;
+    let answer = update_safe_point(leader_state, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|UpdateGcSafePointResponse { header, new_safe_point }| {
         UpdateGcSafePointV2Response { header, new_safe_point }
     }))
 }
 
 pub(super) async fn update_service_v2(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: UpdateServiceSafePointV2Request,
 ) -> Reply<UpdateServiceSafePointV2Response> {
     let UpdateServiceSafePointV2Request { header, service_id, safe_point, ttl, .. } = request;
     let older = UpdateServiceGcSafePointRequest { header, service_id, ttl, safe_point };
-    let answer = update_service(tenure, scope_of(request.keyspace_id), older).await?;
+    let answer = update_service(leader_state, scope_of(request.keyspace_id), older).await?;
     Ok(answer.map(|answer| UpdateServiceSafePointV2Response {
         header: answer.header,
         service_id: answer.service_id,
@@ -138,13 +138,13 @@ pub(super) async fn update_service_v2(
 }
 
 pub(super) async fn get_state(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: GetGcStateRequest,
 ) -> Reply<GetGcStateResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let scope = named(request.keyspace_scope);
-    let (wall_ms, marks) = (tenure.now().wall_ms, tenure.cluster().marks_of(scope));
-    reply(tenure, marks, |header, marks| {
+    let (wall_ms, marks) = (leader_state.now().wall_ms, leader_state.cluster().marks_of(scope));
+    reply(leader_state, marks, |header, marks| {
         let marks = marks.unwrap_or_default();
         let state = state_of(&marks, scope, request.exclude_gc_barriers, wall_ms);
         let globals = GlobalGcBarriersInfo { barriers: globals_of(&marks, wall_ms) };
@@ -158,12 +158,12 @@ pub(super) async fn get_state(
 }
 
 pub(super) async fn get_all_states(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: GetAllKeyspacesGcStatesRequest,
 ) -> Reply<GetAllKeyspacesGcStatesResponse> {
-    admit(tenure, request.header.as_ref())?;
-    let (wall_ms, all) = (tenure.now().wall_ms, tenure.cluster().all_marks());
-    reply(tenure, all, |header, all| {
+    admit(leader_state, request.header.as_ref())?;
+    let (wall_ms, all) = (leader_state.now().wall_ms, leader_state.cluster().all_marks());
+    reply(leader_state, all, |header, all| {
         let all = all.unwrap_or_default();
         let state = |(scope, marks): &(Scope, Marks)| {
             state_of(marks, *scope, request.exclude_gc_barriers, wall_ms)
@@ -179,14 +179,14 @@ pub(super) async fn get_all_states(
 }
 
 pub(super) async fn advance_txn_safe_point(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: AdvanceTxnSafePointRequest,
 ) -> Reply<AdvanceTxnSafePointResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let (scope, target) = (named(request.keyspace_scope), request.target);
     let raised =
-        tenure.decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now)).await;
-    reply(tenure, raised, |header, advance| {
+        leader_state.decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now)).await;
+    reply(leader_state, raised, |header, advance| {
         let Advance { old, new, blocker } = advance.unwrap_or_default();
         let described = |(name, ts): (BarrierName, u64)| format!("barrier \"{name}\" at {ts}");
         AdvanceTxnSafePointResponse {
@@ -199,79 +199,79 @@ pub(super) async fn advance_txn_safe_point(
 }
 
 pub(super) async fn advance_gc_safe_point(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: AdvanceGcSafePointRequest,
 ) -> Reply<AdvanceGcSafePointResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let (scope, target) = (named(request.keyspace_scope), request.target);
-    let raised = tenure.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
-    reply(tenure, raised, |header, advance| {
+    let raised = leader_state.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
+    reply(leader_state, raised, |header, advance| {
         let Advance { old, new, .. } = advance.unwrap_or_default();
         AdvanceGcSafePointResponse { header, old_gc_safe_point: old, new_gc_safe_point: new }
     })
 }
 
 pub(super) async fn set_barrier(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: SetGcBarrierRequest,
 ) -> Reply<SetGcBarrierResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
-    let put_up = put_up(tenure, &name, request.barrier_ts, request.ttl_seconds).await;
-    let wall_ms = tenure.now().wall_ms;
-    reply(tenure, put_up, |header, barrier| SetGcBarrierResponse {
+    let put_up = put_up(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
+    let wall_ms = leader_state.now().wall_ms;
+    reply(leader_state, put_up, |header, barrier| SetGcBarrierResponse {
         header,
         new_barrier_info: barrier.map(|barrier| info(&name, &barrier, wall_ms)),
     })
 }
 
 pub(super) async fn set_global_barrier(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: SetGlobalGcBarrierRequest,
 ) -> Reply<SetGlobalGcBarrierResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let name = BarrierName::global(&request.barrier_id);
-    let put_up = put_up(tenure, &name, request.barrier_ts, request.ttl_seconds).await;
-    let wall_ms = tenure.now().wall_ms;
-    reply(tenure, put_up, |header, barrier| SetGlobalGcBarrierResponse {
+    let put_up = put_up(leader_state, &name, request.barrier_ts, request.ttl_seconds).await;
+    let wall_ms = leader_state.now().wall_ms;
+    reply(leader_state, put_up, |header, barrier| SetGlobalGcBarrierResponse {
         header,
         new_barrier_info: barrier.map(|barrier| global(&name, &barrier, wall_ms)),
     })
 }
 
 async fn put_up(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     name: &BarrierName,
     ts: u64,
     ttl_seconds: i64,
 ) -> crate::Result<Barrier> {
     let name = name.clone();
-    tenure.decide(|cluster, now| cluster.set_barrier(name, ts, ttl_seconds, now)).await
+    leader_state.decide(|cluster, now| cluster.set_barrier(name, ts, ttl_seconds, now)).await
 }
 
 pub(super) async fn delete_barrier(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: DeleteGcBarrierRequest,
 ) -> Reply<DeleteGcBarrierResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
-    let deleted = tenure.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
-    let wall_ms = tenure.now().wall_ms;
-    reply(tenure, deleted, |header, barrier| DeleteGcBarrierResponse {
+    let deleted = leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
+    let wall_ms = leader_state.now().wall_ms;
+    reply(leader_state, deleted, |header, barrier| DeleteGcBarrierResponse {
         header,
         deleted_barrier_info: barrier.flatten().map(|barrier| info(&name, &barrier, wall_ms)),
     })
 }
 
 pub(super) async fn delete_global_barrier(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     request: DeleteGlobalGcBarrierRequest,
 ) -> Reply<DeleteGlobalGcBarrierResponse> {
-    admit(tenure, request.header.as_ref())?;
+    admit(leader_state, request.header.as_ref())?;
     let name = BarrierName::global(&request.barrier_id);
-    let deleted = tenure.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
-    let wall_ms = tenure.now().wall_ms;
-    reply(tenure, deleted, |header, barrier| DeleteGlobalGcBarrierResponse {
+    let deleted = leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
+    let wall_ms = leader_state.now().wall_ms;
+    reply(leader_state, deleted, |header, barrier| DeleteGlobalGcBarrierResponse {
         header,
         deleted_barrier_info: barrier.flatten().map(|barrier| global(&name, &barrier, wall_ms)),
     })
@@ -307,14 +307,14 @@ fn global(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrie
 
 /// The service for stores.
 pub(super) struct GcService {
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     /// The bounds of the limited clients, encoded.
     bounds: Vec<Vec<u8>>,
 }
 
 impl GcService {
-    pub(super) fn new(tenure: Arc<Tenure>, scopes: &Scopes) -> GcService {
-        GcService { tenure, bounds: scopes.bounds().into_iter().map(encode_bytes).collect() }
+    pub(super) fn new(leader_state: Arc<LeaderState>, scopes: &Scopes) -> GcService {
+        GcService { leader_state, bounds: scopes.bounds().into_iter().map(encode_bytes).collect() }
     }
 }
 
@@ -325,15 +325,15 @@ impl Gc for GcService {
         request: Request<RecordRangeDeletionRequest>,
     ) -> Reply<RecordRangeDeletionResponse> {
         let RecordRangeDeletionRequest { header, start_key, end_key } = request.into_inner();
-        admit(&self.tenure, header.as_ref())?;
+        admit(&self.leader_state, header.as_ref())?;
         let recorded = async {
-            let ts = self.tenure.timestamps(&[1]).await?[0].get();
+            let ts = self.leader_state.timestamps(&[1]).await?[0].get();
             let deletion = RangeDeletion { start_key, end_key, ts };
-            self.tenure
+            self.leader_state
                 .decide(|cluster, _| cluster.record_range_deletion(deletion, &self.bounds))
                 .await
         };
-        reply(&self.tenure, recorded.await, |header, _| RecordRangeDeletionResponse { header })
+        reply(&self.leader_state, recorded.await, |header, _| RecordRangeDeletionResponse { header })
     }
 
     async fn list_range_deletions(
@@ -341,7 +341,7 @@ impl Gc for GcService {
         request: Request<ListRangeDeletionsRequest>,
     ) -> Reply<ListRangeDeletionsResponse> {
         let ListRangeDeletionsRequest { header, start_key, end_key, after_ts } = request.get_ref();
-        admit(&self.tenure, header.as_ref())?;
+        admit(&self.leader_state, header.as_ref())?;
         // A boundary that is no encoded key counts as no bound.
         let key = |boundary| decode_bytes(boundary).map(|(key, _)| key).unwrap_or_default();
         if let Some(peer) = request.extensions().get::<Peer>()
@@ -350,25 +350,25 @@ impl Gc for GcService {
             return Err(peer.refuse_keys());
         }
         let found =
-            self.tenure.cluster().range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
-        reply(&self.tenure, found, |header, found| ListRangeDeletionsResponse {
+            self.leader_state.cluster().range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
+        reply(&self.leader_state, found, |header, found| ListRangeDeletionsResponse {
             header,
             deletions: found.unwrap_or_default(),
         })
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Reply<ReportResponse> {
-        let tenure = &self.tenure;
+        let leader_state = &self.leader_state;
         let request = request.into_inner();
-        admit(tenure, request.header.as_ref())?;
+        admit(leader_state, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
         let report = Report::from(request);
         // Read the order in the same turn. With another decision in between, the store could get an order it already
         // has, and stay silent.
         let event = |cluster: &mut Cluster, now| cluster.collection_report(store, report, now);
-        let taken = tenure.decide_and_read(event, Cluster::collection_order).await;
+        let taken = leader_state.decide_and_read(event, Cluster::collection_order).await;
         let order = taken.and_then(|((), order)| order);
-        reply(tenure, order, |header, order| match order {
+        reply(leader_state, order, |header, order| match order {
             Some(order) => ReportResponse { header, ..order.into() },
             None => ReportResponse { header, ..ReportResponse::default() },
         })

@@ -11,17 +11,17 @@ use skerry_proto::keyspacepb::{
 };
 use tonic::Request;
 
-use super::Tenure;
+use super::LeaderState;
 use super::reply::{Reply, admit, reply};
 use crate::Error;
 
 pub(super) struct Keyspaces {
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
 }
 
 impl Keyspaces {
-    pub(super) fn new(tenure: Arc<Tenure>) -> Keyspaces {
-        Keyspaces { tenure }
+    pub(super) fn new(leader_state: Arc<LeaderState>) -> Keyspaces {
+        Keyspaces { leader_state }
     }
 }
 
@@ -32,9 +32,9 @@ impl Keyspace for Keyspaces {
         request: Request<LoadKeyspaceRequest>,
     ) -> Reply<LoadKeyspaceResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
-        let found = self.tenure.cluster().keyspace_by_name(&request.name);
-        reply(&self.tenure, found, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
+        admit(&self.leader_state, request.header.as_ref())?;
+        let found = self.leader_state.cluster().keyspace_by_name(&request.name);
+        reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
     }
 
     async fn load_keyspace_by_id(
@@ -42,9 +42,9 @@ impl Keyspace for Keyspaces {
         request: Request<LoadKeyspaceByIdRequest>,
     ) -> Reply<LoadKeyspaceResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
-        let found = self.tenure.cluster().keyspace_by_id(request.id.unwrap_or_default());
-        reply(&self.tenure, found, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
+        admit(&self.leader_state, request.header.as_ref())?;
+        let found = self.leader_state.cluster().keyspace_by_id(request.id.unwrap_or_default());
+        reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
     }
 
     async fn update_keyspace_state(
@@ -52,14 +52,14 @@ impl Keyspace for Keyspaces {
         request: Request<UpdateKeyspaceStateRequest>,
     ) -> Reply<UpdateKeyspaceStateResponse> {
         let UpdateKeyspaceStateRequest { header, id, state } = request.into_inner();
-        admit(&self.tenure, header.as_ref())?;
-        let changed = self.tenure.decide(|cluster, now| {
+        admit(&self.leader_state, header.as_ref())?;
+        let changed = self.leader_state.decide(|cluster, now| {
             let unknown = |_| Error::InvalidValue(format!("no state has the number {state}"));
             let state = KeyspaceState::try_from(state).map_err(unknown)?;
             let name = cluster.keyspace_by_id(id.unwrap_or_default())?.name;
             cluster.set_keyspace_state(&name, state, now)
         });
-        reply(&self.tenure, changed.await, |header, keyspace| UpdateKeyspaceStateResponse {
+        reply(&self.leader_state, changed.await, |header, keyspace| UpdateKeyspaceStateResponse {
             header,
             keyspace,
         })
@@ -70,10 +70,10 @@ impl Keyspace for Keyspaces {
         request: Request<GetAllKeyspacesRequest>,
     ) -> Reply<GetAllKeyspacesResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let start = request.start_id.unwrap_or_default();
-        let found = self.tenure.cluster().keyspaces(start, request.limit);
-        reply(&self.tenure, found, |header, keyspaces| GetAllKeyspacesResponse {
+        let found = self.leader_state.cluster().keyspaces(start, request.limit);
+        reply(&self.leader_state, found, |header, keyspaces| GetAllKeyspacesResponse {
             header,
             keyspaces: keyspaces.unwrap_or_default(),
         })

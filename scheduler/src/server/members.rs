@@ -9,7 +9,7 @@ use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::PeerId;
 use skerry_raftstore::effects::RegionReport;
 
-use super::{COMPATIBLE_VERSION, Tenure};
+use super::{COMPATIBLE_VERSION, LeaderState};
 use crate::cluster::Decision;
 use crate::members::roster::is_healthy;
 use crate::members::{Group, Roster};
@@ -41,7 +41,7 @@ impl Listed {
     }
 }
 
-impl Tenure {
+impl LeaderState {
     /// Lists the members by id. A single scheduler lists itself, at `address`.
     pub(crate) fn members(&self, address: &str) -> Vec<Listed> {
         let Ok((group, report)) = self.report() else {
@@ -100,7 +100,7 @@ impl Tenure {
         is_slow: impl Fn(u64) -> bool,
     ) -> Option<(RegionReport, Command)> {
         let ((group, term), cluster) = (self.group()?, self.cluster());
-        // In a later term, this tenure's roster may be out of date.
+        // In a later term, this leader state's roster may be out of date.
         let (report, roster) =
             (group.report().filter(|report| report.term == term.get())?, cluster.roster());
         let has_settled = self.now().since(cluster.began()) >= SETTLING;
@@ -139,7 +139,7 @@ impl Tenure {
             Error::InvalidValue("this is the only scheduler; start others with --join".to_string())
         };
         let (group, _) = self.group().ok_or_else(single)?;
-        Ok((group, group.report().expect("a tenure opens after a report")))
+        Ok((group, group.report().expect("a leader state opens after a report")))
     }
 
     fn to_wire(&self, member_id: u64, name: &str, address: &str, leader_priority: i32) -> Member {

@@ -9,19 +9,19 @@
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
 //!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`guard.rs`).
 //! 3. Queries and heartbeats hold the cluster's mutex for microseconds; large scans take it once per chunk
-//!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered (`tenure.rs`).
+//!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered (`leader_state.rs`).
 //! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`timestamps.rs`).
 //! 5. A second task writes changed regions once a second.
 //! 6. A third ticks the cluster ten times a second; the resulting instructions go out on the heartbeat streams.
 //! 7. On shutdown, streams end with UNAVAILABLE and open calls are answered. Any still open after a grace period are
 //!    dropped.
 //!
-//! A member of a group uses the same two parts directly: one [`Gateway`], and a [`Tenure`] for each term that it leads.
+//! A member of a group uses the same two parts directly: one [`Gateway`], and a [`LeaderState`] for each term that it leads.
 //!
 //! # Invariants
 //!
 //! * No mutex is held across an await, and no disk is touched under one.
-//! * A failed write ends the process, or in a group the [`Tenure`], before any client sees its result.
+//! * A failed write ends the process, or in a group the [`LeaderState`], before any client sees its result.
 //! * Every `pdpb` response has a header with the cluster id, including errors and stream messages.
 //!
 //! What it does not do: the methods that `proto/proto/pdpb/service.proto` lists
@@ -41,7 +41,7 @@ mod relay;
 mod reply;
 mod startup;
 mod streams;
-mod tenure;
+mod leader_state;
 #[cfg(test)]
 mod tests;
 mod timestamps;
@@ -71,8 +71,8 @@ use tonic::transport::server::Connected;
 pub use self::gateway::Gateway;
 pub use self::guard::refusing_foreign_sites;
 pub(crate) use self::reply::COMPATIBLE_VERSION;
-use self::tenure::Home;
-pub use self::tenure::Tenure;
+use self::leader_state::Home;
+pub use self::leader_state::LeaderState;
 use crate::members::clock::MajorityClock;
 
 use crate::config::SchedulerConfig;
@@ -83,7 +83,7 @@ use crate::{Error, Result, api};
 /// A single scheduler that has read its state and is ready to serve.
 #[derive(Clone)]
 pub struct Scheduler {
-    pub tenure: Arc<Tenure>,
+    pub leader_state: Arc<LeaderState>,
 }
 
 impl Scheduler {
@@ -108,8 +108,8 @@ impl Scheduler {
                 id
             }
         };
-        let tenure = Tenure::new(config, id, rows, Home::Single(storage), clock, logger);
-        Ok(Scheduler { tenure: Arc::new(tenure) })
+        let leader_state = LeaderState::new(config, id, rows, Home::Single(storage), clock, logger);
+        Ok(Scheduler { leader_state: Arc::new(leader_state) })
     }
 
     /// Like [`Scheduler::open`], for a scheduler whose clock the stores may outvote.
@@ -120,17 +120,17 @@ impl Scheduler {
         logger: Logger,
     ) -> Result<Scheduler> {
         let mut scheduler = Scheduler::open(config, engine, clock.clone(), logger)?;
-        Arc::get_mut(&mut scheduler.tenure).expect("it is new").majority_clock = Some(clock);
+        Arc::get_mut(&mut scheduler.leader_state).expect("it is new").majority_clock = Some(clock);
         Ok(scheduler)
     }
 
     pub fn cluster_id(&self) -> ClusterId {
-        self.tenure.id
+        self.leader_state.id
     }
 
     /// Returns a new timestamp to a caller in this process. Never returns once the scheduler has stopped.
     pub async fn timestamp(&self) -> Ts {
-        match self.tenure.timestamps(&[1]).await {
+        match self.leader_state.timestamps(&[1]).await {
             Ok(granted) => granted[0],
             Err(_stopped) => pending().await,
         }
@@ -139,8 +139,8 @@ impl Scheduler {
     /// Requests a round of garbage collection if there has never been one. Later rounds are timed from the last one,
     /// but the first from the start of the process, which may never live that long.
     pub fn start_collecting(&self) -> Result<()> {
-        let mut cluster = self.tenure.cluster();
-        if cluster.marks()?.txn() == 0 && self.tenure.config.gc_life_time_ms > 0 {
+        let mut cluster = self.leader_state.cluster();
+        if cluster.marks()?.txn() == 0 && self.leader_state.config.gc_life_time_ms > 0 {
             cluster.want_collection()?;
         }
         Ok(())
@@ -153,7 +153,7 @@ impl Scheduler {
         listener: TcpListener,
         shutdown: impl Future<Output = ()> + Send,
     ) -> Result<()> {
-        let address = advertised(&self.tenure.config, &listener)?;
+        let address = advertised(&self.leader_state.config, &listener)?;
         let incoming = Security::default().accept(listener);
         self.serve_connections(incoming, address, shutdown).await
     }
@@ -168,7 +168,7 @@ impl Scheduler {
     where
         C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
     {
-        let gateway = Gateway::new(self.tenure.config.clone(), address, Security::default());
+        let gateway = Gateway::new(self.leader_state.config.clone(), address, Security::default());
         self.serve_through(gateway, incoming, shutdown).await
     }
 
@@ -187,7 +187,7 @@ impl Scheduler {
             gateway.serve(incoming, Routes::default(), shutdown).await
         };
         tokio::join!(
-            gateway.lead(&self.tenure, async { has_served.await.unwrap_or_default() }),
+            gateway.lead(&self.leader_state, async { has_served.await.unwrap_or_default() }),
             serving
         )
         .1
@@ -195,18 +195,18 @@ impl Scheduler {
 }
 
 /// Logs each overridden setting, as a warning if the configuration file sets it explicitly.
-fn log_overridden(tenure: &Tenure) {
-    let (cluster, logger) = (tenure.cluster(), &tenure.logger);
+fn log_overridden(leader_state: &LeaderState) {
+    let (cluster, logger) = (leader_state.cluster(), &leader_state.logger);
     if let Some(reason) = cluster.schedule().contradiction() {
         warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
             file"; "reason" => reason);
     }
-    for setting in api::overridden(&cluster, &tenure.config) {
+    for setting in api::overridden(&cluster, &leader_state.config) {
         let name = &setting.name;
         let in_file = Pair::of_live(name).map_or(&name[..], |pair| pair.file);
         let (value, file) = (setting.value.to_string(), setting.file.to_string());
         let back = format!("skerry ctl config unset {name}");
-        if tenure.config.given.contains(in_file) {
+        if leader_state.config.given.contains(in_file) {
             warn!(logger, "a setting that was changed while the cluster ran wins over the configuration file";
                 "setting" => name, "value" => value, "file" => file, "to_take_the_file" => back);
         } else {
@@ -217,18 +217,18 @@ fn log_overridden(tenure: &Tenure) {
 }
 
 /// The services and the JSON interface, by path.
-fn routes(tenure: &Arc<Tenure>, address: &str, security: &Security) -> Routes {
-    let size = tenure.config.request_size_max.length();
-    let placement = placement::Placement::new(Arc::clone(tenure), address.to_string());
+fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -> Routes {
+    let size = leader_state.config.request_size_max.length();
+    let placement = placement::Placement::new(Arc::clone(leader_state), address.to_string());
     let placement = PdServer::new(placement)
         .max_decoding_message_size(size)
         .accept_compressed(CompressionEncoding::Gzip);
-    let keyspaces = KeyspaceServer::new(keyspaces::Keyspaces::new(Arc::clone(tenure)))
+    let keyspaces = KeyspaceServer::new(keyspaces::Keyspaces::new(Arc::clone(leader_state)))
         .max_decoding_message_size(size)
         .accept_compressed(CompressionEncoding::Gzip);
-    let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(tenure), address.to_string());
-    let api = api::router(Arc::clone(tenure), address, security.dialer());
-    let rounds = GcServer::new(gc::GcService::new(Arc::clone(tenure), &security.scopes()))
+    let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(leader_state), address.to_string());
+    let api = api::router(Arc::clone(leader_state), address, security.dialer());
+    let rounds = GcServer::new(gc::GcService::new(Arc::clone(leader_state), &security.scopes()))
         .max_decoding_message_size(size);
     Routes::from(api)
         .add_service(placement)

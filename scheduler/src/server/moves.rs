@@ -7,7 +7,7 @@ use bytes::Bytes;
 use skerry_proto::pdpb::{GetOperatorResponse, OperatorStatus, ResponseHeader};
 use skerry_proto::types::RegionId;
 
-use super::Tenure;
+use super::LeaderState;
 use crate::cluster::Cluster;
 use crate::cluster::scatter::BatchOutcome;
 use crate::operator::Ending;
@@ -29,13 +29,13 @@ pub(crate) enum Caller {
 
 /// Splits regions at `keys`, and waits up to a few seconds for the result.
 pub(crate) async fn split(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     keys: &[Bytes],
     looks: u64,
     caller: Caller,
 ) -> Result<BatchOutcome> {
     // The ids of the new regions wait for this too, and must not use up the polls.
-    tenure.wait_for_stores().await;
+    leader_state.wait_for_stores().await;
     let mut left = looks.clamp(SPLIT_LOOKS_MIN, SPLIT_LOOKS_MAX);
     loop {
         let split = |cluster: &mut Cluster, now| {
@@ -44,8 +44,8 @@ pub(crate) async fn split(
             }
             cluster.split_at(keys, now)
         };
-        let several = tenure.decide(split).await?;
-        tenure.wake_streams();
+        let several = leader_state.decide(split).await?;
+        leader_state.wake_streams();
         left -= 1;
         if several.failed.is_empty() || left == 0 {
             return Ok(several);
@@ -56,12 +56,12 @@ pub(crate) async fn split(
 
 /// Starts scattering the regions of a group.
 pub(crate) async fn scatter(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     group: &str,
     regions: &[RegionId],
 ) -> Result<BatchOutcome> {
-    let several = tenure.decide(|cluster, now| cluster.scatter(group, regions, now)).await?;
-    tenure.wake_streams();
+    let several = leader_state.decide(|cluster, now| cluster.scatter(group, regions, now)).await?;
+    leader_state.wake_streams();
     Ok(several)
 }
 

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::Tenure;
+use super::LeaderState;
 use crate::Result;
 use crate::region_tree::RegionRecord;
 
 /// Regions per chunk: a few hundred microseconds of work.
 const PART: usize = 2_048;
 
-impl Tenure {
+impl LeaderState {
     /// The regions of a range in the order of their keys, at most `limit`.
     pub(crate) fn regions_in(
         &self,
@@ -89,7 +89,7 @@ mod tests {
         }
     }
 
-    fn tenure() -> Tenure {
+    fn leader_state() -> LeaderState {
         let settings = skerry_proto::metapb::Cluster { id: 7, max_peer_count: 3 };
         let store = |id| Change::Store(Store { id, ..Store::default() });
         let regions = (0..COUNT).map(|number| Change::Region(region(number)));
@@ -97,7 +97,7 @@ mod tests {
         let storage = Storage::new(Arc::new(MemoryEngine::new()));
         let (clock, logger) = (ManualClock::at(0), Logger::root(Discard, o!()));
         let (config, id) = (SchedulerConfig::default(), ClusterId::new(7));
-        Tenure::new(
+        LeaderState::new(
             config,
             id,
             rows.collect(),
@@ -109,9 +109,9 @@ mod tests {
 
     #[test]
     fn parts_are_the_whole_without_a_hole_or_a_region_twice() {
-        let tenure = tenure();
+        let leader_state = leader_state();
         let numbers = |range: KeyBounds<'_>, limit| -> Vec<u64> {
-            let found = tenure.regions_in(range, limit).expect("bootstrapped");
+            let found = leader_state.regions_in(range, limit).expect("bootstrapped");
             found.iter().map(|record| record.region.id - 1).collect()
         };
         let all: Vec<u64> = (0..COUNT).collect();
@@ -122,7 +122,7 @@ mod tests {
         assert_eq!(numbers(KeyBounds::new(&start, &end), usize::MAX), all[5..5 + PART]);
         assert!(numbers(KeyBounds::new(&end, &start), usize::MAX).is_empty());
 
-        let held = tenure.regions_on(StoreId::new(2)).expect("there is such a store");
+        let held = leader_state.regions_on(StoreId::new(2)).expect("there is such a store");
         let held: Vec<u64> = held.iter().map(|record| record.region.id - 1).collect();
         assert_eq!(held, all.iter().copied().filter(|number| number % 2 == 1).collect::<Vec<_>>());
     }

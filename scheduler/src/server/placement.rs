@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::reply::{Reply, admit, header, reply, status};
 use super::streams::heartbeats;
-use super::{Tenure, gc, moves};
+use super::{LeaderState, gc, moves};
 use crate::Error;
 use crate::cluster::Cluster;
 use crate::region_tree::RegionRecord;
@@ -24,14 +24,14 @@ use crate::stores::StoreRecord;
 use crate::tso::LOGICAL_MAX;
 
 pub(super) struct Placement {
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     address: String,
 }
 
 impl Placement {
     /// `address` is this process's advertised address.
-    pub(super) fn new(tenure: Arc<Tenure>, address: String) -> Placement {
-        Placement { tenure, address }
+    pub(super) fn new(leader_state: Arc<LeaderState>, address: String) -> Placement {
+        Placement { leader_state, address }
     }
 
     /// Serves a lookup of one region.
@@ -40,9 +40,9 @@ impl Placement {
         header: Option<&RequestHeader>,
         find: impl FnOnce(&Cluster) -> crate::Result<Option<Arc<RegionRecord>>>,
     ) -> Reply<GetRegionResponse> {
-        admit(&self.tenure, header)?;
-        let found = find(&self.tenure.cluster());
-        reply(&self.tenure, found, |header, record| match record.flatten() {
+        admit(&self.leader_state, header)?;
+        let found = find(&self.leader_state.cluster());
+        reply(&self.leader_state, found, |header, record| match record.flatten() {
             Some(record) => GetRegionResponse {
                 header,
                 region: Some(record.region.clone()),
@@ -61,15 +61,15 @@ impl Pd for Placement {
 
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
         Ok(Response::new(GetMembersResponse {
-            header: header(&self.tenure),
+            header: header(&self.leader_state),
             members: self
-                .tenure
+                .leader_state
                 .members(&self.address)
                 .into_iter()
                 .map(|listed| listed.member)
                 .collect(),
-            leader: Some(self.tenure.leader(&self.address)),
-            etcd_leader: Some(self.tenure.leader(&self.address)),
+            leader: Some(self.leader_state.leader(&self.address)),
+            etcd_leader: Some(self.leader_state.leader(&self.address)),
         }))
     }
 
@@ -78,7 +78,7 @@ impl Pd for Placement {
         _: Request<GetClusterInfoRequest>,
     ) -> Reply<GetClusterInfoResponse> {
         Ok(Response::new(GetClusterInfoResponse {
-            header: header(&self.tenure),
+            header: header(&self.leader_state),
             service_modes: vec![ServiceMode::PdSvcMode.into()],
             tso_urls: vec![],
         }))
@@ -88,9 +88,9 @@ impl Pd for Placement {
         &self,
         request: Request<GetClusterConfigRequest>,
     ) -> Reply<GetClusterConfigResponse> {
-        admit(&self.tenure, request.get_ref().header.as_ref())?;
-        let settings = self.tenure.cluster().settings();
-        reply(&self.tenure, settings, |header, cluster| GetClusterConfigResponse {
+        admit(&self.leader_state, request.get_ref().header.as_ref())?;
+        let settings = self.leader_state.cluster().settings();
+        reply(&self.leader_state, settings, |header, cluster| GetClusterConfigResponse {
             header,
             cluster,
         })
@@ -101,31 +101,31 @@ impl Pd for Placement {
         request: Request<PutClusterConfigRequest>,
     ) -> Reply<PutClusterConfigResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
-        let done = self.tenure.decide(|cluster, _| cluster.put_settings(request.cluster)).await;
-        reply(&self.tenure, done, |header, _| PutClusterConfigResponse { header })
+        admit(&self.leader_state, request.header.as_ref())?;
+        let done = self.leader_state.decide(|cluster, _| cluster.put_settings(request.cluster)).await;
+        reply(&self.leader_state, done, |header, _| PutClusterConfigResponse { header })
     }
 
     // ---- Ids and timestamps.
 
     async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
-        self.tenure.wait_for_stores().await;
+        admit(&self.leader_state, request.header.as_ref())?;
+        self.leader_state.wait_for_stores().await;
         let wanted = u64::from(request.count);
-        let last = self.tenure.decide(|cluster, _| cluster.allocate_ids(wanted)).await;
+        let last = self.leader_state.decide(|cluster, _| cluster.allocate_ids(wanted)).await;
         let count = if request.count > 1 { request.count } else { 0 };
-        reply(&self.tenure, last, |header, last| match last {
+        reply(&self.leader_state, last, |header, last| match last {
             Some(id) => AllocIdResponse { header, id, count },
             None => AllocIdResponse { header, ..AllocIdResponse::default() },
         })
     }
 
     async fn get_min_ts(&self, request: Request<GetMinTsRequest>) -> Reply<GetMinTsResponse> {
-        admit(&self.tenure, request.get_ref().header.as_ref())?;
-        let granted = self.tenure.timestamps(&[1]).await.map_err(|error| status(&error))?;
+        admit(&self.leader_state, request.get_ref().header.as_ref())?;
+        let granted = self.leader_state.timestamps(&[1]).await.map_err(|error| status(&error))?;
         let timestamp = granted.first().map(|ts| to_wire(*ts));
-        Ok(Response::new(GetMinTsResponse { header: header(&self.tenure), timestamp }))
+        Ok(Response::new(GetMinTsResponse { header: header(&self.leader_state), timestamp }))
     }
 
     // ---- Stores.
@@ -134,47 +134,47 @@ impl Pd for Placement {
         &self,
         request: Request<IsBootstrappedRequest>,
     ) -> Reply<IsBootstrappedResponse> {
-        admit(&self.tenure, request.get_ref().header.as_ref())?;
-        let bootstrapped = self.tenure.cluster().is_bootstrapped();
-        Ok(Response::new(IsBootstrappedResponse { header: header(&self.tenure), bootstrapped }))
+        admit(&self.leader_state, request.get_ref().header.as_ref())?;
+        let bootstrapped = self.leader_state.cluster().is_bootstrapped();
+        Ok(Response::new(IsBootstrappedResponse { header: header(&self.leader_state), bootstrapped }))
     }
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let store = request.store.as_ref().map_or(0, |store| store.id);
         let event =
             |cluster: &mut Cluster, now| cluster.bootstrap(request.store, request.region, now);
-        let done = self.tenure.decide(event).await;
+        let done = self.leader_state.decide(event).await;
         if done.is_ok() {
-            info!(self.tenure.logger, "the cluster is bootstrapped"; "store" => store);
+            info!(self.leader_state.logger, "the cluster is bootstrapped"; "store" => store);
         }
-        reply(&self.tenure, done, |header, _| BootstrapResponse { header })
+        reply(&self.leader_state, done, |header, _| BootstrapResponse { header })
     }
 
     async fn put_store(&self, request: Request<PutStoreRequest>) -> Reply<PutStoreResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let (id, address) =
             request.store.as_ref().map_or((0, String::new()), |it| (it.id, it.address.clone()));
         // A store registers again whenever its metadata changes. Log only a new store or address.
         let is_known = |record: &StoreRecord| record.store.address == address;
-        let is_known = self.tenure.cluster().store(StoreId::new(id)).is_ok_and(is_known);
-        let done = self.tenure.decide(|cluster, now| cluster.put_store(request.store, now)).await;
+        let is_known = self.leader_state.cluster().store(StoreId::new(id)).is_ok_and(is_known);
+        let done = self.leader_state.decide(|cluster, now| cluster.put_store(request.store, now)).await;
         match &done {
             Ok(()) if is_known => {}
-            Ok(()) => info!(self.tenure.logger, "store registered"; "store" => id, "at" => address),
-            Err(error) => info!(self.tenure.logger, "store refused: {}", error; "store" => id),
+            Ok(()) => info!(self.leader_state.logger, "store registered"; "store" => id, "at" => address),
+            Err(error) => info!(self.leader_state.logger, "store refused: {}", error; "store" => id),
         }
-        reply(&self.tenure, done, |header, _| PutStoreResponse { header })
+        reply(&self.leader_state, done, |header, _| PutStoreResponse { header })
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let id = StoreId::new(request.store_id);
-        let found = self.tenure.cluster().store(id).cloned();
-        reply(&self.tenure, found, |header, record| GetStoreResponse {
+        let found = self.leader_state.cluster().store(id).cloned();
+        reply(&self.leader_state, found, |header, record| GetStoreResponse {
             header,
             store: record.as_ref().map(|record| record.described()),
             stats: record.and_then(|record| record.heartbeat).map(|heartbeat| heartbeat.stats),
@@ -186,14 +186,14 @@ impl Pd for Placement {
         request: Request<GetAllStoresRequest>,
     ) -> Reply<GetAllStoresResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
-        let all = self.tenure.cluster().stores().map(|stores| -> Vec<metapb::Store> {
+        admit(&self.leader_state, request.header.as_ref())?;
+        let all = self.leader_state.cluster().stores().map(|stores| -> Vec<metapb::Store> {
             let wanted = |store: &metapb::Store| {
                 !request.exclude_tombstone_stores || store.state() != metapb::StoreState::Tombstone
             };
             stores.map(|record| record.described()).filter(wanted).collect()
         });
-        reply(&self.tenure, all, |header, stores| GetAllStoresResponse {
+        reply(&self.leader_state, all, |header, stores| GetAllStoresResponse {
             header,
             stores: stores.unwrap_or_default(),
         })
@@ -204,31 +204,31 @@ impl Pd for Placement {
         request: Request<StoreHeartbeatRequest>,
     ) -> Reply<StoreHeartbeatResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let missing = || status(&Error::Malformed("a store heartbeat without stats".to_string()));
-        let (mut stats, now) = (request.stats.ok_or_else(missing)?, self.tenure.now());
+        let (mut stats, now) = (request.stats.ok_or_else(missing)?, self.leader_state.now());
         // The activity has users' keys, and any client can read the rest of a store's statistics.
         let activity = stats.activity.take();
         if let Some(report) = &stats.report {
-            let examined = self.tenure.examine(StoreId::new(stats.store_id), report).await;
+            let examined = self.leader_state.examine(StoreId::new(stats.store_id), report).await;
             examined.map_err(|error| status(&error))?;
         }
-        let news = self.tenure.cluster().store_heartbeat(stats.clone(), now);
+        let news = self.leader_state.cluster().store_heartbeat(stats.clone(), now);
         if let Some(activity) = activity.filter(|_| news.is_ok()) {
-            self.tenure.activity().record(&stats, activity, now);
+            self.leader_state.activity().record(&stats, activity, now);
         }
         if news.as_ref().is_ok_and(|news| news.has_come_up) {
-            self.tenure.tick_now();
+            self.leader_state.tick_now();
         }
         let now_ms = self
-            .tenure
+            .leader_state
             .wait_for_time()
             .await
-            .filter(|_| !self.tenure.is_time_disputed())
+            .filter(|_| !self.leader_state.is_time_disputed())
             .or(Some(0));
-        let quotas = self.tenure.cluster().quotas_for_stores(now);
-        let watermark = Some(self.tenure.cluster().watermark());
-        reply(&self.tenure, news, |header, news| match news {
+        let quotas = self.leader_state.cluster().quotas_for_stores(now);
+        let watermark = Some(self.leader_state.cluster().watermark());
+        reply(&self.leader_state, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {
                 header,
                 cluster_version: news.cluster_version,
@@ -247,10 +247,10 @@ impl Pd for Placement {
         request: Request<ReportMinResolvedTsRequest>,
     ) -> Reply<ReportMinResolvedTsResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let store = StoreId::new(request.store_id);
-        let noted = self.tenure.cluster().report_resolved_ts(store, request.min_resolved_ts);
-        reply(&self.tenure, noted, |header, _| ReportMinResolvedTsResponse { header })
+        let noted = self.leader_state.cluster().report_resolved_ts(store, request.min_resolved_ts);
+        reply(&self.leader_state, noted, |header, _| ReportMinResolvedTsResponse { header })
     }
 
     // ---- Regions: looking up.
@@ -284,10 +284,10 @@ impl Pd for Placement {
         request: Request<ScanRegionsRequest>,
     ) -> Reply<ScanRegionsResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let range = KeyBounds::new(&request.start_key, &request.end_key);
-        let found = self.tenure.regions_in(range, limit(request.limit));
-        reply(&self.tenure, found, |header, records| {
+        let found = self.leader_state.regions_in(range, limit(request.limit));
+        reply(&self.leader_state, found, |header, records| {
             let regions = regions(records.unwrap_or_default());
             let leader = |region: &Region| region.leader.unwrap_or_default();
             ScanRegionsResponse {
@@ -304,11 +304,11 @@ impl Pd for Placement {
         request: Request<BatchScanRegionsRequest>,
     ) -> Reply<BatchScanRegionsResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let ranges: Vec<_> = request.ranges.iter().map(bounds).collect();
         let whole = request.contain_all_key_range;
-        let found = self.tenure.cluster().batch_scan(&ranges, limit(request.limit), whole);
-        reply(&self.tenure, found, |header, records| BatchScanRegionsResponse {
+        let found = self.leader_state.cluster().batch_scan(&ranges, limit(request.limit), whole);
+        reply(&self.leader_state, found, |header, records| BatchScanRegionsResponse {
             header,
             regions: regions(records.unwrap_or_default()),
         })
@@ -323,7 +323,7 @@ impl Pd for Placement {
         let store =
             request.metadata().get(STORE_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
         let stream =
-            heartbeats(Arc::clone(&self.tenure), store.map(StoreId::new), request.into_inner());
+            heartbeats(Arc::clone(&self.leader_state), store.map(StoreId::new), request.into_inner());
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -332,11 +332,11 @@ impl Pd for Placement {
         request: Request<AskBatchSplitRequest>,
     ) -> Reply<AskBatchSplitResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
-        self.tenure.wait_for_stores().await;
+        admit(&self.leader_state, request.header.as_ref())?;
+        self.leader_state.wait_for_stores().await;
         let count = request.split_count;
-        let ids = self.tenure.decide(|cluster, _| cluster.ask_split(request.region, count)).await;
-        reply(&self.tenure, ids, |header, ids| AskBatchSplitResponse {
+        let ids = self.leader_state.decide(|cluster, _| cluster.ask_split(request.region, count)).await;
+        reply(&self.leader_state, ids, |header, ids| AskBatchSplitResponse {
             header,
             ids: ids.unwrap_or_default(),
         })
@@ -347,9 +347,9 @@ impl Pd for Placement {
         request: Request<ReportBatchSplitRequest>,
     ) -> Reply<ReportBatchSplitResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
-        let done = self.tenure.cluster().report_split(request.regions, self.tenure.now());
-        reply(&self.tenure, done, |header, _| ReportBatchSplitResponse { header })
+        admit(&self.leader_state, request.header.as_ref())?;
+        let done = self.leader_state.cluster().report_split(request.regions, self.leader_state.now());
+        reply(&self.leader_state, done, |header, _| ReportBatchSplitResponse { header })
     }
 
     // ---- Regions: splitting and scattering on request.
@@ -359,15 +359,15 @@ impl Pd for Placement {
         request: Request<SplitRegionsRequest>,
     ) -> Reply<SplitRegionsResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let done = moves::split(
-            &self.tenure,
+            &self.leader_state,
             &request.split_keys,
             request.retry_limit,
             moves::Caller::Client,
         )
         .await;
-        reply(&self.tenure, done, |header, several| {
+        reply(&self.leader_state, done, |header, several| {
             let several = several.unwrap_or_default();
             let (finished_percentage, regions_id) = (several.percentage(), ids(several.well));
             SplitRegionsResponse { header, finished_percentage, regions_id }
@@ -379,22 +379,22 @@ impl Pd for Placement {
         request: Request<ScatterRegionRequest>,
     ) -> Reply<ScatterRegionResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         // The legacy form names a single region.
         let named = match request.regions_id.is_empty() {
             true => vec![request.region_id],
             false => request.regions_id,
         };
         let named: Vec<RegionId> = named.into_iter().map(RegionId::new).collect();
-        let done = moves::scatter(&self.tenure, &request.group, &named).await;
+        let done = moves::scatter(&self.leader_state, &request.group, &named).await;
         // Clients check only the header, and retry on error. A new region may not have been reported yet.
         let is_known =
-            |id: &RegionId| matches!(self.tenure.cluster().region_by_id(*id), Ok(Some(_)));
+            |id: &RegionId| matches!(self.leader_state.cluster().region_by_id(*id), Ok(Some(_)));
         let done = done.and_then(|several| match named.iter().any(is_known) {
             true => Ok(several),
             false => Err(Error::UnknownRegion(named[0].get())),
         });
-        reply(&self.tenure, done, |header, several| {
+        reply(&self.leader_state, done, |header, several| {
             let several = several.unwrap_or_default();
             ScatterRegionResponse {
                 header,
@@ -409,17 +409,17 @@ impl Pd for Placement {
         request: Request<SplitAndScatterRegionsRequest>,
     ) -> Reply<SplitAndScatterRegionsResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let keys = &request.split_keys;
         let done = async {
             // A group that is refused must not leave the regions split.
-            moves::scatter(&self.tenure, &request.group, &[]).await?;
-            let cut = moves::split(&self.tenure, keys, request.retry_limit, moves::Caller::Client)
+            moves::scatter(&self.leader_state, &request.group, &[]).await?;
+            let cut = moves::split(&self.leader_state, keys, request.retry_limit, moves::Caller::Client)
                 .await?;
-            let spread = moves::scatter(&self.tenure, &request.group, &cut.well).await?;
+            let spread = moves::scatter(&self.leader_state, &request.group, &cut.well).await?;
             Ok((cut, spread))
         };
-        reply(&self.tenure, done.await, |header, several| {
+        reply(&self.leader_state, done.await, |header, several| {
             let (cut, spread) = several.unwrap_or_default();
             SplitAndScatterRegionsResponse {
                 header,
@@ -435,10 +435,10 @@ impl Pd for Placement {
         request: Request<GetOperatorRequest>,
     ) -> Reply<GetOperatorResponse> {
         let request = request.into_inner();
-        admit(&self.tenure, request.header.as_ref())?;
+        admit(&self.leader_state, request.header.as_ref())?;
         let region = RegionId::new(request.region_id);
-        let found = moves::operator(&self.tenure.cluster(), region, header(&self.tenure));
-        reply(&self.tenure, found, |header, found| match found {
+        let found = moves::operator(&self.leader_state.cluster(), region, header(&self.leader_state));
+        reply(&self.leader_state, found, |header, found| match found {
             Some(found) => found,
             None => GetOperatorResponse { header, ..GetOperatorResponse::default() },
         })
@@ -450,112 +450,112 @@ impl Pd for Placement {
         &self,
         request: Request<GetGcSafePointRequest>,
     ) -> Reply<GetGcSafePointResponse> {
-        gc::get_safe_point(&self.tenure, None, request.into_inner()).await
+        gc::get_safe_point(&self.leader_state, None, request.into_inner()).await
     }
 
     async fn update_gc_safe_point(
         &self,
         request: Request<UpdateGcSafePointRequest>,
     ) -> Reply<UpdateGcSafePointResponse> {
-        gc::update_safe_point(&self.tenure, None, request.into_inner()).await
+        gc::update_safe_point(&self.leader_state, None, request.into_inner()).await
     }
 
     async fn update_service_gc_safe_point(
         &self,
         request: Request<UpdateServiceGcSafePointRequest>,
     ) -> Reply<UpdateServiceGcSafePointResponse> {
-        gc::update_service(&self.tenure, None, request.into_inner()).await
+        gc::update_service(&self.leader_state, None, request.into_inner()).await
     }
 
     async fn get_gc_safe_point_v2(
         &self,
         request: Request<GetGcSafePointV2Request>,
     ) -> Reply<GetGcSafePointV2Response> {
-        gc::get_safe_point_v2(&self.tenure, request.into_inner()).await
+        gc::get_safe_point_v2(&self.leader_state, request.into_inner()).await
     }
 
     async fn get_all_gc_safe_point_v2(
         &self,
         request: Request<GetAllGcSafePointV2Request>,
     ) -> Reply<GetAllGcSafePointV2Response> {
-        gc::get_all_safe_points_v2(&self.tenure, request.into_inner()).await
+        gc::get_all_safe_points_v2(&self.leader_state, request.into_inner()).await
     }
 
     async fn update_gc_safe_point_v2(
         &self,
         request: Request<UpdateGcSafePointV2Request>,
     ) -> Reply<UpdateGcSafePointV2Response> {
-        gc::update_safe_point_v2(&self.tenure, request.into_inner()).await
+        gc::update_safe_point_v2(&self.leader_state, request.into_inner()).await
     }
 
     async fn update_service_safe_point_v2(
         &self,
         request: Request<UpdateServiceSafePointV2Request>,
     ) -> Reply<UpdateServiceSafePointV2Response> {
-        gc::update_service_v2(&self.tenure, request.into_inner()).await
+        gc::update_service_v2(&self.leader_state, request.into_inner()).await
     }
 
     async fn get_gc_state(&self, request: Request<GetGcStateRequest>) -> Reply<GetGcStateResponse> {
-        gc::get_state(&self.tenure, request.into_inner()).await
+        gc::get_state(&self.leader_state, request.into_inner()).await
     }
 
     async fn get_all_keyspaces_gc_states(
         &self,
         request: Request<GetAllKeyspacesGcStatesRequest>,
     ) -> Reply<GetAllKeyspacesGcStatesResponse> {
-        gc::get_all_states(&self.tenure, request.into_inner()).await
+        gc::get_all_states(&self.leader_state, request.into_inner()).await
     }
 
     async fn advance_txn_safe_point(
         &self,
         request: Request<AdvanceTxnSafePointRequest>,
     ) -> Reply<AdvanceTxnSafePointResponse> {
-        gc::advance_txn_safe_point(&self.tenure, request.into_inner()).await
+        gc::advance_txn_safe_point(&self.leader_state, request.into_inner()).await
     }
 
     async fn advance_gc_safe_point(
         &self,
         request: Request<AdvanceGcSafePointRequest>,
     ) -> Reply<AdvanceGcSafePointResponse> {
-        gc::advance_gc_safe_point(&self.tenure, request.into_inner()).await
+        gc::advance_gc_safe_point(&self.leader_state, request.into_inner()).await
     }
 
     async fn set_gc_barrier(
         &self,
         request: Request<SetGcBarrierRequest>,
     ) -> Reply<SetGcBarrierResponse> {
-        gc::set_barrier(&self.tenure, request.into_inner()).await
+        gc::set_barrier(&self.leader_state, request.into_inner()).await
     }
 
     async fn delete_gc_barrier(
         &self,
         request: Request<DeleteGcBarrierRequest>,
     ) -> Reply<DeleteGcBarrierResponse> {
-        gc::delete_barrier(&self.tenure, request.into_inner()).await
+        gc::delete_barrier(&self.leader_state, request.into_inner()).await
     }
 
     async fn set_global_gc_barrier(
         &self,
         request: Request<SetGlobalGcBarrierRequest>,
     ) -> Reply<SetGlobalGcBarrierResponse> {
-        gc::set_global_barrier(&self.tenure, request.into_inner()).await
+        gc::set_global_barrier(&self.leader_state, request.into_inner()).await
     }
 
     async fn delete_global_gc_barrier(
         &self,
         request: Request<DeleteGlobalGcBarrierRequest>,
     ) -> Reply<DeleteGlobalGcBarrierResponse> {
-        gc::delete_global_barrier(&self.tenure, request.into_inner()).await
+        gc::delete_global_barrier(&self.leader_state, request.into_inner()).await
     }
 }
 
 /// Serves a batch of timestamp requests. The first invalid one ends the stream.
 pub(super) async fn give_timestamps(
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     requests: Vec<TsoRequest>,
 ) -> Batch<TsoResponse> {
     let check = |request: &TsoRequest| {
-        admit(&tenure, request.header.as_ref())?;
+        admit(&leader_state, request.header.as_ref())?;
         if !(1..=LOGICAL_MAX).contains(&request.count) {
             let reason = format!("count is {}; it must be from 1 to {LOGICAL_MAX}", request.count);
             return Err(status(&Error::Malformed(reason)));
@@ -564,12 +564,12 @@ pub(super) async fn give_timestamps(
     };
     let good = requests.iter().take_while(|request| check(request).is_ok());
     let counts: Vec<u32> = good.map(|request| request.count).collect();
-    if !tenure.knows_time() {
-        tenure.wait_for_time().await;
+    if !leader_state.knows_time() {
+        leader_state.wait_for_time().await;
     }
-    let granted = tenure.timestamps(&counts).await.map_err(|error| status(&error))?;
+    let granted = leader_state.timestamps(&counts).await.map_err(|error| status(&error))?;
     let answer = |(count, largest): (&u32, Ts)| {
-        let (header, timestamp) = (header(&tenure), Some(to_wire(largest)));
+        let (header, timestamp) = (header(&leader_state), Some(to_wire(largest)));
         Ok(TsoResponse { header, count: *count, timestamp })
     };
     let mut answers: Vec<_> = counts.iter().zip(granted).map(answer).collect();
@@ -588,12 +588,12 @@ fn to_wire(ts: Ts) -> Timestamp {
 
 /// Answers one request of the QueryRegion stream.
 pub(super) fn query_regions(
-    tenure: &Tenure,
+    leader_state: &LeaderState,
     request: &QueryRegionRequest,
 ) -> Result<QueryRegionResponse, Status> {
-    admit(tenure, request.header.as_ref())?;
-    let found = find_regions(&tenure.cluster(), request);
-    let answer = reply(tenure, found, |header, found| match found {
+    admit(leader_state, request.header.as_ref())?;
+    let found = find_regions(&leader_state.cluster(), request);
+    let answer = reply(leader_state, found, |header, found| match found {
         Some(answer) => QueryRegionResponse { header, ..answer },
         None => QueryRegionResponse { header, ..QueryRegionResponse::default() },
     });

@@ -1,4 +1,4 @@
-//! The streams of timestamps and region queries. They belong to the gateway, not to a tenure: each batch of requests
+//! The streams of timestamps and region queries. They belong to the gateway, not to a leader state: each batch of requests
 //! goes to the leader of the moment, so a client notices a change of leader only as a pause.
 
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Pd for Relay {
     async fn tso(&self, request: Request<Streaming<TsoRequest>>) -> Reply<BoxStream<TsoResponse>> {
         self.relay(request, GATHERED_MAX, |leader, requests| async move {
             match leader {
-                Leader::Here(tenure, _) => give_timestamps(tenure, requests).await,
+                Leader::Here(leader_state, _) => give_timestamps(leader_state, requests).await,
                 Leader::Elsewhere(_, channel) => {
                     collect(requests.len(), client(channel).tso(passed_on(requests)).await).await
                 }
@@ -43,9 +43,9 @@ impl Pd for Relay {
         // A query is a batch already, and its response can be large.
         self.relay(request, 1, |leader, requests| async move {
             match leader {
-                Leader::Here(tenure, _) => {
-                    tenure.confirm().await.map_err(|error| status(&error))?;
-                    Ok(requests.iter().map(|request| query_regions(&tenure, request)).collect())
+                Leader::Here(leader_state, _) => {
+                    leader_state.confirm().await.map_err(|error| status(&error))?;
+                    Ok(requests.iter().map(|request| query_regions(&leader_state, request)).collect())
                 }
                 Leader::Elsewhere(_, channel) => {
                     collect(requests.len(), client(channel).query_region(passed_on(requests)).await)

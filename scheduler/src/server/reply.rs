@@ -4,7 +4,7 @@
 use skerry_proto::pdpb::{RequestHeader, ResponseHeader};
 use tonic::{Code, Response, Status};
 
-use super::Tenure;
+use super::LeaderState;
 use crate::{Error, Result};
 
 pub(super) type Reply<T> = std::result::Result<Response<T>, Status>;
@@ -14,22 +14,22 @@ pub(crate) const COMPATIBLE_VERSION: &str = "8.5.5";
 
 /// Refuses a request for another cluster, and one that names none.
 pub(super) fn admit(
-    tenure: &Tenure,
+    leader_state: &LeaderState,
     header: Option<&RequestHeader>,
 ) -> std::result::Result<(), Status> {
-    let own = tenure.id.get();
+    let own = leader_state.id.get();
     let asked = header.map_or(0, |header| header.cluster_id);
     if asked == own { Ok(()) } else { Err(status(&Error::WrongCluster { own, asked })) }
 }
 
 /// The header of a successful response.
-pub(super) fn header(tenure: &Tenure) -> Option<ResponseHeader> {
-    Some(ResponseHeader { cluster_id: tenure.id.get(), error: None })
+pub(super) fn header(leader_state: &LeaderState) -> Option<ResponseHeader> {
+    Some(ResponseHeader { cluster_id: leader_state.id.get(), error: None })
 }
 
 /// Turns `result` into a response. `build` gets the header and, on success, the value.
 pub(super) fn reply<T, R>(
-    tenure: &Tenure,
+    leader_state: &LeaderState,
     result: Result<T>,
     build: impl FnOnce(Option<ResponseHeader>, Option<T>) -> R,
 ) -> Reply<R> {
@@ -37,7 +37,7 @@ pub(super) fn reply<T, R>(
         Ok(value) => (None, Some(value)),
         Err(error) => (Some(error.to_header().ok_or_else(|| status(&error))?), None),
     };
-    let header = ResponseHeader { cluster_id: tenure.id.get(), error };
+    let header = ResponseHeader { cluster_id: leader_state.id.get(), error };
     Ok(Response::new(build(Some(header), value)))
 }
 
@@ -53,7 +53,7 @@ pub(super) fn status(error: &Error) -> Status {
     Status::new(code, error.to_string())
 }
 
-/// The status that ends open streams at shutdown, or with their tenure.
+/// The status that ends open streams at shutdown, or with their leader state.
 pub(super) fn stopping() -> Status {
     Status::unavailable("the scheduler is stopping, or is not leader any more")
 }

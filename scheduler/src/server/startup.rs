@@ -10,7 +10,7 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::format;
 use slog::error;
 
-use super::Tenure;
+use super::LeaderState;
 use crate::Result;
 use crate::members::clock::MajorityClock;
 
@@ -18,7 +18,7 @@ use crate::members::clock::MajorityClock;
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-impl Tenure {
+impl LeaderState {
     /// Whether the cluster's time is settled.
     pub fn knows_time(&self) -> bool {
         self.majority_clock.as_ref().is_none_or(|clock| clock.is_settled() || self.settle(clock))

@@ -28,7 +28,7 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::Tenure;
+use super::LeaderState;
 use super::reply::{admit, header, reply, stopping};
 use crate::Error;
 use crate::cluster::Instruction;
@@ -141,16 +141,16 @@ impl<Q, A: Unpin> Stream for Answers<Q, A> {
 
 /// Spawns a task that reads a store's region heartbeats. Returns the response stream.
 pub(super) fn heartbeats(
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     store: Option<StoreId>,
     inbound: Streaming<RegionHeartbeatRequest>,
 ) -> impl Stream<Item = Result<RegionHeartbeatResponse, Status>> {
     let (sender, receiver) = mpsc::channel(HEARTBEAT_ANSWERS_MAX);
     tokio::spawn(async move {
         let count =
-            |change| store.into_iter().for_each(|id| tenure.cluster().count_stream(id, change));
+            |change| store.into_iter().for_each(|id| leader_state.cluster().count_stream(id, change));
         count(1);
-        read_heartbeats(Arc::clone(&tenure), inbound, sender).await;
+        read_heartbeats(Arc::clone(&leader_state), inbound, sender).await;
         count(-1);
     });
     ReceiverStream::new(receiver)
@@ -164,20 +164,20 @@ enum StreamEvent {
 }
 
 async fn read_heartbeats(
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     mut inbound: Streaming<RegionHeartbeatRequest>,
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
-    let mut stop = tenure.stop.subscribe();
+    let mut stop = leader_state.stop.subscribe();
     let stream_store = watch::Sender::new(None);
     // Dropping the set aborts the task when this function returns.
     let mut push_task = JoinSet::new();
     push_task.spawn(push_instructions(
-        Arc::clone(&tenure),
+        Arc::clone(&leader_state),
         stream_store.subscribe(),
         outbound.clone(),
     ));
-    let mut keep_alive = tokio::time::interval(Duration::from_millis(tenure.config.keep_alive_ms));
+    let mut keep_alive = tokio::time::interval(Duration::from_millis(leader_state.config.keep_alive_ms));
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     keep_alive.reset();
     loop {
@@ -191,9 +191,9 @@ async fn read_heartbeats(
             () = outbound.closed() => return,
         };
         let answer = match event {
-            StreamEvent::Report(report) => on_report(&tenure, *report, &stream_store),
+            StreamEvent::Report(report) => on_report(&leader_state, *report, &stream_store),
             StreamEvent::Quiet => Some(Ok(RegionHeartbeatResponse {
-                header: header(&tenure),
+                header: header(&leader_state),
                 ..RegionHeartbeatResponse::default()
             })),
             StreamEvent::Stop => Some(Err(stopping())),
@@ -203,7 +203,7 @@ async fn read_heartbeats(
         match outbound.try_send(answer) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
-                warn!(tenure.logger, "a store does not read its heartbeat answers; one is dropped");
+                warn!(leader_state.logger, "a store does not read its heartbeat answers; one is dropped");
             }
             Err(TrySendError::Closed(_)) => return,
         }
@@ -215,22 +215,22 @@ async fn read_heartbeats(
 
 /// Records one heartbeat, and queues an instruction if the leader needs one. Returns a response only on rejection.
 fn on_report(
-    tenure: &Tenure,
+    leader_state: &LeaderState,
     report: RegionHeartbeatRequest,
     stream_store: &watch::Sender<Option<StoreId>>,
 ) -> Option<Result<RegionHeartbeatResponse, Status>> {
-    if let Err(status) = admit(tenure, report.header.as_ref()) {
+    if let Err(status) = admit(leader_state, report.header.as_ref()) {
         return Some(Err(status));
     }
     let target_peer = report.leader;
     let region = report.region.as_ref().map(|region| region.region_id());
-    let result = tenure.cluster().region_heartbeat(report, tenure.now());
+    let result = leader_state.cluster().region_heartbeat(report, leader_state.now());
     match &result {
         Ok(()) => {
             let store = target_peer.expect("none is accepted without").store();
             let region = region.expect("none is accepted without");
-            let mut cluster = tenure.cluster();
-            let wants_step = cluster.wants_step(region, tenure.now());
+            let mut cluster = leader_state.cluster();
+            let wants_step = cluster.wants_step(region, leader_state.now());
             if wants_step {
                 cluster.queue_step(region, store);
             }
@@ -240,10 +240,10 @@ fn on_report(
             return None;
         }
         // Expected after every split and change of leader.
-        Err(Error::StaleRegion(reason)) => debug!(tenure.logger, "heartbeat refused: {}", reason),
-        Err(error) => warn!(tenure.logger, "heartbeat refused: {}", error),
+        Err(Error::StaleRegion(reason)) => debug!(leader_state.logger, "heartbeat refused: {}", reason),
+        Err(error) => warn!(leader_state.logger, "heartbeat refused: {}", error),
     }
-    let refusal = reply(tenure, result, |header, _| RegionHeartbeatResponse {
+    let refusal = reply(leader_state, result, |header, _| RegionHeartbeatResponse {
         header,
         target_peer,
         ..RegionHeartbeatResponse::default()
@@ -254,21 +254,21 @@ fn on_report(
 /// Sends instructions to the stream's store, after heartbeats and after decisions. Those that do not fit in the
 /// outbound queue are sent later.
 async fn push_instructions(
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     mut stream_store: watch::Receiver<Option<StoreId>>,
     outbound: mpsc::Sender<Result<RegionHeartbeatResponse, Status>>,
 ) {
-    let mut news = tenure.news.subscribe();
+    let mut news = leader_state.news.subscribe();
     loop {
         tokio::select! {
             reported = stream_store.changed() => if reported.is_err() { return },
-            // Its sender lives in `tenure`.
+            // Its sender lives in `leader_state`.
             _ = news.changed() => {}
         }
         let Some(store) = *stream_store.borrow_and_update() else { continue };
-        let regions = tenure.cluster().take_queued_steps(store, outbound.capacity());
+        let regions = leader_state.cluster().take_queued_steps(store, outbound.capacity());
         for region in regions {
-            let Some(instruction) = next_step(&tenure, region, store).await else { continue };
+            let Some(instruction) = next_step(&leader_state, region, store).await else { continue };
             if outbound.try_send(Ok(instruction)).is_err() {
                 break;
             }
@@ -278,31 +278,31 @@ async fn push_instructions(
 
 /// Returns the next instruction for the leader of `region` on this stream's store, once its ids are durable.
 async fn next_step(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     region: RegionId,
     stream_store: StoreId,
 ) -> Option<RegionHeartbeatResponse> {
     // The step may have become unnecessary; then avoid waiting for the write permit.
-    if !tenure.cluster().wants_step(region, tenure.now()) {
+    if !leader_state.cluster().wants_step(region, leader_state.now()) {
         return None;
     }
-    let decided = tenure.decide(|cluster, now| cluster.next_step(region, stream_store, now)).await;
+    let decided = leader_state.decide(|cluster, now| cluster.next_step(region, stream_store, now)).await;
     match decided {
-        Ok(instruction) => instruction.map(|instruction| to_wire(tenure, instruction)),
+        Ok(instruction) => instruction.map(|instruction| to_wire(leader_state, instruction)),
         Err(Error::NotLeader | Error::OutcomeUnknown) => None,
         Err(error) => {
-            warn!(tenure.logger, "a region gets no instruction: {}", error; "region" => %region);
+            warn!(leader_state.logger, "a region gets no instruction: {}", error; "region" => %region);
             None
         }
     }
 }
 
-fn to_wire(tenure: &Tenure, instruction: Instruction) -> RegionHeartbeatResponse {
+fn to_wire(leader_state: &LeaderState, instruction: Instruction) -> RegionHeartbeatResponse {
     let Instruction { region_id, epoch, leader, order } = instruction;
-    info!(tenure.logger, "a leader is told to {}", order; "region" => %region_id, "epoch" => %epoch,
+    info!(leader_state.logger, "a leader is told to {}", order; "region" => %region_id, "epoch" => %epoch,
         "leader" => %leader);
     let mut answer = RegionHeartbeatResponse {
-        header: header(tenure),
+        header: header(leader_state),
         region_id: region_id.get(),
         region_epoch: Some(epoch),
         target_peer: Some(leader),

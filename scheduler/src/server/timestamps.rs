@@ -1,10 +1,10 @@
-//! A tenure's timestamps. Why none is issued twice or out of order, even across leaders:
+//! A leader state's timestamps. Why none is issued twice or out of order, even across leaders:
 //!
-//! 1. A tenure issues timestamps from the limit that it read when it opened, and below a limit that it has saved since.
-//! 2. The next tenure reads every limit that this one saved, and this one can save none afterwards. So the next one's
+//! 1. A leader state issues timestamps from the limit that it read when it opened, and below a limit that it has saved since.
+//! 2. The next leader state reads every limit that this one saved, and this one can save none afterwards. So the next one's
 //!    timestamps are all higher, whatever the clocks do.
 //! 3. A deposed leader could still issue its remaining, lower timestamps. So leadership is confirmed after they are
-//!    taken and before they are returned. If that succeeds, no later tenure had begun when they were requested.
+//!    taken and before they are returned. If that succeeds, no later leader state had begun when they were requested.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
@@ -14,7 +14,7 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::time::fatal;
 
-use super::tenure::{Tenure, every};
+use super::leader_state::{LeaderState, every};
 use crate::persist::Change;
 use crate::planted::planted;
 use crate::tso::{Allocation, Oracle};
@@ -23,7 +23,7 @@ use crate::{Error, Result};
 /// The wait when a millisecond's timestamps are used up; it has passed by then.
 const USED_UP_WAIT: Duration = Duration::from_millis(1);
 
-impl Tenure {
+impl LeaderState {
     /// Allocates a run of timestamps for each of `counts` (1 to [`crate::tso::LOGICAL_MAX`]), and returns the largest
     /// of each run. Locks and reads the clock only once, unless it has to wait.
     pub async fn timestamps(self: &Arc<Self>, counts: &[u32]) -> Result<Vec<Ts>> {
@@ -74,9 +74,9 @@ impl Tenure {
             self.cluster().note_timestamp_lead(limit_ms, self.config.tso_window_ms, self.now());
         changes.extend(self.cluster().watermark_row(limit_ms));
         changes.push(Change::TimestampLimit(limit_ms));
-        let saved = move |tenure: &Tenure, changes| {
-            tenure.install(changes);
-            tenure.oracle().saved(limit_ms);
+        let saved = move |leader_state: &LeaderState, changes| {
+            leader_state.install(changes);
+            leader_state.oracle().saved(limit_ms);
         };
         self.write(turn, changes, Durability::Synced, saved).await.map(drop)
     }

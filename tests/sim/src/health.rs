@@ -59,7 +59,7 @@ impl World {
         self.trace.count("healthy for long");
         for (number, at) in (0..).zip(self.health.served_at) {
             hold(self.now - at <= window, HEALTH_IS_TRUE, || {
-                format!("{:?} was last served at {at} us\n{}", key(number), self.picture())
+                format!("{:?} was last served at {at} us\n{}", key(number), self.describe_cluster())
             })?;
         }
         corruption.flatten().map_or(Ok(()), |what| Err(Broken { invariant: HEALTH_IS_TRUE, what }))

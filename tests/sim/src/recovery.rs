@@ -89,7 +89,7 @@ impl World {
         }
         Err(Broken {
             invariant: "liveness",
-            what: format!("the recovery does not end: {before:?}\n{}", self.picture()),
+            what: format!("the recovery does not end: {before:?}\n{}", self.describe_cluster()),
         })
     }
 

@@ -68,7 +68,7 @@ impl World {
                 return Ok(());
             }
         }
-        let what = format!("clients do not get on after everything healed\n{}", self.picture());
+        let what = format!("clients do not get on after everything healed\n{}", self.describe_cluster());
         Err(Broken { invariant: "liveness", what })
     }
 
@@ -85,7 +85,7 @@ impl World {
                 Err(why) => quarrel = why,
             }
         }
-        let what = format!("replicas do not agree: {quarrel}\n{}", self.picture());
+        let what = format!("replicas do not agree: {quarrel}\n{}", self.describe_cluster());
         Err(Broken { invariant: "liveness", what })
     }
 
@@ -107,12 +107,12 @@ impl World {
         self.said = 0;
         self.run_until(self.now + REST)?;
         let (written_at, store) = self.written_at;
-        let picture = || self.picture();
-        hold(written_at < since, AT_REST, || format!("{store} writes\n{}", picture()))?;
+        let describe_cluster = || self.describe_cluster();
+        hold(written_at < since, AT_REST, || format!("{store} writes\n{}", describe_cluster()))?;
         let replicas: usize =
             (0..self.nodes.len()).map(|node| self.invariants.shown(node).count()).sum();
         let (said, most) = (self.said, SAID_MAX * replicas as u64);
-        hold(said <= most, AT_REST, || format!("{said} messages, {most} would do\n{}", picture()))
+        hold(said <= most, AT_REST, || format!("{said} messages, {most} would do\n{}", describe_cluster()))
     }
 
     /// Adds a final read of every key, from its leader's engine, to the history.
@@ -235,7 +235,7 @@ impl World {
     }
 
     /// Describes every replica, one per line, for a failure message.
-    pub fn picture(&self) -> String {
+    pub fn describe_cluster(&self) -> String {
         let mut lines = Vec::new();
         for (number, node) in self.nodes.iter().enumerate() {
             if node.store.is_none() {

@@ -157,7 +157,7 @@ fn bugs_planted_in_backups_are_found() {
 fn bugs_planted_in_members_are_found() {
     use skerry_scheduler::planted::Planted::*;
     find_all(&[
-        (Scheduler(TenureSurvives), MEMBER.settings, 1),
+        (Scheduler(LeaderStateSurvives), MEMBER.settings, 1),
         (Scheduler(ConfirmedFirst), MEMBER.settings, 1),
         (Scheduler(OpenedEarly), MEMBER.settings, 1),
         (Scheduler(LimitOfOldTerm), MEMBER.settings, 1),

@@ -22,7 +22,7 @@ use skerry_client::grpc::SchedulerClient;
 use skerry_proto::types::Ts;
 use skerry_raftstore::time::{self, Clock};
 use skerry_scheduler::backups::{SCHEDULE_KEY, STATUS_KEY, Schedule, Status};
-use skerry_scheduler::server::Tenure;
+use skerry_scheduler::server::LeaderState;
 use slog::{Logger, info, warn};
 use tokio::sync::oneshot;
 
@@ -104,16 +104,16 @@ async fn back_up(
     Ok(())
 }
 
-/// Keeps the schedule for the scheduler at `address`. `tenure` returns nothing unless it leads.
+/// Keeps the schedule for the scheduler at `address`. `leader_state` returns nothing unless it leads.
 pub(crate) async fn keep(
-    tenure: impl Fn() -> Option<Arc<Tenure>>,
+    leader_state: impl Fn() -> Option<Arc<LeaderState>>,
     address: String,
     logger: Logger,
 ) -> Infallible {
     let current = || {
-        let tenure = tenure().filter(|tenure| tenure.knows_time())?;
-        let (schedule, status) = tenure.cluster().backup_schedule()?;
-        Some((schedule, status, tenure.now().wall_ms))
+        let leader_state = leader_state().filter(|leader_state| leader_state.knows_time())?;
+        let (schedule, status) = leader_state.cluster().backup_schedule()?;
+        Some((schedule, status, leader_state.now().wall_ms))
     };
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;

@@ -13,7 +13,7 @@ use skerry_raftstore::time::splitmix64;
 use super::REPLICAS;
 use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
-use super::picture::{Picture, Region};
+use super::cluster_view::{ClusterView, Region};
 use crate::error::Error;
 
 /// Declares stores down much sooner than in production, and moves few replicas at a time so that they can be watched.
@@ -36,18 +36,18 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     begin(director, stores, REGIONS_PER_STORE * stores).await?;
     director.start_clients(LOAD).await?;
 
-    let before = director.picture().clone();
+    let before = director.view().clone();
     let newcomer = director.stage().add_store()?;
     director.act(format!("a store joins at {newcomer}: replicas move to it until stores are even"));
-    let joined = |picture: &Picture| picture.up().count() == stores + 1;
+    let joined = |view: &ClusterView| view.up().count() == stores + 1;
     let filling = director
-        .until_quiet(|picture| {
-            joined(picture) && is_whole(picture) && picture.unevenness(Picture::replicas) <= 3
+        .until_quiet(|view| {
+            joined(view) && is_whole(view) && view.unevenness(ClusterView::replicas) <= 3
         })
         .await?;
-    let moved = replicas_new(&before, director.picture());
+    let moved = replicas_new(&before, director.view());
 
-    let before = director.picture().clone();
+    let before = director.view().clone();
     let place = splitmix64(director.seed()) as usize % before.stores.len();
     let victim = before.stores[place].clone();
     let held = before.replicas(victim.id);
@@ -57,17 +57,17 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     ));
     director.stage().kill(&victim.address);
     let healing = director
-        .until_quiet(|picture| {
-            let is_left = picture.replicas(victim.id) > 0;
-            !is_left && picture.up().count() == stores && is_whole(picture)
+        .until_quiet(|view| {
+            let is_left = view.replicas(victim.id) > 0;
+            !is_left && view.up().count() == stores && is_whole(view)
         })
         .await?;
-    let renewed = replicas_new(&before, director.picture());
+    let renewed = replicas_new(&before, director.view());
 
     director.act("every pair that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
     director.until_quiet(is_whole).await?;
-    let regions = director.picture().regions.len();
+    let regions = director.view().regions.len();
     director.note("regions", regions);
     director.note("moved_to_newcomer", moved);
     director.note("filling_seconds", filling.as_secs_f64());
@@ -92,7 +92,7 @@ pub(super) async fn begin(
     regions: usize,
 ) -> Result<(), Stop> {
     director.act(format!("a scheduler and {stores} stores start, with a region or two"));
-    director.until(|picture, _| picture.up().count() == stores && is_whole(picture)).await?;
+    director.until(|view, _| view.up().count() == stores && is_whole(view)).await?;
     director.act(format!("the keys are split into {regions} regions, and these are spread"));
     // Client keys are hex digits, so split that range evenly.
     let cut = |number: usize| {
@@ -106,22 +106,22 @@ pub(super) async fn begin(
         return Err(Stop::Failed(Error(format!("the region was not split: {done}"))));
     }
     director
-        .until_quiet(|picture| {
-            picture.regions.len() >= regions
-                && is_whole(picture)
-                && picture.unevenness(Picture::replicas) <= 3
+        .until_quiet(|view| {
+            view.regions.len() >= regions
+                && is_whole(view)
+                && view.unevenness(ClusterView::replicas) <= 3
         })
         .await?;
     Ok(())
 }
 
 /// Whether every region has all its replicas.
-pub(super) fn is_whole(picture: &Picture) -> bool {
-    !picture.regions.is_empty() && picture.whole(REPLICAS) == picture.regions.len()
+pub(super) fn is_whole(view: &ClusterView) -> bool {
+    !view.regions.is_empty() && view.whole(REPLICAS) == view.regions.len()
 }
 
 /// Replicas on stores where their regions had none before.
-fn replicas_new(before: &Picture, after: &Picture) -> usize {
+fn replicas_new(before: &ClusterView, after: &ClusterView) -> usize {
     let known = |region: &Region, store: u64| {
         let former = before.regions.iter().find(|it| it.id == region.id);
         former.is_some_and(|former| former.replica(store).is_some())

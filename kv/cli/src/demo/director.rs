@@ -15,7 +15,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use super::super::{StopSignals, say};
 use super::crowd::{Check, ClientLoad, ClientStats, DemoClients};
 use super::frame::{self, Scene};
-use super::picture::Picture;
+use super::cluster_view::ClusterView;
 use super::screen::Screen;
 use super::stage::DemoCluster;
 use crate::error::{Error, Result};
@@ -106,8 +106,8 @@ impl Director {
     }
 
     /// The cluster's state at the last poll.
-    pub(super) fn picture(&self) -> &Picture {
-        &self.scene.picture
+    pub(super) fn view(&self) -> &ClusterView {
+        &self.scene.view
     }
 
     pub(super) fn seed(&self) -> u64 {
@@ -136,14 +136,14 @@ impl Director {
     /// Displays the cluster until `holds`. Returns how long that took.
     pub(super) async fn until(
         &mut self,
-        mut holds: impl FnMut(&Picture, &ClientStats) -> bool,
+        mut holds: impl FnMut(&ClusterView, &ClientStats) -> bool,
     ) -> std::result::Result<Duration, Stop> {
         let began = self.passed();
         loop {
             let seen = self.poll().await?;
             let took = self.passed() - began;
             let count = self.scene.count.clone().unwrap_or_default();
-            if seen && holds(&self.scene.picture, &count) {
+            if seen && holds(&self.scene.view, &count) {
                 return Ok(took);
             }
             if took > PATIENCE {
@@ -168,13 +168,13 @@ impl Director {
     /// took, excluding the quiet period.
     pub(super) async fn until_quiet(
         &mut self,
-        mut holds: impl FnMut(&Picture) -> bool,
+        mut holds: impl FnMut(&ClusterView) -> bool,
     ) -> std::result::Result<Duration, Stop> {
         let mut quiet_since = None;
         let took = self
-            .until(|picture, _| {
+            .until(|view, _| {
                 let now = SystemClock.monotonic();
-                if !picture.operators.is_empty() || !holds(picture) {
+                if !view.operators.is_empty() || !holds(view) {
                     quiet_since = None;
                     return false;
                 }
@@ -191,12 +191,12 @@ impl Director {
         }
         self.stage.check()?;
         let seen = tokio::select! {
-            seen = Picture::poll(&self.http) => seen,
+            seen = ClusterView::poll(&self.http) => seen,
             () = self.signals.next() => return Err(Stop::Quit),
         };
         // Polling fails until the scheduler is up and the first store has joined.
         let is_seen = seen.is_ok();
-        self.scene.picture = seen.unwrap_or_else(|_| std::mem::take(&mut self.scene.picture));
+        self.scene.view = seen.unwrap_or_else(|_| std::mem::take(&mut self.scene.view));
         self.scene.passed = SystemClock.monotonic() - self.began;
         self.scene.count = match &mut self.crowd {
             Some(crowd) => Some(crowd.count()),
@@ -276,7 +276,7 @@ impl Director {
             "seconds": self.scene.passed.as_secs_f64(),
             "scheduler": self.stage.scheduler(),
             "facts": self.facts,
-            "picture": self.scene.picture.json(),
+            "view": self.scene.view.json(),
         })
     }
 }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::balance::{begin, is_whole};
 use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
-use super::picture::{Picture, Store};
+use super::cluster_view::{ClusterView, Store};
 
 /// Shows a silent store as disconnected quickly, but does not replace its replicas.
 pub(super) const CONFIG: &str = "
@@ -37,8 +37,8 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     director.pass(WRITING).await?;
     let calm = director.count();
 
-    let victim = leads_most(director.picture(), director.seed());
-    let led = director.picture().leaders(victim.id);
+    let victim = leads_most(director.view(), director.seed());
+    let led = director.view().leaders(victim.id);
     director.act(format!(
         "store {}, which leads {led} regions, is killed; the others elect new leaders",
         victim.id
@@ -46,7 +46,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     director.mark();
     director.stage().kill(&victim.address);
     let electing = director
-        .until(|picture, _| picture.leaders(victim.id) == 0 && picture.up().count() < stores)
+        .until(|view, _| view.leaders(victim.id) == 0 && view.up().count() < stores)
         .await?;
     director.act("clients have found the new leaders and go on");
     director.pass(WRITING).await?;
@@ -55,7 +55,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     director.act(format!("store {} is started again and catches up", victim.id));
     director.stage().revive(&victim.address)?;
     let catching_up =
-        director.until(|picture, _| picture.up().count() == stores && is_whole(picture)).await?;
+        director.until(|view, _| view.up().count() == stores && is_whole(view)).await?;
     director.act("every pair that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
     director.act("the writing has stopped; the scheduler spreads the leaders again");
@@ -83,10 +83,10 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
 }
 
 /// Returns the store with the most leaders. The seed breaks ties.
-fn leads_most(picture: &Picture, seed: u64) -> Store {
-    let most = picture.stores.iter().map(|store| picture.leaders(store.id)).max().unwrap_or(0);
+fn leads_most(view: &ClusterView, seed: u64) -> Store {
+    let most = view.stores.iter().map(|store| view.leaders(store.id)).max().unwrap_or(0);
     let mut candidates: Vec<_> =
-        picture.stores.iter().filter(|store| picture.leaders(store.id) == most).collect();
+        view.stores.iter().filter(|store| view.leaders(store.id) == most).collect();
     let place = seed as usize % candidates.len();
     candidates.swap_remove(place).clone()
 }

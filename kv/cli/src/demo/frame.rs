@@ -20,7 +20,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Paragraph};
 
 use super::crowd::ClientStats;
-use super::picture::{Kind, Operator, Picture, Region, Store};
+use super::cluster_view::{Kind, Operator, ClusterView, Region, Store};
 
 /// Width of the store name column.
 const NAME_WIDTH: usize = 12;
@@ -41,21 +41,21 @@ pub(super) struct Scene {
     pub(super) passed: Duration,
     /// The caption of the current step.
     pub(super) act: String,
-    pub(super) picture: Picture,
+    pub(super) view: ClusterView,
     /// `None` until clients start.
     pub(super) count: Option<ClientStats>,
 }
 
 pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
-    let picture = &scene.picture;
+    let view = &scene.view;
     let area = frame.area();
     let inner = usize::from(area.width.saturating_sub(2));
-    let stores = rows(picture.stores.len().max(1));
+    let stores = rows(view.stores.len().max(1));
     let clients = if scene.count.is_some() { 3 } else { 0 };
     // Reserve four lines for the scheduler panel, however many regions there are.
     let taken = 3 + stores + 2 + clients + 6 + 1;
     let space = usize::from(area.height.saturating_sub(taken));
-    let bands = Bands::new(picture, inner.saturating_sub(NAME_WIDTH), space);
+    let bands = Bands::new(view, inner.saturating_sub(NAME_WIDTH), space);
     let [head, of_stores, of_regions, of_scheduler, of_clients, foot] = Layout::vertical([
         Constraint::Length(3),
         Constraint::Length(stores + 2),
@@ -66,9 +66,9 @@ pub(super) fn draw(frame: &mut Frame, scene: &Scene) {
     ])
     .areas(area);
     frame.render_widget(heading(scene), head);
-    frame.render_widget(panel("stores".to_string(), store_lines(picture, inner)), of_stores);
-    frame.render_widget(panel(bands.title(), bands.lines(picture)), of_regions);
-    let lines = scheduler_lines(picture, usize::from(of_scheduler.height.saturating_sub(2)));
+    frame.render_widget(panel("stores".to_string(), store_lines(view, inner)), of_stores);
+    frame.render_widget(panel(bands.title(), bands.lines(view)), of_regions);
+    let lines = scheduler_lines(view, usize::from(of_scheduler.height.saturating_sub(2)));
     frame.render_widget(panel("scheduler: what and why".to_string(), lines), of_scheduler);
     if let Some(count) = &scene.count {
         frame.render_widget(
@@ -115,8 +115,8 @@ fn clock(passed: Duration) -> String {
     format!("{:02}:{:02}", passed.as_secs() / 60, passed.as_secs() % 60)
 }
 
-fn colour(picture: &Picture, store: u64) -> Color {
-    let place = picture.stores.iter().position(|it| it.id == store).unwrap_or(0);
+fn colour(view: &ClusterView, store: u64) -> Color {
+    let place = view.stores.iter().position(|it| it.id == store).unwrap_or(0);
     COLOURS[place % COLOURS.len()]
 }
 
@@ -131,21 +131,21 @@ fn state_style(state: &str) -> Style {
 
 // ---- Stores -----------------------------------------------------------------------------------------
 
-fn store_lines(picture: &Picture, width: usize) -> Vec<Line<'static>> {
-    if picture.stores.is_empty() {
+fn store_lines(view: &ClusterView, width: usize) -> Vec<Line<'static>> {
+    if view.stores.is_empty() {
         return vec![Line::from(" none yet")];
     }
-    let most = |count: fn(&Picture, u64) -> usize| {
-        picture.stores.iter().map(|store| count(picture, store.id)).max().unwrap_or(0).max(1)
+    let most = |count: fn(&ClusterView, u64) -> usize| {
+        view.stores.iter().map(|store| count(view, store.id)).max().unwrap_or(0).max(1)
     };
-    let (leaders_most, replicas_most) = (most(Picture::leaders), most(Picture::replicas));
+    let (leaders_most, replicas_most) = (most(ClusterView::leaders), most(ClusterView::replicas));
     // Leave room for the name, the state and two labelled counts.
     let bar_width = width.saturating_sub(NAME_WIDTH + 14 + 2 * 14) / 2;
     let line = |store: &Store| {
-        let colour = colour(picture, store.id);
-        let (leaders, replicas) = (picture.leaders(store.id), picture.replicas(store.id));
+        let colour = colour(view, store.id);
+        let (leaders, replicas) = (view.leaders(store.id), view.replicas(store.id));
         Line::from(vec![
-            name(picture, store.id),
+            name(view, store.id),
             Span::styled("● ", state_style(&store.state)),
             Span::styled(format!("{:<12}", store.state), state_style(&store.state)),
             Span::from(format!(" leads {leaders:>3} ")),
@@ -154,12 +154,12 @@ fn store_lines(picture: &Picture, width: usize) -> Vec<Line<'static>> {
             Span::styled(bar(replicas, replicas_most, bar_width), Style::new().fg(colour)),
         ])
     };
-    picture.stores.iter().map(line).collect()
+    view.stores.iter().map(line).collect()
 }
 
-fn name(picture: &Picture, store: u64) -> Span<'static> {
+fn name(view: &ClusterView, store: u64) -> Span<'static> {
     let text = format!(" store {store}");
-    Span::styled(format!("{text:<NAME_WIDTH$}"), Style::new().fg(colour(picture, store)))
+    Span::styled(format!("{text:<NAME_WIDTH$}"), Style::new().fg(colour(view, store)))
 }
 
 /// Draws a bar with a resolution of an eighth of a column.
@@ -183,8 +183,8 @@ struct Bands {
 
 impl Bands {
     /// For `width` columns and `height` lines.
-    fn new(picture: &Picture, width: usize, height: usize) -> Bands {
-        let (regions, stores) = (picture.regions.len(), picture.stores.len());
+    fn new(view: &ClusterView, width: usize, height: usize) -> Bands {
+        let (regions, stores) = (view.regions.len(), view.stores.len());
         let region_width = (width / regions.max(1)).clamp(1, REGION_WIDTH_MAX);
         let per_band = (width / region_width).max(1);
         // A band has one line per store, and a blank line before the next band.
@@ -205,26 +205,26 @@ impl Bands {
         }
     }
 
-    fn lines(&self, picture: &Picture) -> Vec<Line<'static>> {
-        if picture.regions.is_empty() {
+    fn lines(&self, view: &ClusterView) -> Vec<Line<'static>> {
+        if view.regions.is_empty() {
             return vec![Line::from(" none yet")];
         }
         let mut lines = Vec::new();
-        for band in picture.regions.chunks(self.per_band).take(self.bands) {
+        for band in view.regions.chunks(self.per_band).take(self.bands) {
             if !lines.is_empty() {
                 lines.push(Line::default());
             }
-            for store in &picture.stores {
-                let cells = band.iter().map(|region| self.cell(picture, region, store.id));
-                let spans = std::iter::once(name(picture, store.id)).chain(cells);
+            for store in &view.stores {
+                let cells = band.iter().map(|region| self.cell(view, region, store.id));
+                let spans = std::iter::once(name(view, store.id)).chain(cells);
                 lines.push(Line::from(spans.collect::<Vec<_>>()));
             }
         }
         lines
     }
 
-    fn cell(&self, picture: &Picture, region: &Region, store: u64) -> Span<'static> {
-        let own = Style::new().fg(colour(picture, store));
+    fn cell(&self, view: &ClusterView, region: &Region, store: u64) -> Span<'static> {
+        let own = Style::new().fg(colour(view, store));
         let (symbol, style) = match region.replica(store).map(|replica| replica.kind) {
             Some(Kind::Leader) => ("█", own),
             Some(Kind::Follower) => ("▒", own),
@@ -245,23 +245,23 @@ impl Bands {
 // ---- The scheduler ----------------------------------------------------------------------------------
 
 /// Lists running operators (at most half of the lines), then balancer decisions, then finished operators.
-fn scheduler_lines(picture: &Picture, height: usize) -> Vec<Line<'static>> {
+fn scheduler_lines(view: &ClusterView, height: usize) -> Vec<Line<'static>> {
     let mut lines: Vec<Line> = Vec::new();
-    let running = picture.operators.len();
+    let running = view.operators.len();
     let shown = running.min(height.div_ceil(2));
-    for operator in picture.operators.iter().take(shown) {
+    for operator in view.operators.iter().take(shown) {
         lines.push(operator_line("▶", Color::Yellow, operator));
     }
     if running > shown {
         lines.push(Line::from(format!(" … and {} more", running - shown)));
     }
     let dim = Style::new().fg(Color::DarkGray);
-    for balancer in picture.balancers.iter().filter(|it| !it.summary.is_empty()) {
+    for balancer in view.balancers.iter().filter(|it| !it.summary.is_empty()) {
         let obstacle = balancer.obstacle.iter().map(|it| format!(" ({it})")).collect::<String>();
         let text = format!(" ○ {}: {}{obstacle}", balancer.name, balancer.summary);
         lines.push(Line::styled(text, dim));
     }
-    for operator in &picture.ended {
+    for operator in &view.ended {
         let is_done = operator.ending.as_deref() == Some("done");
         let (mark, colour) = if is_done { ("✓", Color::Green) } else { ("✗", Color::Red) };
         lines.push(operator_line(mark, colour, operator));
@@ -325,26 +325,26 @@ fn sparks(rates: &[u64]) -> String {
 
 /// Renders the scene as one line, for plain output.
 pub(super) fn line(scene: &Scene) -> String {
-    let picture = &scene.picture;
+    let view = &scene.view;
     let store = |store: &Store| {
         let state = match &store.state[..] {
             "Up" => String::new(),
             state => format!(" {}", state.to_lowercase()),
         };
-        let (leaders, replicas) = (picture.leaders(store.id), picture.replicas(store.id));
+        let (leaders, replicas) = (view.leaders(store.id), view.replicas(store.id));
         format!("s{}{state} {leaders}/{replicas}", store.id)
     };
-    let stores: Vec<String> = picture.stores.iter().map(store).collect();
+    let stores: Vec<String> = view.stores.iter().map(store).collect();
     let mut text = format!(
         "{:>5.1} s  {} {}, leaders/replicas: {}",
         scene.passed.as_secs_f64(),
-        picture.regions.len(),
-        if picture.regions.len() == 1 { "region" } else { "regions" },
+        view.regions.len(),
+        if view.regions.len() == 1 { "region" } else { "regions" },
         stores.join(", ")
     );
-    let first = picture.operators.first();
+    let first = view.operators.first();
     if let Some(first) = first {
-        let (count, name, why) = (picture.operators.len(), &first.name, &first.why);
+        let (count, name, why) = (view.operators.len(), &first.name, &first.why);
         text += &format!("; {count} under way: {name} of region {}, because {why}", first.region);
     }
     if let Some(count) = &scene.count {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::REPLICAS;
 use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
-use super::picture::Picture;
+use super::cluster_view::ClusterView;
 
 /// Regions split at a two-hundredth of their usual size.
 pub(super) const CONFIG: &str = r#"
@@ -34,25 +34,25 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     let stores = usize::from(stores);
     director.act(format!("a scheduler and {stores} stores start, with a region or two"));
     director
-        .until(|picture, _| {
-            picture.up().count() == stores
-                && !picture.regions.is_empty()
-                && picture.whole(REPLICAS) == picture.regions.len()
+        .until(|view, _| {
+            view.up().count() == stores
+                && !view.regions.is_empty()
+                && view.whole(REPLICAS) == view.regions.len()
         })
         .await?;
-    let first = director.picture().regions.len();
+    let first = director.view().regions.len();
 
     let wanted = REGIONS_PER_STORE * stores;
     director.act("clients write; a region that has grown beyond 448 KiB is split in two");
     director.start_clients(LOAD).await?;
-    let took = director.until(|picture, _| picture.regions.len() >= wanted).await?;
+    let took = director.until(|view, _| view.regions.len() >= wanted).await?;
 
     director.act("every pair that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
     director.act("the writing has stopped; the scheduler spreads the regions");
-    director.until_quiet(|picture| picture.whole(REPLICAS) == picture.regions.len()).await?;
+    director.until_quiet(|view| view.whole(REPLICAS) == view.regions.len()).await?;
 
-    let regions = director.picture().regions.len();
+    let regions = director.view().regions.len();
     director.note("regions_at_first", first);
     director.note("regions", regions);
     director.note("splitting_seconds", took.as_secs_f64());
@@ -60,18 +60,18 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
         "{first} regions became {regions} in {:.1} s of writing; leaders stand {} (stores lead {}). \
          {} keys read back, lost: {}",
         took.as_secs_f64(),
-        evenly(director.picture()),
-        numbers(director.picture()),
+        evenly(director.view()),
+        numbers(director.view()),
         check.keys,
         check.lost
     ))
 }
 
-fn evenly(picture: &Picture) -> &'static str {
-    if picture.unevenness(Picture::leaders) <= 2 { "evenly" } else { "unevenly" }
+fn evenly(view: &ClusterView) -> &'static str {
+    if view.unevenness(ClusterView::leaders) <= 2 { "evenly" } else { "unevenly" }
 }
 
-fn numbers(picture: &Picture) -> String {
-    let leaders = picture.stores.iter().map(|store| picture.leaders(store.id).to_string());
+fn numbers(view: &ClusterView) -> String {
+    let leaders = view.stores.iter().map(|store| view.leaders(store.id).to_string());
     leaders.collect::<Vec<_>>().join(", ")
 }

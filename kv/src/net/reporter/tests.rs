@@ -175,7 +175,7 @@ fn instruction(conf_ver: u64, version: u64) -> RegionHeartbeatResponse {
 
 /// A stale instruction may already have been carried out, or undone.
 #[tokio::test]
-async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_picture() {
+async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
     let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
     scheduler.knows().last_id = 100;
     let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;

@@ -18,7 +18,7 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::time::Clock;
 use skerry_scheduler::members::founding::{Known, Verdict};
 use skerry_scheduler::persist::Layout;
-use skerry_scheduler::server::Tenure;
+use skerry_scheduler::server::LeaderState;
 use skerry_security::Dialer;
 use slog::warn;
 use tokio::time::{sleep, timeout};
@@ -70,8 +70,8 @@ impl Peers {
 impl Members for Member {
     async fn hello(&self, request: Request<Greeting>) -> tonic::Result<Response<Greeting>> {
         self.on_greeting(request.get_ref());
-        let leads = match self.gateway.tenure() {
-            Some(tenure) => tenure.confirm().await.is_ok(),
+        let leads = match self.gateway.leader_state() {
+            Some(leader_state) => leader_state.confirm().await.is_ok(),
             None => false,
         };
         Ok(Response::new(self.greeting(leads)))
@@ -88,13 +88,13 @@ impl Members for Member {
             );
             return Err(Status::failed_precondition(reason));
         }
-        let tenure =
-            self.gateway.tenure().ok_or_else(|| Status::unavailable("the leader has changed"))?;
-        if tenure.group().is_none() {
+        let leader_state =
+            self.gateway.leader_state().ok_or_else(|| Status::unavailable("the leader has changed"))?;
+        if leader_state.group().is_none() {
             self.grow.notify_one();
             return Err(Status::unavailable("the scheduler is becoming a group"));
         }
-        let seat = tenure.admit(&newcomer).await;
+        let seat = leader_state.admit(&newcomer).await;
         seat.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 }
@@ -121,7 +121,7 @@ impl Member {
 
     async fn greet(&self, address: &str) -> Option<Greeting> {
         let mut client = MembersClient::new(self.peers().channel(address)?);
-        let greeting = self.greeting(self.gateway.tenure().is_some_and(|tenure| !tenure.is_over()));
+        let greeting = self.greeting(self.gateway.leader_state().is_some_and(|leader_state| !leader_state.is_over()));
         Some(timeout(HELLO_TIMEOUT, client.hello(greeting)).await.ok()?.ok()?.into_inner())
     }
 
@@ -266,13 +266,13 @@ impl Member {
     /// Writes the new addresses of members that have moved to the roster.
     pub(super) async fn save_addresses(
         &self,
-        tenure: &Arc<Tenure>,
+        leader_state: &Arc<LeaderState>,
         own_id: u64,
     ) -> skerry_scheduler::Result<()> {
         let mut addresses: BTreeMap<_, _> =
             self.peers().greetings.iter().map(|(id, it)| (*id, it.address.clone())).collect();
         addresses.insert(own_id, self.config.advertised().to_string());
-        let edited = tenure.edit_roster(|roster, _| {
+        let edited = leader_state.edit_roster(|roster, _| {
             for (id, address) in addresses {
                 roster.members.entry(id).and_modify(|member| member.address = address);
             }

@@ -4,7 +4,7 @@
 //!
 //! 1. **Empty.** It greets the addresses of `scheduler.join` until it may found a cluster (2) or has joined one (3).
 //! 2. **Single.** It serves from its own engine, without raft. The first request to join makes it a group of one.
-//! 3. **Member.** It runs its `replica` of the rows. Whenever raft makes it the leader, it opens a tenure.
+//! 3. **Member.** It runs its `replica` of the rows. Whenever raft makes it the leader, it opens a leader state.
 //!
 //! The port is served throughout, and holds clients' requests while there is no leader. Through `greetings`, members
 //! find the leader and each other, and compare their clocks.
@@ -32,7 +32,7 @@ use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Verdict;
 use skerry_scheduler::members::{Group, seat};
 use skerry_scheduler::persist::Storage;
-use skerry_scheduler::server::{Gateway, Scheduler, Tenure};
+use skerry_scheduler::server::{Gateway, Scheduler, LeaderState};
 use skerry_security::Security;
 use slog::{Logger, debug, info, warn};
 use tokio::net::TcpListener;
@@ -85,7 +85,7 @@ pub struct Member {
 /// What the disk says.
 enum Stage {
     Empty,
-    Single(Arc<Tenure>),
+    Single(Arc<LeaderState>),
     Member(Seat),
 }
 
@@ -133,10 +133,10 @@ impl Opened {
         Ok(Opened(member, stage))
     }
 
-    /// Returns a function that gives this member's tenure while it leads.
-    pub fn tenure(&self) -> impl Fn() -> Option<Arc<Tenure>> + Send + Sync + use<> {
+    /// Returns a function that gives this member's leader state while it leads.
+    pub fn leader_state(&self) -> impl Fn() -> Option<Arc<LeaderState>> + Send + Sync + use<> {
         let gateway = Arc::downgrade(&self.0.gateway);
-        move || gateway.upgrade()?.tenure()
+        move || gateway.upgrade()?.leader_state()
     }
 
     /// Returns the address at which others reach this member.
@@ -211,14 +211,14 @@ impl Member {
                     next = self.found_or_join() => next?,
                     () = closed() => return Ok(()),
                 },
-                Stage::Single(tenure) => {
+                Stage::Single(leader_state) => {
                     let until = async {
                         tokio::select! {
                             () = self.grow.notified() => {}
                             () = closed() => {}
                         }
                     };
-                    self.gateway.lead(&tenure, until).await;
+                    self.gateway.lead(&leader_state, until).await;
                     if *self.has_served.borrow() {
                         return Ok(());
                     }
@@ -265,11 +265,11 @@ impl Member {
     /// Opens the rows of a single scheduler. Founds a cluster if there are none.
     fn open_single(&self) -> Result<Stage> {
         let (config, clock) = (self.config.clone(), self.clock.clone());
-        let Scheduler { tenure } =
+        let Scheduler { leader_state } =
             Scheduler::open_with_votes(config, self.engine.clone(), clock, self.logger.clone())?;
-        let generation = tenure.cluster().roster().generation;
-        self.take_seat(Seat { cluster_id: tenure.id.get(), generation, member_id: 0 })?;
-        Ok(Stage::Single(tenure))
+        let generation = leader_state.cluster().roster().generation;
+        self.take_seat(Seat { cluster_id: leader_state.id.get(), generation, member_id: 0 })?;
+        Ok(Stage::Single(leader_state))
     }
 
     fn become_group(&self) -> Result<Stage> {
@@ -296,15 +296,15 @@ impl Member {
         })?)
     }
 
-    /// Opens a tenure whenever raft allows it. Returns only if the rows cannot be read.
+    /// Opens a leader state whenever raft allows it. Returns only if the rows cannot be read.
     async fn lead_when_elected(&self, group: &Group) -> Result<()> {
         loop {
-            match Tenure::open(group, &self.config, &self.clock, &self.logger).await {
-                Ok(tenure) => {
+            match LeaderState::open(group, &self.config, &self.clock, &self.logger).await {
+                Ok(leader_state) => {
                     info!(self.logger, "this scheduler leads");
-                    self.gateway.lead(&tenure, self.tend_members(&tenure, group)).await;
+                    self.gateway.lead(&leader_state, self.tend_members(&leader_state, group)).await;
                     info!(self.logger, "this scheduler no longer leads");
-                    // Raft refuses writes throughout a transfer, so another tenure in this term would end at once.
+                    // Raft refuses writes throughout a transfer, so another leader state in this term would end at once.
                     let _ = timeout(FOUNDING_PAUSE, self.news.notified()).await;
                 }
                 Err(skerry_scheduler::Error::NotLeader) => self.news.notified().await,
@@ -314,13 +314,13 @@ impl Member {
     }
 
     /// Keeps raft's configuration in line with the roster, and the roster with the members' addresses.
-    async fn tend_members(&self, tenure: &Arc<Tenure>, group: &Group) {
+    async fn tend_members(&self, leader_state: &Arc<LeaderState>, group: &Group) {
         self.gateway.doubt_leader();
         loop {
             let tended = async {
-                self.save_addresses(tenure, group.member_id).await?;
+                self.save_addresses(leader_state, group.member_id).await?;
                 let slow = self.peers().slow();
-                let Some((report, step)) = tenure.next_group_step(|id| slow.contains(&id)) else {
+                let Some((report, step)) = leader_state.next_group_step(|id| slow.contains(&id)) else {
                     return Ok(());
                 };
                 group.change(&report, step).await
@@ -334,10 +334,10 @@ impl Member {
 
     /// Hands over, and waits until the requests that are held here can go to the successor.
     async fn hand_over(&self) {
-        let Some(tenure) = self.gateway.tenure().filter(|tenure| tenure.group().is_some()) else {
+        let Some(leader_state) = self.gateway.leader_state().filter(|leader_state| leader_state.group().is_some()) else {
             return;
         };
-        match tenure.hand_over(None).await {
+        match leader_state.hand_over(None).await {
             Ok(()) => drop(timeout(SUCCESSOR_TIMEOUT, self.gateway.until_following()).await),
             Err(error) => info!(self.logger, "stopping without a successor"; "reason" => %error),
         }

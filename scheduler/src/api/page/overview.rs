@@ -42,7 +42,7 @@ struct Work {
 
 impl Work {
     fn gather(api: &Api, facts: &Facts) -> Work {
-        let (loads, cluster) = (loads(&facts.regions), api.tenure.cluster());
+        let (loads, cluster) = (loads(&facts.regions), api.leader_state.cluster());
         // These queries fail only before bootstrap, when there is nothing to list.
         let running = || cluster.operators().into_iter().flatten();
         let ended = cluster.ended_operators().into_iter().flatten();
@@ -80,7 +80,7 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
         let running = work.running.iter().map(|it| OperatorShape::new(it, facts.now));
         Ok(json!({
             // A string, because JavaScript would round the number.
-            "cluster_id": api.tenure.id.get().to_string(),
+            "cluster_id": api.leader_state.id.get().to_string(),
             "version": env!("CARGO_PKG_VERSION"),
             "now_ms": facts.now.wall_ms,
             "findings": facts.verdict().findings,
@@ -97,7 +97,7 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
                 "first": Vec::from_iter(facts.tenants.iter().take(TENANTS_MAX)),
                 "command": command("Show all", "quota list"),
             },
-            "members": api.tenure.members(&api.address).iter().map(member).collect::<Value>(),
+            "members": api.leader_state.members(&api.address).iter().map(member).collect::<Value>(),
             "collection": facts.collection.as_ref().map(|it| collection(it, facts.now)),
         }))
     })

@@ -69,7 +69,7 @@ pub(super) async fn one(
     let id = region_id(&id)?;
     let shows_keys = Parameters::of(&uri).key("keys") == b"show";
     compact(move || {
-        let (cluster, now) = (api.tenure.cluster(), api.tenure.now());
+        let (cluster, now) = (api.leader_state.cluster(), api.leader_state.now());
         let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
         let (survey, explanation) = (Survey::new(&cluster, now)?, cluster.explain(id, now)?);
         drop(cluster);

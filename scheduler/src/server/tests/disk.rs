@@ -21,7 +21,7 @@ use super::harness::{Served, region, store, within_patience};
 use crate::Result;
 use crate::config::SchedulerConfig;
 use crate::persist::{Change, Storage};
-use crate::server::{Scheduler, Tenure};
+use crate::server::{Scheduler, LeaderState};
 
 type EngineResult<T> = skerry_raftstore::Result<T>;
 
@@ -103,7 +103,7 @@ impl Engine for HeldEngine {
 struct Inside {
     engine: Arc<HeldEngine>,
     clock: ManualClock,
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
 }
 
 impl Inside {
@@ -119,7 +119,7 @@ impl Inside {
         let storage = Storage::new(Arc::clone(&engine) as Arc<_>);
         let clock = ManualClock::at(1_700_000_000_000);
         let (id, logger) = (ClusterId::new(7), Logger::root(Discard, o!()));
-        let tenure = Tenure::new(
+        let leader_state = LeaderState::new(
             config,
             id,
             rows,
@@ -127,7 +127,7 @@ impl Inside {
             Arc::new(clock.clone()),
             logger,
         );
-        Inside { engine, clock, tenure: Arc::new(tenure) }
+        Inside { engine, clock, leader_state: Arc::new(leader_state) }
     }
 
     /// The rows that would survive a power loss.
@@ -137,21 +137,21 @@ impl Inside {
     }
 
     fn register(&self, store: Store) -> JoinHandle<Result<()>> {
-        let tenure = Arc::clone(&self.tenure);
+        let leader_state = Arc::clone(&self.leader_state);
         tokio::spawn(async move {
-            tenure.decide(|cluster, now| cluster.put_store(Some(store), now)).await
+            leader_state.decide(|cluster, now| cluster.put_store(Some(store), now)).await
         })
     }
 
     /// Saves the limit of timestamps when it is time, as the server does.
     fn keep_window(&self) {
-        let tenure = Arc::clone(&self.tenure);
-        tokio::spawn(async move { tenure.keep_window().await });
+        let leader_state = Arc::clone(&self.leader_state);
+        tokio::spawn(async move { leader_state.keep_window().await });
     }
 
     fn draw(&self) -> JoinHandle<Vec<Ts>> {
-        let tenure = Arc::clone(&self.tenure);
-        tokio::spawn(async move { tenure.timestamps(&[1]).await.expect("it leads") })
+        let leader_state = Arc::clone(&self.leader_state);
+        tokio::spawn(async move { leader_state.timestamps(&[1]).await.expect("it leads") })
     }
 }
 
@@ -166,14 +166,14 @@ async fn rest() {
 async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
     let inside = Inside::with(SchedulerConfig::default());
     let disk = inside.engine.hold();
-    let tenure = Arc::clone(&inside.tenure);
+    let leader_state = Arc::clone(&inside.leader_state);
     let raised = tokio::spawn(async move {
-        tenure.decide(|cluster, now| cluster.raise_safe_point(None, 50, now)).await
+        leader_state.decide(|cluster, now| cluster.raise_safe_point(None, 50, now)).await
     });
     inside.engine.is_written_to().await;
     rest().await;
     assert!(!raised.is_finished());
-    let seen = || inside.tenure.cluster().safe_point().expect("there is a cluster");
+    let seen = || inside.leader_state.cluster().safe_point().expect("there is a cluster");
     assert_eq!(seen(), 0, "a client that asked now would be told what may be lost");
     drop(disk);
     assert_eq!(within_patience(raised).await.expect("no panic").expect("it may rise"), 50);

@@ -19,7 +19,7 @@ use tonic::Streaming;
 
 use crate::Result;
 use crate::config::SchedulerConfig;
-use crate::server::{Gateway, Scheduler, Tenure, advertised};
+use crate::server::{Gateway, Scheduler, LeaderState, advertised};
 
 /// The timeout that keeps tests from hanging.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -30,7 +30,7 @@ pub(super) struct Served {
     pub(super) cluster_id: u64,
     pub(super) engine: Arc<MemoryEngine>,
     pub(super) clock: ManualClock,
-    pub(super) tenure: Arc<Tenure>,
+    pub(super) leader_state: Arc<LeaderState>,
     pub(super) gateway: Arc<Gateway>,
     stop: oneshot::Sender<()>,
     served: JoinHandle<Result<()>>,
@@ -59,20 +59,20 @@ impl Served {
         let scheduler =
             Scheduler::open(config, Arc::clone(&engine) as Arc<_>, Arc::new(clock.clone()), logger)
                 .expect("open");
-        let (cluster_id, tenure) = (scheduler.cluster_id().get(), Arc::clone(&scheduler.tenure));
+        let (cluster_id, leader_state) = (scheduler.cluster_id().get(), Arc::clone(&scheduler.leader_state));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = oneshot::channel();
         let gateway = Gateway::new(
-            tenure.config.clone(),
-            advertised(&tenure.config, &listener).expect("bound"),
+            leader_state.config.clone(),
+            advertised(&leader_state.config, &listener).expect("bound"),
             Default::default(),
         );
         let incoming = skerry_security::Security::default().accept(listener);
         let served = tokio::spawn(scheduler.serve_through(gateway.clone(), incoming, async {
             let _ = stopped.await;
         }));
-        Served { address, cluster_id, engine, clock, tenure, gateway, stop, served }
+        Served { address, cluster_id, engine, clock, leader_state, gateway, stop, served }
     }
 
     /// Stops the scheduler cleanly and returns its result.

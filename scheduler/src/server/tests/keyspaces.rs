@@ -18,9 +18,9 @@ async fn three_keyspaces() -> Served {
     served.bootstrap().await;
     let mut store = store(1);
     store.labels.push(StoreLabel { key: VERSION_LABEL.to_string(), value: "2".to_string() });
-    served.tenure.decide(|it, now| it.put_store(Some(store), now)).await.expect("registered");
+    served.leader_state.decide(|it, now| it.put_store(Some(store), now)).await.expect("registered");
     for name in ["one", "two"] {
-        let made = served.tenure.decide(|it, now| it.create_keyspace(name, [].into(), now));
+        let made = served.leader_state.decide(|it, now| it.create_keyspace(name, [].into(), now));
         made.await.expect("a keyspace");
     }
     served
@@ -52,7 +52,7 @@ async fn hold(served: &Served, id: u32, barrier_ts: u64) -> bool {
 /// The txn safe points of the cluster and of each keyspace, after a tick.
 async fn txn_safe_points(served: &Served) -> Vec<u64> {
     let tick =
-        served.tenure.decide(|it, now| it.collection_tick(Some(Ts::compose(now.wall_ms, 0)), now));
+        served.leader_state.decide(|it, now| it.collection_tick(Some(Ts::compose(now.wall_ms, 0)), now));
     tick.await.expect("a tick");
     let request = GetAllKeyspacesGcStatesRequest { header: served.header(), ..Default::default() };
     let answer = served.client().await.get_all_keyspaces_gc_states(request).await;
@@ -92,7 +92,7 @@ async fn a_client_that_collects_in_its_keyspace_takes_nothing_from_another() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_cluster_follows_when_all_keyspaces_have_gone_ahead() {
     let served = three_keyspaces().await;
-    let now = Ts::compose(served.tenure.now().wall_ms, 0).get();
+    let now = Ts::compose(served.leader_state.now().wall_ms, 0).get();
     advance(&served, 0, now - 1).await;
     advance(&served, 1, now - 3).await;
     assert_eq!(txn_safe_points(&served).await, [0, now - 1, now - 3, 0]);

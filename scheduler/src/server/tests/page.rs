@@ -31,8 +31,8 @@ async fn with_two_regions() -> Served {
     served.bootstrap().await;
     served.store_beat(1).await;
     for region in [region(2, 2, "", "secret\n"), region(4, 2, "secret\n", "")] {
-        let (report, now) = (served.report(region), served.tenure.now());
-        served.tenure.cluster().region_heartbeat(report, now).expect("it is newer");
+        let (report, now) = (served.report(region), served.leader_state.now());
+        served.leader_state.cluster().region_heartbeat(report, now).expect("it is newer");
     }
     served
 }
@@ -64,7 +64,7 @@ async fn findings_follow_the_cluster_and_the_worst_comes_first() {
     // In small steps, with a tick after each: the scheduler takes a long one for a pause of its own.
     for _ in 0..11 {
         served.clock.advance_ms(1_000);
-        served.tenure.cluster().wake(served.tenure.now());
+        served.leader_state.cluster().wake(served.leader_state.now());
     }
     let silent = ["2 regions have no leader", "Store 1 is silent", "Scheduling is halted"];
     until_findings(&served, &silent).await;

@@ -109,7 +109,7 @@ impl Lab {
     }
 
     /// Describes every replica, one per line, for a failure message.
-    pub fn picture(&self) -> String {
-        self.world().picture()
+    pub fn describe_cluster(&self) -> String {
+        self.world().describe_cluster()
     }
 }

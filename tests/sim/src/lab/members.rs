@@ -23,7 +23,7 @@ impl Lab {
     pub async fn must_transfer_leader(&self, region_id: u64, store: usize) {
         let end = self.now() + SOON;
         while self.leader_of(region_id).is_none_or(|(leader, _)| leader != store) {
-            assert!(self.now() < end, "store {store} does not lead\n{}", self.picture());
+            assert!(self.now() < end, "store {store} does not lead\n{}", self.describe_cluster());
             self.transfer_leader(region_id, store).await;
             self.pause(200 * MILLISECOND).await;
         }
@@ -49,7 +49,7 @@ impl Lab {
                 Some(_) => ConfChangeType::AddNode,
                 None => ConfChangeType::AddLearnerNode,
             };
-            assert!(self.now() < end, "{learner} does not vote\n{}", self.picture());
+            assert!(self.now() < end, "{learner} does not vote\n{}", self.describe_cluster());
             self.change_peer(region_id, kind, learner).await;
             self.pause(50 * MILLISECOND).await;
         }
@@ -65,7 +65,7 @@ impl Lab {
     pub async fn must_remove_peer(&self, region_id: u64, store: usize) {
         let end = self.now() + 3 * SOON;
         while let Some(peer) = self.peer_on(region_id, store).await {
-            assert!(self.now() < end, "{peer} stays\n{}", self.picture());
+            assert!(self.now() < end, "{peer} stays\n{}", self.describe_cluster());
             match self.leader_of(region_id) {
                 Some((leader, status)) if leader == store => self.hand_over(&status).await,
                 _ => {
@@ -93,7 +93,7 @@ impl Lab {
             if region.start_key == key.as_bytes() {
                 return;
             }
-            assert!(self.now() < end, "no cut at {key}\n{}", self.picture());
+            assert!(self.now() < end, "no cut at {key}\n{}", self.describe_cluster());
             let command = self.world.borrow_mut().split_command(&region, Bytes::from(key));
             if let Some(command) = command {
                 self.administer(region.id, command).await;
@@ -108,7 +108,7 @@ impl Lab {
         self.until("all keys are led", 3 * SOON, Lab::leads_all_keys).await;
         let end = self.now() + 3 * SOON;
         while let Some((region_id, learner)) = self.any_learner() {
-            assert!(self.now() < end, "{learner} stays a learner\n{}", self.picture());
+            assert!(self.now() < end, "{learner} stays a learner\n{}", self.describe_cluster());
             self.change_peer(region_id, ConfChangeType::AddNode, learner).await;
             self.pause(50 * MILLISECOND).await;
         }

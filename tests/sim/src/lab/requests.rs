@@ -125,7 +125,7 @@ impl Lab {
         panic!(
             "not done in {} s: {wish:?} of {key}: {last}\n{}",
             PERSISTENCE / SECOND,
-            self.picture()
+            self.describe_cluster()
         );
     }
 

@@ -71,7 +71,7 @@ impl Lab {
                 self.now() < end,
                 "not in {} ms: {what}\n{}",
                 patience / MILLISECOND,
-                self.picture()
+                self.describe_cluster()
             );
             step().await;
         }

@@ -20,7 +20,7 @@ use skerry_scheduler::gc::{Barrier, BarrierName};
 use skerry_scheduler::members::group::EPOCH;
 use skerry_scheduler::moment::Moment as Reading;
 use skerry_scheduler::persist::Change;
-use skerry_scheduler::server::Tenure;
+use skerry_scheduler::server::LeaderState;
 
 use crate::chance::Chance;
 use crate::clocks::check_time;
@@ -47,7 +47,7 @@ pub(super) struct Ledger {
     pub(super) served_at: Cell<Moment>,
     highest: RefCell<BTreeMap<Counter, u64>>,
     taken: RefCell<BTreeSet<(Counter, u64)>>,
-    /// All member ids so far, and the member whose tenure was opened last.
+    /// All member ids so far, and the member whose leader state was opened last.
     members: RefCell<BTreeSet<u64>>,
     leader: Cell<u64>,
     broken: RefCell<Option<Broken>>,
@@ -71,7 +71,7 @@ pub(super) fn first_rows() -> Vec<Change> {
 
 /// Begins a random request now. It is served when the returned future is polled.
 pub(super) fn request(
-    tenure: Arc<Tenure>,
+    leader_state: Arc<LeaderState>,
     ledger: Rc<Ledger>,
     chance: &mut Chance,
 ) -> impl Future<Output = ()> + use<> {
@@ -81,7 +81,7 @@ pub(super) fn request(
     let is_read = matches!(counter, Counter::Setting | Counter::Barrier) && chance.percent(50);
     let floor = ledger.highest.borrow().get(&counter).copied().unwrap_or(0);
     async move {
-        let Ok(value) = serve(&tenure, counter, is_read).await else { return };
+        let Ok(value) = serve(&leader_state, counter, is_read).await else { return };
         let may_repeat = is_read || counter == Counter::SafePoint;
         let is_new =
             may_repeat || value > floor && ledger.taken.borrow_mut().insert((counter, value));
@@ -96,11 +96,11 @@ pub(super) fn request(
             .or_insert(value);
         ledger.trace.borrow_mut().mix(ledger.time(), counter as u64, value);
         if counter == Counter::SafePoint {
-            ledger.check(value <= read(&tenure.cluster(), Counter::Barrier), STATE_KEPT, || {
+            ledger.check(value <= read(&leader_state.cluster(), Counter::Barrier), STATE_KEPT, || {
                 "the safe point has passed the barrier".to_string()
             });
         } else if counter == Counter::Timestamp {
-            ledger.keep(check_time(Ts::from(value), tenure.now().wall_ms, ledger.time()));
+            ledger.keep(check_time(Ts::from(value), leader_state.now().wall_ms, ledger.time()));
             ledger.served_at.set(ledger.time());
             ledger.trace.borrow_mut().count("timestamp");
         }
@@ -109,18 +109,18 @@ pub(super) fn request(
 
 /// Serves a request as the gateway does.
 async fn serve(
-    tenure: &Arc<Tenure>,
+    leader_state: &Arc<LeaderState>,
     counter: Counter,
     is_read: bool,
 ) -> skerry_scheduler::Result<u64> {
     if counter == Counter::Timestamp {
-        return Ok(tenure.timestamps(&[1]).await?[0].get());
+        return Ok(leader_state.timestamps(&[1]).await?[0].get());
     }
-    tenure.confirm().await?;
+    leader_state.confirm().await?;
     if is_read {
-        return Ok(read(&tenure.cluster(), counter));
+        return Ok(read(&leader_state.cluster(), counter));
     }
-    tenure.decide(|cluster, now| advance(cluster, counter, now)).await
+    leader_state.decide(|cluster, now| advance(cluster, counter, now)).await
 }
 
 fn read(cluster: &Cluster, counter: Counter) -> u64 {
@@ -182,15 +182,15 @@ impl Ledger {
         hold(self.members.borrow_mut().insert(member), ID_ONCE, || format!("member {member}"))
     }
 
-    /// Checks a new tenure, and lets the store report to it.
-    pub(super) fn opened(&self, tenure: &Tenure) {
-        let member = tenure.group().expect("it is a member").0.member_id;
+    /// Checks a new leader state, and lets the store report to it.
+    pub(super) fn opened(&self, leader_state: &LeaderState) {
+        let member = leader_state.group().expect("it is a member").0.member_id;
         let is_failover = ![0, member].contains(&self.leader.replace(member));
         self.event(
             if is_failover { "failover" } else { "same leader again" },
             format_args!("m{member}"),
         );
-        let mut cluster = tenure.cluster();
+        let mut cluster = leader_state.cluster();
         let record = cluster.region_by_key(b"").ok().flatten().expect("the first rows are kept");
         self.check(record.leader.is_none(), BALANCE_KNOWS, || {
             "a region counts as reported".to_string()
@@ -203,7 +203,7 @@ impl Ledger {
             region: Some(region()),
             ..Default::default()
         };
-        cluster.region_heartbeat(report, tenure.now()).expect("the store is registered");
+        cluster.region_heartbeat(report, leader_state.now()).expect("the store is registered");
     }
 
     /// Checks a step of the roster before raftstore, which would also refuse an early vote.

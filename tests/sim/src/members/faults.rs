@@ -54,7 +54,7 @@ impl Members {
             7 => {
                 machine.tasks_stalled_until = until;
                 machine.node.drift(self.now, chance);
-                "fault: tenure stalls"
+                "fault: leader state stalls"
             }
             8 => {
                 let running = self.machines.iter_mut().filter(|machine| machine.is_awake());
@@ -88,9 +88,9 @@ impl Members {
 
     /// Transfers leadership, changes a priority, or removes the leader of more than three.
     fn operate(&mut self, leader: usize) -> Option<&'static str> {
-        let (tenure, group) =
-            (self.machines[leader].tenure()?, self.machines[leader].group()?.clone());
-        let (report, roster) = (group.report()?, tenure.cluster().roster().clone());
+        let (leader_state, group) =
+            (self.machines[leader].leader_state()?, self.machines[leader].group()?.clone());
+        let (report, roster) = (group.report()?, leader_state.cluster().roster().clone());
         if self.chance.percent(60) {
             let transfer = roster.transfer(&report, |_| true)?;
             self.machines[leader].spawn(async move { drop(group.change(&report, transfer).await) });
@@ -100,7 +100,7 @@ impl Members {
             && report.region.peers.iter().filter(|peer| !peer.is_learner()).count() > 3;
         self.machines[leader].spawn(async move {
             let edited =
-                tenure.edit_roster(|roster, report| match removes && roster.members.len() > 3 {
+                leader_state.edit_roster(|roster, report| match removes && roster.members.len() > 3 {
                     true => roster.remove(group.member_id, report),
                     false => roster.member(group.member_id).map(|member| member.priority -= 1),
                 });

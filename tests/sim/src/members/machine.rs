@@ -20,7 +20,7 @@ use skerry_scheduler::members::founding::Known;
 use skerry_scheduler::members::group::LastReport;
 use skerry_scheduler::members::{Group, seat};
 use skerry_scheduler::persist::Storage;
-use skerry_scheduler::server::Tenure;
+use skerry_scheduler::server::LeaderState;
 
 use super::clients::{Ledger, first_rows};
 use crate::chance::Chance;
@@ -43,7 +43,7 @@ pub(super) struct Offer {
     pub(super) seat: Cell<Option<Seat>>,
 }
 
-type Slot = Rc<RefCell<Option<Arc<Tenure>>>>;
+type Slot = Rc<RefCell<Option<Arc<LeaderState>>>>;
 
 pub(super) struct Machine {
     pub(super) node: Node,
@@ -51,11 +51,11 @@ pub(super) struct Machine {
     pub(super) known: Known,
     pub(super) offer: Rc<Offer>,
     pub(super) wall: Arc<WallClock>,
-    /// Until when the tenure's tasks do not run, although raft does.
+    /// Until when the leader state's tasks do not run, although raft does.
     pub(super) tasks_stalled_until: Moment,
     clock: Arc<MajorityClock>,
     process: u64,
-    tenure: Slot,
+    leader_state: Slot,
     tasks: Vec<Pin<Box<dyn Future<Output = ()>>>>,
     next_tick: Moment,
     ledger: Rc<Ledger>,
@@ -65,7 +65,7 @@ impl Machine {
     pub(super) fn new(number: usize, starts: Moment, ledger: Rc<Ledger>) -> Machine {
         // Too close to be outvoted, but a successor's clock may be behind the last timestamp.
         let wall = Arc::new(WallClock::new(ledger.now.clone(), number as u64 * 450));
-        let (known, offer, tenure, tasks) = Default::default();
+        let (known, offer, leader_state, tasks) = Default::default();
         let (node, stage) = (Node::new(number, StoreId::default()), Stage::Down { until: starts });
         Machine {
             node,
@@ -76,7 +76,7 @@ impl Machine {
             wall,
             tasks_stalled_until: 0,
             process: 0,
-            tenure,
+            leader_state,
             tasks,
             next_tick: 0,
             ledger,
@@ -95,8 +95,8 @@ impl Machine {
         self.node.store.as_ref()?.handle().regions().pop()
     }
 
-    pub(super) fn tenure(&self) -> Option<Arc<Tenure>> {
-        self.tenure.borrow().clone()
+    pub(super) fn leader_state(&self) -> Option<Arc<LeaderState>> {
+        self.leader_state.borrow().clone()
     }
 
     pub(super) fn spawn(&mut self, task: impl Future<Output = ()> + 'static) {
@@ -111,7 +111,7 @@ impl Machine {
             seat: (!matches!(self.stage, Stage::Empty))
                 .then(|| Seat { member_id, ..Seat::default() }),
             known: self.known.first_hand(),
-            leads: matches!(self.stage, Stage::Single) || self.tenure().is_some(),
+            leads: matches!(self.stage, Stage::Single) || self.leader_state().is_some(),
             wall_ms: self.wall.wall_ms(),
             node: Some(self.clock.own_report(&Default::default())),
             ..Greeting::default()
@@ -144,8 +144,8 @@ impl Machine {
 
     pub(super) fn lose_power(&mut self, until: Moment, chance: &mut Chance) {
         self.offer.is_open.set(false);
-        (self.tasks, self.tenure, self.offer) = Default::default();
-        // Stopping answers the pending writes. They hold their tenure, which holds the store.
+        (self.tasks, self.leader_state, self.offer) = Default::default();
+        // Stopping answers the pending writes. They hold their leader state, which holds the store.
         self.node.store.take().into_iter().for_each(|store| store.stop());
         self.stage = Stage::Down { until };
         self.node.lose_power(chance);
@@ -235,14 +235,14 @@ impl Machine {
         self.spawn(lead(
             group.clone(),
             self.clock.clone(),
-            self.tenure.clone(),
+            self.leader_state.clone(),
             self.ledger.clone(),
         ));
         self.stage = Stage::Member(group, last);
     }
 }
 
-/// Opens a tenure whenever raft allows it, and does its periodic work.
+/// Opens a leader state whenever raft allows it, and does its periodic work.
 async fn lead(group: Group, clock: Arc<MajorityClock>, slot: Slot, ledger: Rc<Ledger>) {
     let config = SchedulerConfig { id_batch: 5, ..SchedulerConfig::default() };
     let logger = slog::Logger::root(slog::Discard, slog::o!());
@@ -252,21 +252,21 @@ async fn lead(group: Group, clock: Arc<MajorityClock>, slot: Slot, ledger: Rc<Le
     };
     loop {
         pause(4 * MILLISECOND).await;
-        let Ok(tenure) = Tenure::open(&group, &config, &clock, &logger).await else { continue };
-        ledger.opened(&tenure);
-        slot.replace(Some(tenure.clone()));
+        let Ok(leader_state) = LeaderState::open(&group, &config, &clock, &logger).await else { continue };
+        ledger.opened(&leader_state);
+        slot.replace(Some(leader_state.clone()));
         loop {
             pause(100 * MILLISECOND).await;
-            if tenure.is_over() {
+            if leader_state.is_over() {
                 break;
             }
-            let _ = (tenure.renew_limit().await, tenure.save_regions().await);
-            if let Some((report, step)) = tenure.next_group_step(|_| false) {
+            let _ = (leader_state.renew_limit().await, leader_state.save_regions().await);
+            if let Some((report, step)) = leader_state.next_group_step(|_| false) {
                 ledger.stepping(&report, &step);
                 let _ = group.change(&report, step).await;
             }
         }
         slot.replace(None);
-        tenure.close().await;
+        leader_state.close().await;
     }
 }

@@ -1,10 +1,10 @@
 //! Runs in which the nodes are the members of a scheduler group: `make sim KIND=member SEED=7`.
 //!
-//! Each `machine` runs the production raftstore, tenure, roster, clock, founding rule and conversion. Three start
+//! Each `machine` runs the production raftstore, leader state, roster, clock, founding rule and conversion. Three start
 //! empty and found a cluster; in even seeds two more join, and members are removed again. Meanwhile `faults` kill,
-//! freeze, wipe and isolate them, mostly the leader. `clients` ask every tenure that exists, including deposed ones.
+//! freeze, wipe and isolate them, mostly the leader. `clients` ask every leader state that exists, including deposed ones.
 //!
-//! Time advances in fixed steps, because a tenure's futures are polled rather than woken.
+//! Time advances in fixed steps, because a leader state's futures are polled rather than woken.
 //!
 //! What it does not do: it has no gateway, and greetings are function calls. `tests/tests/drills/members.rs` covers
 //! those.
@@ -138,11 +138,11 @@ impl Members {
             if self.machines[number].is_awake() && self.chance.percent(1) {
                 self.greet(number)?;
             }
-            if let Some(tenure) = self.machines[number].tenure()
+            if let Some(leader_state) = self.machines[number].leader_state()
                 && self.chance.percent(10)
             {
                 self.machines[number].spawn(clients::request(
-                    tenure,
+                    leader_state,
                     self.ledger.clone(),
                     &mut self.chance,
                 ));
@@ -157,22 +157,22 @@ impl Members {
             .position(|machine| machine.group().is_some_and(|group| group.member_id == member))
     }
 
-    /// The machine with the newest tenure.
+    /// The machine with the newest leader state.
     fn leader(&self) -> Option<usize> {
-        let term = |number: usize| Some((self.machines[number].tenure()?.group()?.1, number));
+        let term = |number: usize| Some((self.machines[number].leader_state()?.group()?.1, number));
         (0..MACHINES).filter_map(term).max().map(|(_, number)| number)
     }
 
     /// Whether there are at least three voters, and all members run with the same, final configuration.
     fn is_whole(&self) -> bool {
-        let Some(tenure) = self.leader().and_then(|leader| self.machines[leader].tenure()) else {
+        let Some(leader_state) = self.leader().and_then(|leader| self.machines[leader].leader_state()) else {
             return false;
         };
-        let report = tenure.group().and_then(|(group, _)| group.report()).expect("it leads");
+        let report = leader_state.group().and_then(|(group, _)| group.report()).expect("it leads");
         let region = &report.region;
         let agrees =
             |number: usize| self.machines[number].region().is_some_and(|own| *own == *region);
-        let is_final = tenure.cluster().roster().next_step(&report).is_none();
+        let is_final = leader_state.cluster().roster().next_step(&report).is_none();
         is_final
             && region.peers.iter().filter(|peer| !peer.is_learner()).count() >= 3
             && region.peers.iter().all(|peer| self.machine_of(peer.id).is_some_and(agrees))
@@ -245,14 +245,14 @@ impl Members {
     }
 
     fn join(&mut self, from: usize, newcomer: Greeting, leader: usize) {
-        let Some(tenure) = self.machines[leader].tenure() else {
+        let Some(leader_state) = self.machines[leader].leader_state() else {
             return self.machines[leader].become_group(&mut self.chance);
         };
         let (offer, is_lost) = (self.machines[from].offer.clone(), self.chance.percent(20));
         self.machines[leader].spawn(async move {
             // The leader calls back first. A machine that has restarted has dropped its end.
             if offer.is_open.get()
-                && let Ok(seat) = tenure.admit(&newcomer).await
+                && let Ok(seat) = leader_state.admit(&newcomer).await
                 && !is_lost
             {
                 offer.seat.set(Some(seat));

@@ -296,7 +296,7 @@ impl World {
             }
         }
         let what =
-            format!("garbage collection does not end, or leaves garbage\n{}", self.picture());
+            format!("garbage collection does not end, or leaves garbage\n{}", self.describe_cluster());
         Err(Broken { invariant: "liveness", what })
     }
 }

@@ -159,7 +159,7 @@ impl World {
                 return Ok(());
             }
         }
-        let what = format!("not in time: {what}\n{}", self.picture());
+        let what = format!("not in time: {what}\n{}", self.describe_cluster());
         Err(Broken { invariant: "liveness", what })
     }
 }

@@ -6,7 +6,7 @@ use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 
 use super::super::crowd::Check;
-use super::super::picture::{Balancer, Replica};
+use super::super::cluster_view::{Balancer, Replica};
 use super::*;
 
 #[derive(goldenscript::Command)]
@@ -90,7 +90,7 @@ impl Stand {
             Replica { store, kind }
         };
         let replicas = stores.iter().map(replica).collect();
-        self.scene.picture.regions.push(Region { id, leader, replicas, ..Region::default() });
+        self.scene.view.regions.push(Region { id, leader, replicas, ..Region::default() });
     }
 
     fn draw(&self, width: u16, height: u16) -> String {
@@ -113,7 +113,7 @@ impl goldenscript::Runner for Stand {
         command: &Command,
         _: &goldenscript::Context,
     ) -> Result<String, Box<dyn Error>> {
-        let picture = &mut self.scene.picture;
+        let view = &mut self.scene.view;
         match command {
             Command::Scene { title, seconds, act } => {
                 let passed = Duration::from_secs(*seconds);
@@ -122,7 +122,7 @@ impl goldenscript::Runner for Stand {
             }
             Command::Store { id, state } => {
                 let (id, state) = (*id, state.clone());
-                picture.stores.push(Store { id, state, ..Store::default() });
+                view.stores.push(Store { id, state, ..Store::default() });
             }
             Command::Region { id, stores } => self.region(*id, stores),
             Command::Regions { count, stores } => {
@@ -136,13 +136,13 @@ impl goldenscript::Runner for Stand {
             Command::Operator { region, name, why, done, ending, steps } => {
                 let ending = ending.clone();
                 let list =
-                    if ending.is_some() { &mut picture.ended } else { &mut picture.operators };
+                    if ending.is_some() { &mut view.ended } else { &mut view.operators };
                 let (name, why, steps) = (name.clone(), why.clone(), steps.clone());
                 list.push(Operator { region: *region, name, why, steps, done: *done, ending });
             }
             Command::Balancer { name, summary, obstacle } => {
                 let (name, summary, obstacle) = (name.clone(), summary.clone(), obstacle.clone());
-                picture.balancers.push(Balancer { name, summary, obstacle });
+                view.balancers.push(Balancer { name, summary, obstacle });
             }
             Command::Clients { acknowledged, longest, rates } => {
                 let longest = Duration::from_millis(*longest);

@@ -43,7 +43,7 @@ impl Disk {
 
 /// A read-only view of the cluster at one moment.
 #[derive(Clone, Copy)]
-pub struct Picture<'a> {
+pub struct ClusterView<'a> {
     pub stores: &'a Stores,
     pub regions: &'a RegionTree,
     pub operators: &'a Operators,
@@ -72,7 +72,7 @@ pub struct Picture<'a> {
     pub now: Moment,
 }
 
-impl<'a> Picture<'a> {
+impl<'a> ClusterView<'a> {
     /// Whether this learner was added manually.
     pub fn is_kept(&self, record: &RegionRecord, learner: &Peer) -> bool {
         let kept = self.kept_learners.get(&record.id());

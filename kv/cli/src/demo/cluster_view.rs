@@ -14,7 +14,7 @@ const ENDED_SECONDS: u64 = 20;
 const ENDED_MAX: usize = 32;
 
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Picture {
+pub(super) struct ClusterView {
     /// Sorted by id.
     pub(super) stores: Vec<Store>,
     /// Sorted by key.
@@ -84,25 +84,25 @@ pub(super) struct Balancer {
     pub(super) obstacle: Option<String>,
 }
 
-impl Picture {
-    pub(super) async fn poll(http: &Http) -> Result<Picture> {
+impl ClusterView {
+    pub(super) async fn poll(http: &Http) -> Result<ClusterView> {
         let stores = http.get("/stores?state=0&state=1&state=2").await?;
         let regions = http.get("/regions").await?;
         let operators = http.get("/operators?object=true").await?;
         let since = (SystemClock.wall_ms() / 1_000).saturating_sub(ENDED_SECONDS);
         let ended = http.get(&format!("/operators/records?object=true&from={since}")).await?;
         let balancers = http.get("/schedulers/diagnostic").await?;
-        let mut picture = Picture {
+        let mut view = ClusterView {
             stores: list(&stores["stores"], store),
             regions: list(&regions["regions"], region),
             operators: list(&operators, operator),
             ended: list(&ended, operator),
             balancers: list(&balancers, balancer),
         };
-        picture.ended.reverse();
-        picture.ended.truncate(ENDED_MAX);
-        picture.mark_lost();
-        Ok(picture)
+        view.ended.reverse();
+        view.ended.truncate(ENDED_MAX);
+        view.mark_lost();
+        Ok(view)
     }
 
     /// Marks replicas on disconnected stores as lost, even if their leaders have not noticed yet.
@@ -142,7 +142,7 @@ impl Picture {
     }
 
     /// Returns the difference between the highest and lowest `count` among the stores that are up.
-    pub(super) fn unevenness(&self, count: impl Fn(&Picture, u64) -> usize) -> usize {
+    pub(super) fn unevenness(&self, count: impl Fn(&ClusterView, u64) -> usize) -> usize {
         let counts: Vec<usize> = self.up().map(|store| count(self, store.id)).collect();
         let most = counts.iter().max().copied().unwrap_or(0);
         most - counts.iter().min().copied().unwrap_or(0)

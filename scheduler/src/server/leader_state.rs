@@ -1,6 +1,6 @@
-//! A *tenure* is all that a scheduler holds in memory while it leads: the cluster and the timestamp oracle. It is built
-//! from one read of the rows, and is never reused. A single scheduler has one tenure for its whole life. In a group, a
-//! tenure belongs to one raft term, and ends as soon as a write or a confirmation in that term fails.
+//! A *leader state* is all that a scheduler holds in memory while it leads: the cluster and the timestamp oracle. It is built
+//! from one read of the rows, and is never reused. A single scheduler has one leader state for its whole life. In a group, a
+//! leader state belongs to one raft term, and ends as soon as a write or a confirmation in that term fails.
 //!
 //! A decision takes its *turn* (a semaphore with one permit), then:
 //!
@@ -11,7 +11,7 @@
 //! Steps 2 and 3 complete even if the client disconnects, so written changes are always installed before the next
 //! decision. Queries, heartbeats and timestamps take no turn, but an instruction in response to a heartbeat does.
 //!
-//! **Invariant.** A process opens its next tenure only after [`Tenure::close`], so no write of the old one can land
+//! **Invariant.** A process opens its next leader state only after [`LeaderState::close`], so no write of the old one can land
 //! after the new one has read the rows, even if both belong to the same term.
 
 use std::sync::atomic::AtomicU64;
@@ -40,14 +40,14 @@ use crate::{Error, Result};
 /// Region rows per raft entry. They fit even with the longest keys.
 const REGION_ROWS_MAX: usize = 256;
 
-/// Where a tenure's rows are kept.
+/// Where a leader state's rows are kept.
 pub(super) enum Home {
     Single(Storage),
     Group(Group, Term),
 }
 
 /// See the module docs.
-pub struct Tenure {
+pub struct LeaderState {
     pub id: ClusterId,
     pub(crate) config: SchedulerConfig,
     pub(crate) logger: Logger,
@@ -57,7 +57,7 @@ pub struct Tenure {
     pub(super) timestamps_allocated: AtomicU64,
     /// The permit to write the timestamp limit, so that limits are saved in ascending order.
     pub(super) limit_turn: Arc<Semaphore>,
-    /// Set when the tenure ends or the server stops; streams end then.
+    /// Set when the leader state ends or the server stops; streams end then.
     pub(super) stop: watch::Sender<bool>,
     is_over: watch::Sender<bool>,
     /// Signalled when there are instructions to push to a store.
@@ -75,21 +75,21 @@ pub struct Tenure {
     turn: Arc<Semaphore>,
 }
 
-impl Tenure {
-    /// Opens a tenure if this member leads its group.
+impl LeaderState {
+    /// Opens a leader state if this member leads its group.
     pub async fn open(
         group: &Group,
         config: &SchedulerConfig,
         clock: &Arc<MajorityClock>,
         logger: &Logger,
-    ) -> Result<Arc<Tenure>> {
+    ) -> Result<Arc<LeaderState>> {
         let (term, rows) = group.read_as_leader().await?;
         let (id, home) = (
             persist::cluster_id(&rows).expect("a group has a cluster"),
             Home::Group(group.clone(), term),
         );
-        let tenure = Tenure::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
-        Ok(Arc::new(Tenure { majority_clock: Some(clock.clone()), ..tenure }))
+        let leader_state = LeaderState::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
+        Ok(Arc::new(LeaderState { majority_clock: Some(clock.clone()), ..leader_state }))
     }
 
     /// Restores the state from `rows`.
@@ -100,11 +100,11 @@ impl Tenure {
         home: Home,
         clock: Arc<dyn Clock>,
         logger: Logger,
-    ) -> Tenure {
+    ) -> LeaderState {
         let now = Moment::now(&*clock);
         let oracle = Oracle::restore(persist::timestamp_limit(&rows), config.tso_window_ms, now);
         let cluster = Cluster::restore(id, &config, rows, now);
-        Tenure {
+        LeaderState {
             id,
             config,
             logger,
@@ -124,14 +124,14 @@ impl Tenure {
         }
     }
 
-    /// The group and this tenure's term in it; `None` for a single scheduler.
+    /// The group and this leader state's term in it; `None` for a single scheduler.
     pub fn group(&self) -> Option<(&Group, Term)> {
         let Home::Group(group, term) = &self.home else { return None };
-        planted!(TenureSurvives, return Some((group, group.led_term().unwrap_or(*term))));
+        planted!(LeaderStateSurvives, return Some((group, group.led_term().unwrap_or(*term))));
         Some((group, *term))
     }
 
-    /// Succeeds only if no later tenure had begun when it was called. Queries are linearizable after it.
+    /// Succeeds only if no later leader state had begun when it was called. Queries are linearizable after it.
     pub async fn confirm(&self) -> Result<()> {
         if let Some((group, term)) = self.group() {
             group.confirm(term).await.inspect_err(|_| self.end())?;
@@ -139,7 +139,7 @@ impl Tenure {
         if *self.is_over.borrow() { Err(Error::NotLeader) } else { Ok(()) }
     }
 
-    /// Whether the tenure has ended. Ends it if raft has moved on.
+    /// Whether the leader state has ended. Ends it if raft has moved on.
     pub fn is_over(&self) -> bool {
         if self.group().is_some_and(|(group, term)| group.led_term() != Some(term)) {
             self.end();
@@ -148,12 +148,12 @@ impl Tenure {
     }
 
     fn end(&self) {
-        planted!(TenureSurvives, return);
+        planted!(LeaderStateSurvives, return);
         self.is_over.send_replace(true);
         self.stop.send_replace(true);
     }
 
-    /// Waits for the writes in progress, and ends the tenure.
+    /// Waits for the writes in progress, and ends the leader state.
     pub async fn close(&self) {
         let _turns = (self.turn.acquire().await, self.limit_turn.acquire().await);
         self.end();
@@ -183,7 +183,7 @@ impl Tenure {
         self.decide_and_read(event, |_| ()).await.map(|(answer, ())| answer)
     }
 
-    /// Like [`Tenure::decide`], but also reads the resulting state before the next decision.
+    /// Like [`LeaderState::decide`], but also reads the resulting state before the next decision.
     pub(super) async fn decide_and_read<T, F, L>(
         self: &Arc<Self>,
         event: F,
@@ -195,7 +195,7 @@ impl Tenure {
         let mut turn = self.take(&self.turn).await?;
         let Decision { answer, changes } = event(&mut self.cluster(), self.now())?;
         if !changes.is_empty() {
-            turn = self.write(turn, changes, Durability::Synced, Tenure::install).await?;
+            turn = self.write(turn, changes, Durability::Synced, LeaderState::install).await?;
         }
         let looked = look(&self.cluster());
         drop(turn);
@@ -218,7 +218,7 @@ impl Tenure {
         Ok(())
     }
 
-    /// Does the periodic work until the tenure ends.
+    /// Does the periodic work until the leader state ends.
     pub(super) async fn run(self: &Arc<Self>) {
         let mut is_over = self.is_over.subscribe();
         tokio::select! {
@@ -275,14 +275,14 @@ impl Tenure {
         }
     }
 
-    /// Waits for a turn. Fails if the tenure has ended by then.
+    /// Waits for a turn. Fails if the leader state has ended by then.
     pub(super) async fn take(&self, turn: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit> {
         let turn = self.unless_over(Arc::clone(turn).acquire_owned()).await;
         let turn = turn.ok_or(Error::NotLeader)?.expect("never closed");
         if *self.is_over.borrow() { Err(Error::NotLeader) } else { Ok(turn) }
     }
 
-    /// Stops waiting when the tenure ends, so that a hung disk does not keep requests from the next leader.
+    /// Stops waiting when the leader state ends, so that a hung disk does not keep requests from the next leader.
     async fn unless_over<T>(&self, work: impl Future<Output = T>) -> Option<T> {
         let mut is_over = self.is_over.subscribe();
         tokio::select! {
@@ -302,13 +302,13 @@ impl Tenure {
         turn: OwnedSemaphorePermit,
         changes: Vec<Change>,
         durability: Durability,
-        then: impl FnOnce(&Tenure, Vec<Change>) + Send + 'static,
+        then: impl FnOnce(&LeaderState, Vec<Change>) + Send + 'static,
     ) -> Result<OwnedSemaphorePermit> {
-        let ((sender, receiver), tenure) = (oneshot::channel(), Arc::clone(self));
+        let ((sender, receiver), leader_state) = (oneshot::channel(), Arc::clone(self));
         let done = move |written: Result<Vec<Change>>| {
-            // After a failed write, memory may differ from the rows. End the tenure before the next turn begins.
+            // After a failed write, memory may differ from the rows. End the leader state before the next turn begins.
             let result =
-                written.map(|changes| then(&tenure, changes)).inspect_err(|_| tenure.end());
+                written.map(|changes| then(&leader_state, changes)).inspect_err(|_| leader_state.end());
             let _ = sender.send(result.map(|()| turn));
         };
         if let Some((group, term)) = self.group() {
