@@ -35,7 +35,7 @@
 //! [`steps`] turns the plans of [`crate::checkers`] and [`crate::balance`] into instructions for leaders; [`explain`]
 //! gives the reasons.
 
-use crate::members::Roster;
+use crate::members::MemberList;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -167,7 +167,7 @@ pub struct Cluster {
     keyspaces: Keyspaces,
     etcd_keys: EtcdKeys,
     /// Empty for a scheduler that has always been the only one.
-    roster: Roster,
+    member_list: MemberList,
     /// Stores that have lately given up corrupted replicas. Not persisted.
     corruptions: BTreeMap<StoreId, corruption::Corruption>,
 }
@@ -216,7 +216,7 @@ impl Cluster {
             range_deletions: BTreeMap::new(),
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
-            roster: Roster::default(),
+            member_list: MemberList::default(),
             corruptions: BTreeMap::new(),
         };
         cluster.install(rows, now);
@@ -283,7 +283,7 @@ impl Cluster {
                 Change::EtcdKey(pair) => self.etcd_keys.install(pair),
                 Change::EtcdKeyGone(key) => self.etcd_keys.remove(&key),
                 Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
-                Change::Roster(roster) => self.roster = roster,
+                Change::MemberList(member_list) => self.member_list = member_list,
                 Change::LastLeader(id, store) => self.regions.set_last_leader(id, store),
                 Change::SilentSince(id, since_ms) => self.stores.set_silent_since(id, since_ms),
                 Change::Temporary(temporary) => self.install_temporary(temporary, now),

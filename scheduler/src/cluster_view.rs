@@ -86,11 +86,11 @@ impl<'a> ClusterView<'a> {
 
     /// How a region fits its placement rules, unless it is plain.
     pub fn fit(&self, record: &RegionRecord) -> Option<Fit<'a>> {
-        (!self.is_plain(record)).then(|| self.seat(record))
+        (!self.is_plain(record)).then(|| self.identity(record))
     }
 
     /// Matches the replicas that may stay to the rules at the region's start key.
-    pub fn seat(&self, record: &RegionRecord) -> Fit<'a> {
+    pub fn identity(&self, record: &RegionRecord) -> Fit<'a> {
         let staying = record.region.peers.iter().filter(|peer| !self.must_leave(record, peer));
         let replicas = staying.filter_map(|peer| {
             Some(Replica { store: self.stores.get(peer.store())?, votes: !peer.is_learner() })

@@ -196,7 +196,7 @@ fn keeps_rules(fit: &Fit<'_>, store: &StoreRecord, leaves: Option<StoreId>) -> R
         return Err(Reason::Labels);
     }
     let Some(after) = leaves.map(|from| fit.moved(from, store)) else { return Ok(()) };
-    if after.seated() < fit.seated() {
+    if after.assigned() < fit.assigned() {
         return Err(Reason::Labels);
     }
     after.new_breach(fit, store).map_or(Ok(()), |place| Err(Reason::Isolation(place)))

@@ -48,7 +48,7 @@
 //! harmless: the next heartbeat has a newer epoch and replaces the old row.
 
 use crate::cluster::failover::Temporary;
-use crate::members::Roster;
+use crate::members::MemberList;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_raftstore::{format, keys};
 use std::sync::Arc;
@@ -130,7 +130,7 @@ pub enum Change {
     /// The latest etcd revision.
     EtcdRevision(i64),
     /// These are the members of the group.
-    Roster(Roster),
+    MemberList(MemberList),
     /// This store led the region last, if any is known.
     LastLeader(RegionId, Option<StoreId>),
     /// A store has been silent since this Unix millisecond, or is no longer.
@@ -161,7 +161,7 @@ impl Layout {
         }
     }
 
-    /// Rows begin with a lowercase letter. Lower keys hold a member's seat and raft state.
+    /// Rows begin with a lowercase letter. Lower keys hold a member's identity and raft state.
     fn range(self) -> KeyRange {
         KeyRange { start: self.key(b"a"), end: self.key(b"\xff") }
     }
@@ -180,11 +180,11 @@ impl Layout {
     }
 
     /// Reads only the members.
-    pub fn roster(self, engine: &dyn Engine) -> Result<Roster> {
+    pub fn member_list(self, engine: &dyn Engine) -> Result<MemberList> {
         let value = engine.get(self.family(), &self.key(b"cg"))?;
         Ok(match value.map(|value| decode(b"cg", &value)).transpose()? {
-            Some(Change::Roster(roster)) => roster,
-            _ => Roster::default(),
+            Some(Change::MemberList(member_list)) => member_list,
+            _ => MemberList::default(),
         })
     }
 
@@ -275,7 +275,7 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::EtcdKey(pair) => (etcd_row(&pair.key), Some(pair.encode_to_vec())),
         Change::EtcdKeyGone(key) => (etcd_row(key), None),
         Change::EtcdRevision(revision) => (b"ce".to_vec(), number(revision.cast_unsigned())),
-        Change::Roster(roster) => (b"cg".to_vec(), Some(json(roster))),
+        Change::MemberList(member_list) => (b"cg".to_vec(), Some(json(member_list))),
         Change::LastLeader(id, store) => {
             (row(b'u', id.get()), store.map(StoreId::get).and_then(number))
         }
@@ -326,7 +326,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         [b'e', key @ ..] => {
             message(value).filter(|pair: &KeyValue| pair.key == key).map(Change::EtcdKey)
         }
-        b"cg" => serde_json::from_slice(value).ok().map(Change::Roster),
+        b"cg" => serde_json::from_slice(value).ok().map(Change::MemberList),
         b"y" => serde_json::from_slice(value).ok().map(Change::Temporary),
         [b'u', id @ ..] => number(id)
             .zip(number(value))

@@ -308,7 +308,7 @@ const MEMBER: Kind = Kind {
         "failover",
         "same leader again",
         "last leader known",
-        "transfer by the roster",
+        "transfer by the member list",
         "operator: remove the leader",
         "fault: wipe",
         "fault: pause",

@@ -109,7 +109,7 @@ pub(super) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, addres
         Ok(Ok((_, answer))) => return answer == Some(Answer::Stopping),
         _ => return false,
     };
-    // Every store of the cluster accepts the greeting. Only this one accepts the message, and says so after a pause.
+    // Every store of the cluster accepts the handshake. Only this one accepts the message, and says so after a pause.
     sleep(ANSWER_INTERVAL).await;
     let to_peer = Some(metapb::Peer { store_id: id, ..metapb::Peer::default() });
     let msgs = vec![RaftMessage { to_peer, ..RaftMessage::default() }];

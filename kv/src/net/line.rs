@@ -66,7 +66,7 @@ impl Answer {
     }
 }
 
-/// Connects to `address` and greets it. Returns the line, and the answer if the other end has understood.
+/// Connects to `address` and sends the handshake. Returns the line, and the answer if the other end has understood.
 pub(crate) async fn open(
     dialer: &Dialer,
     address: &str,

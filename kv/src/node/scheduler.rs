@@ -12,7 +12,7 @@ use skerry_raftstore::engine::directory::{DataDirectory, Identity};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::members::seat;
+use skerry_scheduler::members::identity;
 use skerry_scheduler::server::Scheduler;
 use slog::Logger;
 use tokio::io::{DuplexStream, duplex};
@@ -83,7 +83,7 @@ impl Opened {
         logger: Logger,
     ) -> Result<Opened> {
         let (directory, engine) = super::member::open_data(directory)?;
-        if seat::read(&*engine)?.is_some() {
+        if identity::read(&*engine)?.is_some() {
             let path = directory.path().display();
             return Err(Error::Startup(format!(
                 "{path} belongs to one of several schedulers; run them, and use Db::connect"

@@ -72,8 +72,8 @@ async fn set_priority(
     body: Bytes,
 ) -> Answer<String> {
     let Priority { leader_priority } = parsed(&body)?;
-    let edited = api.leader_state.edit_roster(|roster, _| {
-        roster.member(roster.named(&name)?)?.priority = leader_priority;
+    let edited = api.leader_state.edit_member_list(|member_list, _| {
+        member_list.member(member_list.named(&name)?)?.priority = leader_priority;
         Ok(())
     });
     edited.await?;
@@ -81,12 +81,12 @@ async fn set_priority(
 }
 
 async fn remove_by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
-    api.leader_state.edit_roster(|roster, report| roster.remove(roster.named(&name)?, report)).await?;
+    api.leader_state.edit_member_list(|member_list, report| member_list.remove(member_list.named(&name)?, report)).await?;
     Ok(Json(format!("{name} is removed")))
 }
 
 async fn remove_by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
     let id = id.parse().map_err(|_| refused(format!("{id:?} is not a member id")))?;
-    api.leader_state.edit_roster(|roster, report| roster.remove(id, report)).await?;
+    api.leader_state.edit_member_list(|member_list, report| member_list.remove(id, report)).await?;
     Ok(Json(format!("member {id} is removed")))
 }

@@ -239,7 +239,7 @@ pub fn is_whole(view: &ClusterView<'_>, record: &RegionRecord, leaves: Option<St
     let is_led = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
     let is_complete = view.fit(record).map_or(peers.len() == view.replicas_max, |fit| {
         let is_split = view.rules.boundaries(record.region.bounds()).next().is_none();
-        is_split && fit.lacking().next().is_none() && fit.seated() == peers.len()
+        is_split && fit.lacking().next().is_none() && fit.assigned() == peers.len()
     });
     is_led && is_complete && peers.iter().all(is_well)
 }

@@ -2,14 +2,14 @@
 //! emptied, serve no rule. The first possible action wins:
 //!
 //! 1. *Split* a region that spans different rules. Nothing else is done until then.
-//! 2. *Fill* a free seat, voters first, with an existing learner or on the best store. If that makes a voter redundant,
+//! 2. *Fill* a free slot, voters first, with an existing learner or on the best store. If that makes a voter redundant,
 //!    the new one replaces it.
-//! 3. *Change a role*, if the only stores for a seat have replicas of the other kind.
+//! 3. *Change a role*, if the only stores for a slot have replicas of the other kind.
 //! 4. *Transfer leadership* to the replica with the best claim.
 //! 5. *Remove* a replica that no rule needs.
 //! 6. *Spread* the replicas of a rule by its location labels. Only the patrol checks this.
 //!
-//! **Invariant.** A voter is removed without replacement only when all voter seats are filled, and a healthy voter only
+//! **Invariant.** A voter is removed without replacement only when all voter slots are filled, and a healthy voter only
 //! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
 
 use skerry_proto::metapb::Peer;
@@ -56,10 +56,10 @@ struct Case<'a> {
 impl<'a> Case<'a> {
     fn fill(&self) -> Verdict {
         let lacking = |votes| self.fit.lacking().find(|rule| rule.votes() == votes);
-        first_to_do([true, false].into_iter().filter_map(lacking).map(|it| self.fill_seat(it)))
+        first_to_do([true, false].into_iter().filter_map(lacking).map(|it| self.fill_slot(it)))
     }
 
-    fn fill_seat(&self, rule: &Rule) -> Verdict {
+    fn fill_slot(&self, rule: &Rule) -> Verdict {
         let new = match self.recruit(&self.fit, rule.votes()) {
             Ok(new) => new,
             Err(refusals) => {
@@ -79,7 +79,7 @@ impl<'a> Case<'a> {
         Verdict::Do(self.plan(name, goal.without(old.store())))
     }
 
-    /// The best voter or learner for a free seat of `fit`, or why no store will do.
+    /// The best voter or learner for a free slot of `fit`, or why no store will do.
     fn recruit(&self, fit: &Fit<'a>, votes: bool) -> Result<Replica<'a>, Vec<Refusal>> {
         let (open, mut refusals, mut able) = (fit.open(), Vec::new(), Vec::new());
         for store in self.view.stores.iter().filter(|store| !store.is_tombstone()) {
@@ -98,7 +98,7 @@ impl<'a> Case<'a> {
         }
     }
 
-    /// Returns the fit with `new` added, if it fills a seat of the `open` rules and its store is eligible.
+    /// Returns the fit with `new` added, if it fills a slot of the `open` rules and its store is eligible.
     fn try_replica(
         &self,
         fit: &Fit<'a>,
@@ -117,9 +117,9 @@ impl<'a> Case<'a> {
             replica_target(self.view, self.record, new.store, None)?;
         }
         let after = fit.with(new);
-        // Filling a voter seat is worth vacating a learner seat.
+        // Filling a voter slot is worth vacating a learner slot.
         let gains =
-            after.seated() > fit.seated() || after.seated_voters() > self.fit.seated_voters();
+            after.assigned() > fit.assigned() || after.assigned_voters() > self.fit.assigned_voters();
         match after.new_breach(fit, new.store) {
             _ if !gains => Err(Reason::HasReplica),
             Some(place) => Err(Reason::Isolation(place)),
@@ -135,7 +135,7 @@ impl<'a> Case<'a> {
         goal.map_or(Verdict::Well, |goal| Verdict::Do(self.plan("change-role-by-rule", goal)))
     }
 
-    /// The goal in which a replica switches role, and another replica takes over its seat if it had one.
+    /// The goal in which a replica switches role, and another replica takes over its slot if it had one.
     fn with_role(&self, changed: Replica<'a>) -> Option<Goal> {
         let (store, after) = (changed.store.id(), self.fit.with(changed));
         let peer = self.record.region.peer_on_store(store)?;
@@ -144,7 +144,7 @@ impl<'a> Case<'a> {
             return None;
         }
         let goal = Goal::unchanged(self.record).without(store);
-        if after.seated() > self.fit.seated() {
+        if after.assigned() > self.fit.assigned() {
             // There is no standalone demotion step: remove the voter now, and add a learner later.
             return (!changed.votes && self.may_go(peer)).then_some(goal);
         }
@@ -177,7 +177,7 @@ impl<'a> Case<'a> {
     }
 
     fn remove(&self) -> Verdict {
-        if self.record.region.peers.len() == self.fit.seated() {
+        if self.record.region.peers.len() == self.fit.assigned() {
             return Verdict::Well;
         }
         let Some(peer) = self.spare(&self.fit, |peer| self.may_go(peer)) else {
@@ -207,7 +207,7 @@ impl<'a> Case<'a> {
             let (rest, stays) = (fit.without(peer.store()), !view.must_leave(record, peer));
             let worth = (stays, record.is_well(peer), rest.closeness(), peer.store() == *leader);
             let score = view.region_score(peer.store(), 0);
-            (rest.seated() == fit.seated()).then_some((worth, score, peer))
+            (rest.assigned() == fit.assigned()).then_some((worth, score, peer))
         });
         ranked.min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1))).map(|(_, _, peer)| peer)
     }

@@ -31,7 +31,7 @@ impl Cluster {
         self.settings()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?;
         let mut lines = vec![describe(record)];
-        lines.extend(self.view(now).fit(record).iter().flat_map(seats));
+        lines.extend(self.view(now).fit(record).iter().flat_map(slots));
         if self.schedule.current().halt_scheduling {
             lines.push("scheduling is halted".to_string());
         }
@@ -191,7 +191,7 @@ impl Cluster {
 }
 
 /// Each placement rule with the stores that serve it.
-fn seats(fit: &Fit<'_>) -> Vec<String> {
+fn slots(fit: &Fit<'_>) -> Vec<String> {
     let lines = fit.served().map(|(rule, stores)| {
         let role = format!("{:?}", rule.role).to_lowercase();
         let names: String = stores.iter().map(|store| format!(", {}", store.id())).collect();

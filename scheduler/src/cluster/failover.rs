@@ -15,7 +15,7 @@ use skerry_proto::types::RegionId;
 
 use super::{Cluster, Decision};
 use crate::balance::Name;
-use crate::members::Roster;
+use crate::members::MemberList;
 use crate::moment::Moment;
 use crate::persist::Change;
 
@@ -27,12 +27,12 @@ pub struct Temporary {
 }
 
 impl Cluster {
-    pub fn roster(&self) -> &Roster {
-        &self.roster
+    pub fn member_list(&self) -> &MemberList {
+        &self.member_list
     }
 
     pub(super) fn is_group(&self) -> bool {
-        !self.roster.members.is_empty()
+        !self.member_list.members.is_empty()
     }
 
     pub(super) fn last_leader(&self, id: RegionId) -> Option<Change> {

@@ -39,7 +39,7 @@ impl Cluster {
 
     /// Which replica of a region serves which rule.
     pub fn fit(&self, record: &RegionRecord, now: Moment) -> Fit<'_> {
-        self.view(now).seat(record)
+        self.view(now).identity(record)
     }
 
     /// Whether a region has exactly the required replicas, all healthy.

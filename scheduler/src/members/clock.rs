@@ -2,7 +2,7 @@
 //! ahead must not count for a moment.
 //!
 //! 1. Every node ignores steps of its wall clock ([`ClusterClock`]). That leaves clocks that were wrong from the start.
-//! 2. Members report their clocks in greetings, and stores in heartbeats. Each *machine* has one vote.
+//! 2. Members report their clocks in hello messages, and stores in heartbeats. Each *machine* has one vote.
 //! 3. A scheduler that has just started issues no timestamp until its time is *settled*: two machines agree, or no
 //!    further vote is to be expected. Without agreement it takes the earliest clock that is not behind the timestamps
 //!    issued so far. If clocks are far apart then, the time is *disputed*: good for timestamps, but not for expiry.
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
-use skerry_proto::memberpb::Greeting;
+use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::nodepb::NodeReport;
 use skerry_raftstore::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use skerry_security::Dialer;
@@ -92,11 +92,11 @@ impl MajorityClock {
         Some(NodeReport { wall_ms, steady_ms, ..report.clone() })
     }
 
-    pub fn on_greeting(&self, greeting: &Greeting) {
-        let &Greeting { process, wall_ms, .. } = greeting;
+    pub fn on_hello(&self, hello: &HelloMessage) {
+        let &HelloMessage { process, wall_ms, .. } = hello;
         let of_older_release =
             || NodeReport { process, wall_ms, steady_ms: wall_ms, ..Default::default() };
-        self.on_report(&greeting.address, greeting.node.clone().unwrap_or_else(of_older_release));
+        self.on_report(&hello.address, hello.node.clone().unwrap_or_else(of_older_release));
     }
 
     /// Steps 2 and 4.

@@ -1,15 +1,15 @@
 //! Decides what a scheduler without data does. All machines start with the same command line, also after losing their
 //! disk, so no flag can say "found a cluster".
 //!
-//! The process greets every address that it knows. If one of them has a cluster, it joins. Only if *all* of them answer
+//! The process probes every address that it knows. If one of them has a cluster, it joins. Only if *all* of them answer
 //! that they have none does the lowest address found one.
 //!
-//! **Invariant.** Two processes whose lists overlap do not both found a cluster. Greetings carry the lists in both
+//! **Invariant.** Two processes whose lists overlap do not both found a cluster. Hello messages carry the lists in both
 //! directions, so at least one of the two learns of the other and must ask it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skerry_proto::memberpb::Greeting;
+use skerry_proto::memberpb::HelloMessage;
 use skerry_raftstore::time::CLOCK_TOLERANCE_MS;
 
 use crate::planted::planted;
@@ -19,7 +19,7 @@ pub enum Verdict {
     Found,
     /// Join through the leader at this address.
     Join(String),
-    /// Greet all addresses again. The text says why.
+    /// Probe all addresses again. The text says why.
     Wait(String),
 }
 
@@ -27,7 +27,7 @@ pub enum Verdict {
 #[derive(Debug, Default)]
 pub struct Known {
     listed: BTreeSet<String>,
-    /// The latest list of each process that this one has exchanged greetings with.
+    /// The latest list of each process that this one has exchanged hello messages with.
     lists: BTreeMap<String, Vec<String>>,
 }
 
@@ -36,7 +36,7 @@ impl Known {
         Known { listed: listed.into_iter().collect(), lists: BTreeMap::new() }
     }
 
-    /// The addresses to send in a greeting. Hearsay is not passed on, or a typo would outlive its correction.
+    /// The addresses to send in a hello message. Hearsay is not passed on, or a typo would outlive its correction.
     pub fn first_hand(&self) -> Vec<String> {
         BTreeSet::from_iter(self.listed.iter().chain(self.lists.keys()))
             .into_iter()
@@ -49,13 +49,13 @@ impl Known {
     }
 
     /// Learns the addresses in a request or a response.
-    pub fn learn(&mut self, greeting: &Greeting) {
-        self.lists.insert(greeting.address.clone(), greeting.known.clone());
+    pub fn learn(&mut self, hello: &HelloMessage) {
+        self.lists.insert(hello.address.clone(), hello.known.clone());
     }
 
-    /// Judges one round of greetings, keyed by the address that was dialled. The caller must answer no greeting between
+    /// Judges one round of discovery, keyed by the address that was dialled. The caller must answer no hello message between
     /// [`Verdict::Found`] and founding.
-    pub fn verdict(&mut self, own: &Greeting, answers: &BTreeMap<String, Greeting>) -> Verdict {
+    pub fn verdict(&mut self, own: &HelloMessage, answers: &BTreeMap<String, HelloMessage>) -> Verdict {
         let own_address = &own.address[..];
         if answers
             .values()
@@ -67,7 +67,7 @@ impl Known {
         if let Some((leader, _)) = answers.iter().find(|(_, answer)| answer.leads) {
             return Verdict::Join(leader.clone());
         }
-        if let Some(member) = answers.values().find(|answer| answer.seat.is_some()) {
+        if let Some(member) = answers.values().find(|answer| answer.identity.is_some()) {
             return Verdict::Wait(format!("the group of {} has no leader", member.address));
         }
         let silent = self

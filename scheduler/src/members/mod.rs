@@ -9,9 +9,9 @@
 //! | file | purpose |
 //! | --- | --- |
 //! | [`group`] | writes and reads the rows through a raftstore of the member's own |
-//! | [`roster`] | the list of members, and the raft changes that follow from it |
+//! | [`member_list`] | the list of members, and the raft changes that follow from it |
 //! | [`founding`] | whether a process without data founds a cluster or joins one |
-//! | [`seat`] | a member's identity on disk; from a single scheduler to a group, and back |
+//! | [`identity`] | a member's identity on disk; from a single scheduler to a group, and back |
 //! | [`clock`] | the median of the members' clocks |
 //!
 //! Nothing here needs a runtime, so the simulator runs all of it, together with [`crate::server::LeaderState`].
@@ -25,10 +25,10 @@
 pub mod clock;
 pub mod founding;
 pub mod group;
-pub mod roster;
-pub mod seat;
+pub mod member_list;
+pub mod identity;
 #[cfg(test)]
 mod tests;
 
 pub use self::group::Group;
-pub use self::roster::Roster;
+pub use self::member_list::MemberList;

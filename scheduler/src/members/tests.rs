@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_proto::memberpb::Greeting;
+use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::metapb::{self, Peer, PeerRole, Region};
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::raft_cmdpb::admin_request::Command;
@@ -14,7 +14,7 @@ use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::time::{Clock, ManualClock};
 
-use super::Roster;
+use super::MemberList;
 use super::clock::MajorityClock;
 use super::founding::{Known, Verdict};
 use crate::cluster::Cluster;
@@ -22,27 +22,27 @@ use crate::config::SchedulerConfig;
 use crate::moment::Moment;
 use crate::persist::{Change, Storage};
 
-fn greeting(address: &str, process: u64) -> Greeting {
-    Greeting {
+fn hello(address: &str, process: u64) -> HelloMessage {
+    HelloMessage {
         address: address.to_string(),
         name: "scheduler-1".to_string(),
         process,
-        ..Greeting::default()
+        ..HelloMessage::default()
     }
 }
 
 /// One letter per member, from 1 on: `V` is a voter and `L` a learner, in lowercase if it lags. Member 1 leads.
-fn group(letters: &str) -> (Roster, RegionReport) {
-    let (mut roster, mut peers, mut pending) = (Roster::default(), Vec::new(), Vec::new());
+fn group(letters: &str) -> (MemberList, RegionReport) {
+    let (mut member_list, mut peers, mut pending) = (MemberList::default(), Vec::new(), Vec::new());
     for (letter, number) in letters.chars().zip(1..) {
-        let id = roster.admit(&greeting(&format!("host{number}"), number));
+        let id = member_list.admit(&hello(&format!("host{number}"), number));
         let role = if "Ll".contains(letter) { PeerRole::Learner } else { PeerRole::Voter };
         peers.push(Peer { id, store_id: id, role: role.into() });
         pending.extend(letter.is_lowercase().then_some(PeerId::new(id)));
     }
     let (leader, region) = (peers[0], Region { peers, ..Region::default() });
     let (down, size, written, read, interval) = Default::default();
-    (roster, RegionReport { region, leader, term: 6, pending, down, size, written, read, interval })
+    (member_list, RegionReport { region, leader, term: 6, pending, down, size, written, read, interval })
 }
 
 fn shown(step: Option<Command>) -> String {
@@ -71,17 +71,17 @@ fn a_group_grows_to_an_odd_number_of_at_most_five_voters() {
         ("VVVVVLL", ""),
     ];
     for (letters, expected) in cases {
-        let (roster, report) = group(letters);
-        assert_eq!(shown(roster.next_step(&report)), expected, "{letters}");
+        let (member_list, report) = group(letters);
+        assert_eq!(shown(member_list.next_step(&report)), expected, "{letters}");
     }
 }
 
 #[test]
 fn a_wiped_member_keeps_its_name_but_not_its_id() {
-    let (mut roster, report) = group("VVv");
-    assert_eq!([(); 2].map(|()| roster.admit(&greeting("host3", 99))), [4, 4]);
-    assert_eq!(roster.named("scheduler-3").unwrap(), 4);
-    assert_eq!(shown(roster.next_step(&report)), "RemoveNode 3;");
+    let (mut member_list, report) = group("VVv");
+    assert_eq!([(); 2].map(|()| member_list.admit(&hello("host3", 99))), [4, 4]);
+    assert_eq!(member_list.named("scheduler-3").unwrap(), 4);
+    assert_eq!(shown(member_list.next_step(&report)), "RemoveNode 3;");
 }
 
 #[test]
@@ -89,23 +89,23 @@ fn a_removal_must_leave_a_healthy_majority_and_a_removed_leader_hands_over() {
     for (letters, id, is_allowed) in
         [("VVv", 2, false), ("VVv", 3, true), ("VL", 1, false), ("VL", 2, true)]
     {
-        let (mut roster, report) = group(letters);
-        assert_eq!(roster.remove(id, &report).is_ok(), is_allowed, "{id} of {letters}");
+        let (mut member_list, report) = group(letters);
+        assert_eq!(member_list.remove(id, &report).is_ok(), is_allowed, "{id} of {letters}");
     }
-    let (mut roster, report) = group("VVV");
-    roster.member(3).unwrap().priority = 1;
-    roster.remove(1, &report).unwrap();
-    assert_eq!(shown(roster.next_step(&report)), "to 3;");
+    let (mut member_list, report) = group("VVV");
+    member_list.member(3).unwrap().priority = 1;
+    member_list.remove(1, &report).unwrap();
+    assert_eq!(shown(member_list.next_step(&report)), "to 3;");
 }
 
 #[test]
 fn only_the_lowest_address_founds_and_only_once_all_have_answered() {
     let founds = |own: &str, known_to_c: &[&str]| {
         let known = known_to_c.iter().map(ToString::to_string).collect();
-        let answer = Greeting { known, ..greeting("c", 1) };
+        let answer = HelloMessage { known, ..hello("c", 1) };
         let answers =
             BTreeMap::from(["alias", "c"].map(|dialled| (dialled.to_string(), answer.clone())));
-        Known::default().verdict(&greeting(own, 2), &answers) == Verdict::Found
+        Known::default().verdict(&hello(own, 2), &answers) == Verdict::Found
     };
     assert_eq!([founds("b", &["b"]), founds("d", &[]), founds("b", &["e"])], [true, false, false]);
 }
@@ -113,16 +113,16 @@ fn only_the_lowest_address_founds_and_only_once_all_have_answered() {
 #[test]
 fn a_typo_is_forgotten_once_it_is_corrected_and_a_shared_address_founds_nothing() {
     let mut known = Known::new(["b".to_string()]);
-    known.learn(&Greeting { known: vec!["typo".to_string()], ..greeting("b", 1) });
+    known.learn(&HelloMessage { known: vec!["typo".to_string()], ..hello("b", 1) });
     assert_eq!(known.first_hand(), ["b"]);
-    let corrected = BTreeMap::from([("b".to_string(), greeting("b", 2))]);
-    assert_eq!(known.verdict(&greeting("a", 3), &corrected), Verdict::Found);
-    assert_ne!(known.verdict(&greeting("b", 3), &corrected), Verdict::Found);
+    let corrected = BTreeMap::from([("b".to_string(), hello("b", 2))]);
+    assert_eq!(known.verdict(&hello("a", 3), &corrected), Verdict::Found);
+    assert_ne!(known.verdict(&hello("b", 3), &corrected), Verdict::Found);
 }
 
 #[test]
 fn a_clock_that_is_ahead_of_most_others_founds_nothing() {
-    let at = |address: &str, wall_ms| Greeting { wall_ms, ..greeting(address, 1) };
+    let at = |address: &str, wall_ms| HelloMessage { wall_ms, ..hello(address, 1) };
     let answers = BTreeMap::from([("b".into(), at("b", 0)), ("c".into(), at("c", 60_000))]);
     assert_eq!(Known::default().verdict(&at("a", 61_000), &answers), Verdict::Found);
     assert_ne!(Known::default().verdict(&at("a", 63_000), &answers), Verdict::Found);
@@ -147,7 +147,7 @@ fn one_wrong_clock_is_outvoted() {
         let machine = ManualClock::at(own);
         let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
         for &(address, wall_ms) in others {
-            clock.on_greeting(&Greeting { wall_ms, ..greeting(address, 2) });
+            clock.on_hello(&HelloMessage { wall_ms, ..hello(address, 2) });
         }
         let found = [0, 5_000].map(|passed| {
             machine.advance_ms(passed);
@@ -163,7 +163,7 @@ fn a_tie_is_disputed_until_a_third_clock_breaks_it() {
     let machine = ManualClock::at(9_000_000);
     let clock = MajorityClock::new(Arc::new(machine.clone()), "a:1", 1);
     let found = [("b:1", 1_000_000), ("c:1", 9_000_000)].map(|(address, wall_ms)| {
-        clock.on_greeting(&Greeting { wall_ms, ..greeting(address, 2) });
+        clock.on_hello(&HelloMessage { wall_ms, ..hello(address, 2) });
         clock.settle(&["b:1"], 0);
         (clock.wall_ms(), clock.is_disputed(), clock.has_jumped_within(Duration::from_secs(1)))
     });
@@ -190,7 +190,7 @@ fn the_silence_of_a_store_adds_up_over_failovers() {
         metapb::Cluster { id: 7, max_peer_count: 3 },
         metapb::Store { id: 1, ..Default::default() },
     );
-    save(&[Change::Cluster(settings), Change::Store(store), Change::Roster(group("VVV").0)]);
+    save(&[Change::Cluster(settings), Change::Store(store), Change::MemberList(group("VVV").0)]);
     let mut cluster = take_over();
     for _ in 0..30 {
         clock.advance_ms(1_000);

@@ -1,7 +1,7 @@
 //! Which replica of a region serves which rule.
 //!
-//! A rule has as many *seats* as its count says. A replica can take one if its store has the labels, and if it votes
-//! exactly when the rule wants that. As many seats as possible are taken: a maximum bipartite matching, found by
+//! A rule has as many *slots* as its count says. A replica can take one if its store has the labels, and if it votes
+//! exactly when the rule wants that. As many slots as possible are taken: a maximum bipartite matching, found by
 //! augmenting paths. Checkers and filters judge a change by comparing the fits before and after it.
 //!
 //! **Invariant.** A fit depends on the rules and on the set of replicas alone, not on the leader or on any history. So
@@ -25,7 +25,7 @@ pub struct Replica<'a> {
 }
 
 impl Replica<'_> {
-    /// Whether it can take a seat of this rule.
+    /// Whether it can take a slot of this rule.
     pub fn suits(&self, rule: &Rule) -> bool {
         self.votes == rule.votes() && rule.admits(self.store)
     }
@@ -49,15 +49,15 @@ pub struct Fit<'a> {
     /// By store id.
     replicas: Vec<Replica<'a>>,
     /// For each replica, the position of the rule that it serves.
-    seats: Vec<Option<usize>>,
+    slots: Vec<Option<usize>>,
 }
 
 impl<'a> Fit<'a> {
-    /// Seats the replicas.
+    /// Assigns the replicas.
     pub fn new(rules: Vec<&'a Rule>, mut replicas: Vec<Replica<'a>>) -> Fit<'a> {
         replicas.sort_by_key(|replica| replica.store.id());
-        let mut fit = Fit { seats: vec![None; replicas.len()], rules, replicas };
-        fit.seat_others(None);
+        let mut fit = Fit { slots: vec![None; replicas.len()], rules, replicas };
+        fit.assign_others(None);
         fit
     }
 
@@ -77,7 +77,7 @@ impl<'a> Fit<'a> {
         Fit::new(self.rules.clone(), self.others(from).chain([replica]).collect())
     }
 
-    /// All replicas, seated or not.
+    /// All replicas, assigned or not.
     pub fn replicas(&self) -> &[Replica<'a>] {
         &self.replicas
     }
@@ -89,33 +89,33 @@ impl<'a> Fit<'a> {
 
     /// Each rule with the stores that serve it.
     pub fn served(&self) -> impl Iterator<Item = (&'a Rule, Vec<&'a StoreRecord>)> {
-        let stores = |rule| self.seated_at(rule).map(|it| self.replicas[it].store).collect();
+        let stores = |rule| self.assigned_to(rule).map(|it| self.replicas[it].store).collect();
         self.rules.iter().enumerate().map(move |(position, rule)| (*rule, stores(position)))
     }
 
-    /// How many seats are taken.
-    pub fn seated(&self) -> usize {
-        self.seats.iter().flatten().count()
+    /// How many slots are taken.
+    pub fn assigned(&self) -> usize {
+        self.slots.iter().flatten().count()
     }
 
-    /// How many seats are taken by voters.
-    pub fn seated_voters(&self) -> usize {
-        self.seats.iter().flatten().filter(|rule| self.rules[**rule].votes()).count()
+    /// How many slots are taken by voters.
+    pub fn assigned_voters(&self) -> usize {
+        self.slots.iter().flatten().filter(|rule| self.rules[**rule].votes()).count()
     }
 
-    /// The rules that have a free seat.
+    /// The rules that have a free slot.
     pub fn lacking(&self) -> impl Iterator<Item = &'a Rule> {
         (0..self.rules.len()).filter(|rule| self.has_capacity(*rule)).map(|rule| self.rules[rule])
     }
 
-    /// The rules through which a new replica would fill a free seat: those with a free seat, and those with a replica
+    /// The rules through which a new replica would fill a free slot: those with a free slot, and those with a replica
     /// that could switch to such a rule.
     pub fn open(&self) -> Vec<&'a Rule> {
         let mut open: Vec<&Rule> = self.lacking().collect();
         let mut next = 0;
         while let Some(wanting) = open.get(next).copied() {
-            for (replica, seat) in self.replicas.iter().zip(&self.seats) {
-                let own = seat.map(|rule| self.rules[rule]);
+            for (replica, slot) in self.replicas.iter().zip(&self.slots) {
+                let own = slot.map(|rule| self.rules[rule]);
                 open.extend(own.filter(|own| replica.suits(wanting) && !open.contains(own)));
             }
             next += 1;
@@ -148,21 +148,21 @@ impl<'a> Fit<'a> {
         (self.breaches().len(), each.collect())
     }
 
-    /// Whether it is no worse than `other`, in seats and in closeness.
+    /// Whether it is no worse than `other`, in slots and in closeness.
     pub fn is_as_good_as(&self, other: &Fit<'_>) -> bool {
-        self.seated() >= other.seated() && self.closeness() <= other.closeness()
+        self.assigned() >= other.assigned() && self.closeness() <= other.closeness()
     }
 
-    /// The best role that the replica on a store can have without leaving another seat free.
+    /// The best role that the replica on a store can have without leaving another slot free.
     pub fn claim(&self, store: StoreId) -> Claim {
         let Some(replica) = self.replicas.iter().position(|it| it.store.id() == store) else {
             return Claim::None;
         };
         let can_take = |rule: &usize| {
-            let mut other = Fit { seats: vec![None; self.seats.len()], ..self.clone() };
-            other.seats[replica] = Some(*rule);
-            other.seat_others(Some(replica));
-            other.seated() == self.seated()
+            let mut other = Fit { slots: vec![None; self.slots.len()], ..self.clone() };
+            other.slots[replica] = Some(*rule);
+            other.assign_others(Some(replica));
+            other.assigned() == self.assigned()
         };
         let suited =
             (0..self.rules.len()).filter(|it| self.replicas[replica].suits(self.rules[*it]));
@@ -174,26 +174,26 @@ impl<'a> Fit<'a> {
         claims.max().unwrap_or(Claim::None)
     }
 
-    /// Seats all replicas but the one that is `fixed` in its seat.
-    fn seat_others(&mut self, fixed: Option<usize>) {
+    /// Assigns all replicas but the one that is `fixed` in its slot.
+    fn assign_others(&mut self, fixed: Option<usize>) {
         for replica in (0..self.replicas.len()).filter(|replica| Some(*replica) != fixed) {
-            self.seat(replica, fixed, &mut vec![false; self.rules.len()]);
+            self.slot(replica, fixed, &mut vec![false; self.rules.len()]);
         }
     }
 
-    /// Finds a seat for a replica, if necessary by moving another replica to a rule not yet `tried` (an augmenting
+    /// Finds a slot for a replica, if necessary by moving another replica to a rule not yet `tried` (an augmenting
     /// path).
-    fn seat(&mut self, replica: usize, fixed: Option<usize>, tried: &mut [bool]) -> bool {
+    fn slot(&mut self, replica: usize, fixed: Option<usize>, tried: &mut [bool]) -> bool {
         for rule in 0..self.rules.len() {
             if tried[rule] || !self.replicas[replica].suits(self.rules[rule]) {
                 continue;
             }
             tried[rule] = true;
-            let mut others = (0..self.seats.len()).filter(|other| Some(*other) != fixed);
+            let mut others = (0..self.slots.len()).filter(|other| Some(*other) != fixed);
             if self.has_capacity(rule)
-                || others.any(|it| self.seats[it] == Some(rule) && self.seat(it, fixed, tried))
+                || others.any(|it| self.slots[it] == Some(rule) && self.slot(it, fixed, tried))
             {
-                self.seats[replica] = Some(rule);
+                self.slots[replica] = Some(rule);
                 return true;
             }
         }
@@ -201,11 +201,11 @@ impl<'a> Fit<'a> {
     }
 
     fn has_capacity(&self, rule: usize) -> bool {
-        self.seated_at(rule).count() < self.rules[rule].count as usize
+        self.assigned_to(rule).count() < self.rules[rule].count as usize
     }
 
-    fn seated_at(&self, rule: usize) -> impl Iterator<Item = usize> {
-        (0..self.seats.len()).filter(move |replica| self.seats[*replica] == Some(rule))
+    fn assigned_to(&self, rule: usize) -> impl Iterator<Item = usize> {
+        (0..self.slots.len()).filter(move |replica| self.slots[*replica] == Some(rule))
     }
 
     fn others(&self, but: StoreId) -> impl Iterator<Item = Replica<'a>> {

@@ -1,9 +1,9 @@
-//! The leader's duties towards the members of its group: listing them, changing the roster, and handing over.
+//! The leader's duties towards the members of its group: listing them, changing the member list, and handing over.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use skerry_proto::memberpb::{Greeting, Seat};
+use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::pdpb::Member;
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::PeerId;
@@ -11,8 +11,8 @@ use skerry_raftstore::effects::RegionReport;
 
 use super::{COMPATIBLE_VERSION, LeaderState};
 use crate::cluster::Decision;
-use crate::members::roster::is_healthy;
-use crate::members::{Group, Roster};
+use crate::members::member_list::is_healthy;
+use crate::members::{Group, MemberList};
 use crate::persist::Change;
 use crate::{Error, Result};
 
@@ -48,7 +48,7 @@ impl LeaderState {
             let member = self.to_wire(1, &self.config.name, address, 0);
             return vec![Listed { member, leads: true, votes: true, is_healthy: true }];
         };
-        let members = self.cluster().roster().members.clone().into_iter();
+        let members = self.cluster().member_list().members.clone().into_iter();
         let listed = members.map(|(id, it)| Listed {
             member: self.to_wire(id, &it.name, &it.address, it.priority),
             leads: id == group.member_id,
@@ -66,28 +66,28 @@ impl LeaderState {
             .map_or_else(|| self.to_wire(id, &self.config.name, address, 0), |listed| listed.member)
     }
 
-    /// Changes the roster durably.
-    pub async fn edit_roster<T>(
+    /// Changes the member list durably.
+    pub async fn edit_member_list<T>(
         self: &Arc<Self>,
-        edit: impl FnOnce(&mut Roster, &RegionReport) -> Result<T>,
+        edit: impl FnOnce(&mut MemberList, &RegionReport) -> Result<T>,
     ) -> Result<T> {
         let decided = self.decide(|cluster, _| {
-            let mut roster = cluster.roster().clone();
-            let answer = edit(&mut roster, &self.report()?.1)?;
-            let change = (roster != *cluster.roster()).then_some(Change::Roster(roster));
+            let mut member_list = cluster.member_list().clone();
+            let answer = edit(&mut member_list, &self.report()?.1)?;
+            let change = (member_list != *cluster.member_list()).then_some(Change::MemberList(member_list));
             Ok(Decision { answer, changes: Vec::from_iter(change) })
         });
         decided.await
     }
 
-    /// Gives a new member its seat; see [`Roster::admit`].
-    pub async fn admit(self: &Arc<Self>, newcomer: &Greeting) -> Result<Seat> {
+    /// Gives a new member its identity; see [`MemberList::admit`].
+    pub async fn admit(self: &Arc<Self>, newcomer: &HelloMessage) -> Result<MemberIdentity> {
         let cluster_id = self.id.get();
-        self.edit_roster(|roster, _| {
-            Ok(Seat {
+        self.edit_member_list(|member_list, _| {
+            Ok(MemberIdentity {
                 cluster_id,
-                generation: roster.generation,
-                member_id: roster.admit(newcomer),
+                generation: member_list.generation,
+                member_id: member_list.admit(newcomer),
             })
         })
         .await
@@ -100,25 +100,25 @@ impl LeaderState {
         is_slow: impl Fn(u64) -> bool,
     ) -> Option<(RegionReport, Command)> {
         let ((group, term), cluster) = (self.group()?, self.cluster());
-        // In a later term, this leader state's roster may be out of date.
-        let (report, roster) =
-            (group.report().filter(|report| report.term == term.get())?, cluster.roster());
+        // In a later term, this leader state's member list may be out of date.
+        let (report, member_list) =
+            (group.report().filter(|report| report.term == term.get())?, cluster.member_list());
         let has_settled = self.now().since(cluster.began()) >= SETTLING;
         let is_better = |id| {
-            has_settled && roster.priority(id) > roster.priority(group.member_id) && !is_slow(id)
+            has_settled && member_list.priority(id) > member_list.priority(group.member_id) && !is_slow(id)
         };
-        let step = roster.next_step(&report).or_else(|| roster.transfer(&report, is_better))?;
+        let step = member_list.next_step(&report).or_else(|| member_list.transfer(&report, is_better))?;
         Some((report, step))
     }
 
     /// Hands leadership to the member of this name, or to any, and waits until this one has stepped down.
     pub async fn hand_over(&self, name: Option<&str>) -> Result<()> {
-        let ((group, report), roster) = (self.report()?, self.cluster().roster().clone());
-        let wanted = name.map(|name| roster.named(name)).transpose()?;
+        let ((group, report), member_list) = (self.report()?, self.cluster().member_list().clone());
+        let wanted = name.map(|name| member_list.named(name)).transpose()?;
         if wanted == Some(group.member_id) {
             return Ok(());
         }
-        let transfer = roster.transfer(&report, |id| wanted.is_none_or(|wanted| wanted == id));
+        let transfer = member_list.transfer(&report, |id| wanted.is_none_or(|wanted| wanted == id));
         let failed =
             |reason| Error::InvalidValue(format!("leadership was not transferred: {reason}"));
         group

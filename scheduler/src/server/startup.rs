@@ -42,7 +42,7 @@ impl LeaderState {
         let stores = stores.filter(|store| {
             store.state() == StoreState::Up && store.newest_format >= format::HISTORY
         });
-        let members = cluster.roster().members.values().map(|member| &member.address[..]);
+        let members = cluster.member_list().members.values().map(|member| &member.address[..]);
         let expected = Vec::from_iter(stores.map(|store| &store.address[..]).chain(members));
         if expected.is_empty() {
             // Not settled: the first store will have a vote.

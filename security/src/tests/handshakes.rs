@@ -46,7 +46,7 @@ impl Site {
 }
 
 /// Shakes hands, and reads a byte, before which any session tickets arrive.
-async fn greet(client: &TlsConnector, address: &str) -> io::Result<Option<HandshakeKind>> {
+async fn handshake(client: &TlsConnector, address: &str) -> io::Result<Option<HandshakeKind>> {
     let socket = TcpStream::connect(address).await?;
     let mut stream = client.connect("localhost".try_into().unwrap(), socket).await?;
     stream.read_u8().await?;
@@ -96,7 +96,7 @@ async fn a_client_needs_a_certificate_and_its_key_in_each_version_of_tls() {
         for (holders, reason) in
             [(None, "no-certificate"), (Some(("admin", "client")), "authority")]
         {
-            assert!(port.refusing(greet(&site.client(version, holders), &address)).await.is_err());
+            assert!(port.refusing(handshake(&site.client(version, holders), &address)).await.is_err());
             assert_eq!(reading(&port.security, reason), 1, "{version:?}: {reason}");
         }
     }
@@ -111,7 +111,7 @@ async fn a_server_resumes_no_session() {
         for _ in 0..2 {
             let serve =
                 async { incoming.next().await.unwrap().unwrap().write_u8(0).await.unwrap() };
-            let (kind, ()) = tokio::join!(greet(&client, &address), serve);
+            let (kind, ()) = tokio::join!(handshake(&client, &address), serve);
             assert_eq!(kind.unwrap(), Some(HandshakeKind::Full), "{version:?}");
         }
     }
@@ -129,7 +129,7 @@ async fn a_dialer_resumes_no_session() {
     let client = TlsConnector::from(trust.dialing(Protocol::Http1));
     for _ in 0..2 {
         let serve = async { server.accept(listener.accept().await?.0).await?.write_u8(0).await };
-        let (kind, ()) = tokio::try_join!(greet(&client, &address), serve).unwrap();
+        let (kind, ()) = tokio::try_join!(handshake(&client, &address), serve).unwrap();
         assert_eq!(kind, Some(HandshakeKind::Full));
     }
 }

@@ -65,9 +65,9 @@ async fn receive(
     inlet: &RaftInlet,
     bytes_max: usize,
 ) -> Result<Infallible, String> {
-    let greeting = timeout(SILENCE_MAX, read_greeting(line)).await.ok().flatten();
-    let greeting = greeting.ok_or_else(|| format!("a raft line begins with {PREFACE:?}"))?;
-    let (cluster_id, sender) = greeting.split_once(' ').unzip();
+    let handshake = timeout(SILENCE_MAX, read_handshake(line)).await.ok().flatten();
+    let handshake = handshake.ok_or_else(|| format!("a raft line begins with {PREFACE:?}"))?;
+    let (cluster_id, sender) = handshake.split_once(' ').unzip();
     inlet.admit(cluster_id, sender)?;
     let (mut received, mut next_answer) = (BytesMut::new(), Duration::ZERO);
     loop {
@@ -87,7 +87,7 @@ async fn receive(
     }
 }
 
-async fn read_greeting(line: &mut Line) -> Option<String> {
+async fn read_handshake(line: &mut Line) -> Option<String> {
     read_text(line).await.filter(|first| first == PREFACE)?;
     read_text(line).await
 }

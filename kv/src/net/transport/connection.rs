@@ -101,7 +101,7 @@ impl ConnectionTask {
                 answer = timeout(KEEP_ALIVE, &mut next).await;
             }
             self.check(answer.map_err(|_| "the other store has fallen silent")?)?;
-            // Only now: a store at a stale address accepts the greeting, and refuses the first message.
+            // Only now: a store at a stale address accepts the handshake, and refuses the first message.
             self.pause = PAUSE_MIN;
         }
     }

@@ -154,7 +154,7 @@ async fn messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_sp
     sent.iter().for_each(|region| transport.send(messages(1, *region, 2, 0)));
     let mut arrived = Vec::new();
     while arrived.len() < sent.len() {
-        let batch = received.recv().await.expect("the greeting is right");
+        let batch = received.recv().await.expect("the handshake is right");
         assert_eq!(batch.disk_usage(), DiskUsage::Full);
         arrived.extend(batch.msgs.iter().map(|message| message.region_id));
     }

@@ -2,16 +2,16 @@
 //!
 //! A process goes through these stages, starting where its disk says:
 //!
-//! 1. **Empty.** It greets the addresses of `scheduler.join` until it may found a cluster (2) or has joined one (3).
+//! 1. **Empty.** It probes the addresses of `scheduler.join` until it may found a cluster (2) or has joined one (3).
 //! 2. **Single.** It serves from its own engine, without raft. The first request to join makes it a group of one.
 //! 3. **Member.** It runs its `replica` of the rows. Whenever raft makes it the leader, it opens a leader state.
 //!
-//! The port is served throughout, and holds clients' requests while there is no leader. Through `greetings`, members
+//! The port is served throughout, and holds clients' requests while there is no leader. Through `discovery`, members
 //! find the leader and each other, and compare their clocks.
 //!
 //! **Invariant.** An empty process shows no cluster id. Stores treat a wrong one as fatal.
 
-mod greetings;
+mod discovery;
 pub mod recover;
 mod replica;
 
@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use skerry_proto::memberpb::Seat;
+use skerry_proto::memberpb::MemberIdentity;
 use skerry_proto::memberpb::members_server::MembersServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_raftstore::config::RocksConfig;
@@ -30,7 +30,7 @@ use skerry_raftstore::time::{SystemClock, entropy};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Verdict;
-use skerry_scheduler::members::{Group, seat};
+use skerry_scheduler::members::{Group, identity};
 use skerry_scheduler::persist::Storage;
 use skerry_scheduler::server::{Gateway, Scheduler, LeaderState};
 use skerry_security::Security;
@@ -41,7 +41,7 @@ use tokio::task::{JoinHandle, block_in_place};
 use tokio::time::{sleep, timeout};
 use tonic::service::Routes;
 
-use self::greetings::Peers;
+use self::discovery::Peers;
 use self::replica::{Replica, open_log};
 use super::disk::{DiskMonitor, Limits};
 use super::report::PROCESS;
@@ -50,7 +50,7 @@ use crate::config::StorageConfig;
 use crate::error::Result;
 use crate::net::inlet::divert_lines;
 
-/// The pause between an empty process's rounds of greetings, and the number of rounds between two warnings.
+/// The pause between an empty process's rounds of discovery, and the number of rounds between two warnings.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(50);
 const ROUNDS_PER_WARNING: u32 = 60;
 
@@ -71,7 +71,7 @@ pub struct Member {
     peers: Mutex<Peers>,
     /// Signalled when another scheduler asks a single one to join.
     grow: Notify,
-    /// Signalled by each of this member's reports as the leader, and by greetings.
+    /// Signalled by each of this member's reports as the leader, and by hello messages.
     news: Arc<Notify>,
     replica: OnceLock<Replica>,
     /// Set once the port is closed.
@@ -86,7 +86,7 @@ pub struct Member {
 enum Stage {
     Empty,
     Single(Arc<LeaderState>),
-    Member(Seat),
+    Member(MemberIdentity),
 }
 
 /// A scheduler that is ready to serve.
@@ -121,8 +121,8 @@ impl Opened {
             engine,
             directory,
         });
-        let stage = match seat::read(&*member.engine)? {
-            Some(seat) => member.take_seat(seat).map(|()| Stage::Member(seat))?,
+        let stage = match identity::read(&*member.engine)? {
+            Some(identity) => member.assume_identity(identity).map(|()| Stage::Member(identity))?,
             None if !config.join.is_empty()
                 && Storage::new(member.engine.clone()).load()?.is_empty() =>
             {
@@ -224,17 +224,17 @@ impl Member {
                     }
                     block_in_place(|| self.become_group())?
                 }
-                Stage::Member(seat) => {
+                Stage::Member(identity) => {
                     if self.config.join.iter().all(|address| address == self.config.advertised()) {
                         warn!(
                             self.logger,
                             "list all members in --join, or this one founds another cluster if it is wiped"
                         );
                     }
-                    let replica = block_in_place(|| Replica::start(self, seat))?;
+                    let replica = block_in_place(|| Replica::start(self, identity))?;
                     let replica = self.replica.get_or_init(|| replica);
                     return tokio::select! {
-                        failure = self.keep_greeting(replica) => failure,
+                        failure = self.run_discovery(replica) => failure,
                         failure = self.lead_when_elected(&replica.group) => failure,
                         () = closed() => Ok(()),
                     };
@@ -249,7 +249,7 @@ impl Member {
             let reason = match self.founding_round().await {
                 Verdict::Found => return block_in_place(|| self.open_single()),
                 Verdict::Join(leader) => match self.ask_to_join(&leader).await {
-                    Ok(seat) => return block_in_place(|| self.join_as(seat)),
+                    Ok(identity) => return block_in_place(|| self.join_as(identity)),
                     Err(reason) => reason,
                 },
                 Verdict::Wait(reason) => reason,
@@ -267,31 +267,31 @@ impl Member {
         let (config, clock) = (self.config.clone(), self.clock.clone());
         let Scheduler { leader_state } =
             Scheduler::open_with_votes(config, self.engine.clone(), clock, self.logger.clone())?;
-        let generation = leader_state.cluster().roster().generation;
-        self.take_seat(Seat { cluster_id: leader_state.id.get(), generation, member_id: 0 })?;
+        let generation = leader_state.cluster().member_list().generation;
+        self.assume_identity(MemberIdentity { cluster_id: leader_state.id.get(), generation, member_id: 0 })?;
         Ok(Stage::Single(leader_state))
     }
 
     fn become_group(&self) -> Result<Stage> {
-        let seat =
-            seat::become_group(&*self.engine, &*open_log(&self.directory)?, &self.greeting(false))?;
+        let identity =
+            identity::become_group(&*self.engine, &*open_log(&self.directory)?, &self.hello(false))?;
         info!(self.logger, "this scheduler is now the first member of a group");
-        self.take_seat(seat).map(|()| Stage::Member(seat))
+        self.assume_identity(identity).map(|()| Stage::Member(identity))
     }
 
-    fn join_as(&self, seat: Seat) -> Result<Stage> {
+    fn join_as(&self, identity: MemberIdentity) -> Result<Stage> {
         // The log comes first, so that a member without one is known to have lost it.
         open_log(&self.directory)?;
-        seat::save(&*self.engine, seat)?;
-        info!(self.logger, "this scheduler has joined a group"; "member" => seat.member_id);
-        self.take_seat(seat).map(|()| Stage::Member(seat))
+        identity::save(&*self.engine, identity)?;
+        info!(self.logger, "this scheduler has joined a group"; "member" => identity.member_id);
+        self.assume_identity(identity).map(|()| Stage::Member(identity))
     }
 
-    /// Ties the directory to the cluster, and shows the seat in greetings from now on.
-    fn take_seat(&self, seat: Seat) -> Result<()> {
-        self.peers().seat = Some(seat);
+    /// Ties the directory to the cluster, and shows the identity in hello messages from now on.
+    fn assume_identity(&self, identity: MemberIdentity) -> Result<()> {
+        self.peers().identity = Some(identity);
         Ok(self.directory.ensure_identity(Identity {
-            cluster_id: Some(seat.cluster_id),
+            cluster_id: Some(identity.cluster_id),
             ..Identity::default()
         })?)
     }
@@ -313,7 +313,7 @@ impl Member {
         }
     }
 
-    /// Keeps raft's configuration in line with the roster, and the roster with the members' addresses.
+    /// Keeps raft's configuration in line with the member list, and the member list with the members' addresses.
     async fn tend_members(&self, leader_state: &Arc<LeaderState>, group: &Group) {
         self.gateway.doubt_leader();
         loop {

@@ -6,9 +6,9 @@ use std::path::Path;
 use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::members::Roster;
+use skerry_scheduler::members::MemberList;
 use skerry_scheduler::members::group::REGION;
-use skerry_scheduler::members::seat::{self, Recovery};
+use skerry_scheduler::members::identity::{self, Recovery};
 use skerry_scheduler::persist::{Change, Storage};
 use skerry_scheduler::recover::{self, Witness};
 use slog::{Discard, Logger, o};
@@ -28,10 +28,10 @@ pub fn from_survivor(path: &Path, is_confirmed: bool) -> Result<(Recovery, u64)>
         return Err(no_member());
     }
     let (directory, engine) = open_data(path)?;
-    let seat = seat::read(&*engine)?.ok_or_else(no_member)?;
+    let identity = identity::read(&*engine)?.ok_or_else(no_member)?;
     // Let the raftstore finish any snapshot, and apply the entries that it knows to be committed.
     let mut store =
-        open_store(&directory, engine.clone(), seat, false, Logger::root(Discard, o!()))?;
+        open_store(&directory, engine.clone(), identity, false, Logger::root(Discard, o!()))?;
     store.tick();
     while let Some(actor) = (0..store.actors()).find(|actor| store.has_work(*actor)) {
         store.turn(actor)?;
@@ -39,7 +39,7 @@ pub fn from_survivor(path: &Path, is_confirmed: bool) -> Result<(Recovery, u64)>
     let applied =
         store.handle().stored().replica(REGION)?.map_or(0, |replica| replica.applied_index);
     store.stop();
-    let recovery = Recovery::plan(&*engine, seat, SystemClock.wall_ms())?;
+    let recovery = Recovery::plan(&*engine, identity, SystemClock.wall_ms())?;
     if is_confirmed {
         recovery.apply(&*engine)?;
     }
@@ -55,9 +55,9 @@ pub fn from_stores(
     path: &Path,
 ) -> Result<()> {
     let mut rows = recover::rows(witnesses, lost, config.replicas_max, SystemClock.wall_ms())?;
-    rows.push(Change::Roster(Roster::recovered_at(SystemClock.wall_ms())));
+    rows.push(Change::MemberList(MemberList::recovered_at(SystemClock.wall_ms())));
     let (_directory, engine) = open_data(path)?;
-    if seat::read(&*engine)?.is_some() {
+    if identity::read(&*engine)?.is_some() {
         return Err(Error::Startup(format!(
             "{} belongs to a member of a group; use --lost-majority",
             path.display()

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skerry_proto::memberpb::Seat;
+use skerry_proto::memberpb::MemberIdentity;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::StoreId;
@@ -60,12 +60,12 @@ pub(super) fn open_log(directory: &DataDirectory) -> Result<Arc<dyn LogEngine>> 
 pub(super) fn open_store(
     directory: &DataDirectory,
     engine: Arc<dyn Engine>,
-    seat: Seat,
+    identity: MemberIdentity,
     is_strict: bool,
     logger: Logger,
 ) -> Result<Store> {
     Ok(Store::open(StoreParts {
-        store_id: StoreId::new(seat.member_id),
+        store_id: StoreId::new(identity.member_id),
         engine,
         log: open_log(directory)?,
         snapshots: directory.path().join("snapshots"),
@@ -77,14 +77,14 @@ pub(super) fn open_store(
 }
 
 impl Replica {
-    pub(super) fn start(member: &Member, seat: Seat) -> Result<Replica> {
+    pub(super) fn start(member: &Member, identity: MemberIdentity) -> Result<Replica> {
         let Member { config, directory, engine, gateway, news, .. } = member;
         let (id, logger) =
-            (StoreId::new(seat.member_id), member.logger.new(o!("group" => "schedulers")));
+            (StoreId::new(identity.member_id), member.logger.new(o!("group" => "schedulers")));
         let store =
-            open_store(directory, engine.clone(), seat, config.strict_timestamps, logger.clone())?;
+            open_store(directory, engine.clone(), identity, config.strict_timestamps, logger.clone())?;
         // Not the cluster id: messages of stores, or of members from before a recovery, must be refused.
-        let group_id = splitmix64(seat.cluster_id).wrapping_add(seat.generation);
+        let group_id = splitmix64(identity.cluster_id).wrapping_add(identity.generation);
         let (resolver, space) = (Arc::new(Resolver::kept(None, engine.clone())?), DiskSpace::new(id));
         let transport = RaftTransport::new(
             group_id,
@@ -99,7 +99,7 @@ impl Replica {
             .run(transport.clone(), Arc::new(Reports { last: last.clone(), news: news.clone() }));
         transport.serve(&running.handle());
         Ok(Replica {
-            group: Group::new(seat.member_id, running.handle(), last),
+            group: Group::new(identity.member_id, running.handle(), last),
             inlet: RaftInlet::new(
                 group_id,
                 id,

@@ -56,12 +56,12 @@ impl World {
 
 const ZONES: [&str; 7] = ["a", "a", "a", "b", "b", "c", "c"];
 
-/// Whether each seat can have its own store, by brute force.
-fn can_be_seated(seats: &[&Rule], stores: &[u64], suits: &dyn Fn(&Rule, u64) -> bool) -> bool {
-    let Some((first, rest)) = seats.split_first() else { return true };
+/// Whether each slot can have its own store, by brute force.
+fn can_be_assigned(slots: &[&Rule], stores: &[u64], suits: &dyn Fn(&Rule, u64) -> bool) -> bool {
+    let Some((first, rest)) = slots.split_first() else { return true };
     stores.iter().filter(|store| suits(first, **store)).any(|taken| {
         let left: Vec<u64> = stores.iter().copied().filter(|store| store != taken).collect();
-        can_be_seated(rest, &left, suits)
+        can_be_assigned(rest, &left, suits)
     })
 }
 
@@ -82,10 +82,10 @@ fn assert_obeyed(world: &mut World, texts: &[String]) {
     world.run_for(10);
     assert_eq!(world.run_for(3), "", "the cluster comes to rest");
     let rules = world.cluster.rules.book().rules();
-    let seats: Vec<&Rule> = rules.flat_map(|it| vec![it; it.count as usize]).collect();
+    let slots: Vec<&Rule> = rules.flat_map(|it| vec![it; it.count as usize]).collect();
     let admits =
         |rule: &Rule, id| rule.admits(world.cluster.store(StoreId::new(id)).expect("known"));
-    if !can_be_seated(&seats, &[1, 2, 3, 4, 5, 6, 7], &admits) {
+    if !can_be_assigned(&slots, &[1, 2, 3, 4, 5, 6, 7], &admits) {
         return;
     }
     for record in world.cluster.regions.scan(KeyBounds::ALL, usize::MAX) {
@@ -101,7 +101,7 @@ fn assert_obeyed(world: &mut World, texts: &[String]) {
             has_role && admits(rule, id)
         };
         let stores: Vec<u64> = record.region.peers.iter().map(|peer| peer.store_id).collect();
-        let is_obeyed = stores.len() == seats.len() && can_be_seated(&seats, &stores, &serves);
+        let is_obeyed = stores.len() == slots.len() && can_be_assigned(&slots, &stores, &serves);
         assert!(is_obeyed, "{:#?}", world.cluster.explain(record.id(), world.now()));
     }
 }

@@ -83,7 +83,7 @@ struct Known {
 
 #[derive(Default)]
 pub struct Cycles {
-    seat: Since<Option<DetectorId>>,
+    host: Since<Option<DetectorId>>,
     /// By store number: the store's life and the number of its connection to the detector.
     conns: Vec<Since<Option<(u64, u64)>>>,
     waits: BTreeMap<(usize, u64, u64), Known>,
@@ -97,11 +97,11 @@ impl Cycles {
     pub fn look(
         &mut self,
         now: Moment,
-        seat: Option<DetectorId>,
+        host: Option<DetectorId>,
         conns: Vec<Option<(u64, u64)>>,
         standing: Vec<ActiveWait>,
     ) -> Result<(), Broken> {
-        self.seat.becomes(seat, now);
+        self.host.becomes(host, now);
         self.conns.resize(conns.len(), Since::default());
         for (known, conn) in self.conns.iter_mut().zip(conns) {
             known.becomes(conn, now);
@@ -133,8 +133,8 @@ impl Cycles {
     /// Returns since when a wait counts, or `None` if it does not.
     fn stands_since(&self, standing: &ActiveWait) -> Option<Moment> {
         let (conn, known) = (&self.conns[standing.wait.0], &self.waits[&standing.wait]);
-        let counts = self.seat.is.is_some() && conn.is.is_some() && known.leader_term.is_some();
-        counts.then(|| self.seat.since.max(conn.since).max(known.holder.since))
+        let counts = self.host.is.is_some() && conn.is.is_some() && known.leader_term.is_some();
+        counts.then(|| self.host.since.max(conn.since).max(known.holder.since))
     }
 
     /// Records that these waits exist now.
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
     use crate::trace::MILLISECOND;
 
-    const SEAT: Option<DetectorId> = Some((0, 1, 6));
+    const HOST: Option<DetectorId> = Some((0, 1, 6));
     const LEADER_TERM: LeaderTerm = LeaderTerm(2, 6);
 
     fn wait(store: usize, waiter: u64, holder: u64) -> ActiveWait {
@@ -214,40 +214,40 @@ mod tests {
         let mut cycles = Cycles::default();
         (1..40).find(|tenth| {
             let now = tenth * 100 * MILLISECOND;
-            let (seat, conns, standing) = at(*tenth);
-            cycles.look(now, seat, conns, standing).is_err()
+            let (host, conns, standing) = at(*tenth);
+            cycles.look(now, host, conns, standing).is_err()
         })
     }
 
     #[test]
     fn a_cycle_that_lasts_for_a_second_is_found() {
-        assert_eq!(found(|_| (SEAT, conns(), cycle())), Some(11));
-        assert_eq!(found(|_| (SEAT, conns(), cycle().split_off(1))), None, "it is open");
+        assert_eq!(found(|_| (HOST, conns(), cycle())), Some(11));
+        assert_eq!(found(|_| (HOST, conns(), cycle().split_off(1))), None, "it is open");
     }
 
     #[test]
     fn time_begins_anew_with_every_change_that_the_detector_has_to_hear_of() {
-        let seat = |tenth| if tenth < 8 { SEAT } else { Some((1, 1, 7)) };
-        assert_eq!(found(|tenth| (seat(tenth), conns(), cycle())), Some(18));
+        let host = |tenth| if tenth < 8 { HOST } else { Some((1, 1, 7)) };
+        assert_eq!(found(|tenth| (host(tenth), conns(), cycle())), Some(18));
         let conn = |tenth| if tenth < 6 { conns() } else { vec![Some((1, 1)), Some((1, 4))] };
-        assert_eq!(found(|tenth| (SEAT, conn(tenth), cycle())), Some(16));
+        assert_eq!(found(|tenth| (HOST, conn(tenth), cycle())), Some(16));
         let held = |tenth| match tenth {
             0..9 => vec![wait(0, 1, 9), wait(1, 2, 3), wait(1, 3, 1)],
             _ => cycle(),
         };
-        assert_eq!(found(|tenth| (SEAT, conns(), held(tenth))), Some(19));
+        assert_eq!(found(|tenth| (HOST, conns(), held(tenth))), Some(19));
     }
 
     #[test]
     fn nothing_is_promised_without_a_detector_or_a_line_or_where_another_store_has_led() {
         assert_eq!(found(|_| (None, conns(), cycle())), None);
-        assert_eq!(found(|_| (SEAT, vec![Some((1, 1)), None], cycle())), None);
+        assert_eq!(found(|_| (HOST, vec![Some((1, 1)), None], cycle())), None);
         let elsewhere = |tenth| {
             let mut cycle = cycle();
             cycle[1].leader_term = if tenth == 3 { None } else { Some(LEADER_TERM) };
             cycle
         };
-        assert_eq!(found(|tenth| (SEAT, conns(), elsewhere(tenth))), None);
+        assert_eq!(found(|tenth| (HOST, conns(), elsewhere(tenth))), None);
     }
 
     #[test]

@@ -177,7 +177,7 @@ impl Ledger {
         self.broken.take().map_or(Ok(()), Err)
     }
 
-    pub(super) fn seated(&self, member: u64) -> Result<(), Broken> {
+    pub(super) fn joined(&self, member: u64) -> Result<(), Broken> {
         self.event("member joins", format_args!("m{member}"));
         hold(self.members.borrow_mut().insert(member), ID_ONCE, || format!("member {member}"))
     }
@@ -206,10 +206,10 @@ impl Ledger {
         cluster.region_heartbeat(report, leader_state.now()).expect("the store is registered");
     }
 
-    /// Checks a step of the roster before raftstore, which would also refuse an early vote.
+    /// Checks a step of the member list before raftstore, which would also refuse an early vote.
     pub(super) fn stepping(&self, report: &RegionReport, step: &Command) {
         let Command::ChangePeerV2(request) = step else {
-            return self.event("transfer by the roster", &report.region);
+            return self.event("transfer by the member list", &report.region);
         };
         self.event("change of members", &report.region);
         for peer in request

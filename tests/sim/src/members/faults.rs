@@ -90,9 +90,9 @@ impl Members {
     fn operate(&mut self, leader: usize) -> Option<&'static str> {
         let (leader_state, group) =
             (self.machines[leader].leader_state()?, self.machines[leader].group()?.clone());
-        let (report, roster) = (group.report()?, leader_state.cluster().roster().clone());
+        let (report, member_list) = (group.report()?, leader_state.cluster().member_list().clone());
         if self.chance.percent(60) {
-            let transfer = roster.transfer(&report, |_| true)?;
+            let transfer = member_list.transfer(&report, |_| true)?;
             self.machines[leader].spawn(async move { drop(group.change(&report, transfer).await) });
             return Some("operator: transfer");
         }
@@ -100,9 +100,9 @@ impl Members {
             && report.region.peers.iter().filter(|peer| !peer.is_learner()).count() > 3;
         self.machines[leader].spawn(async move {
             let edited =
-                leader_state.edit_roster(|roster, report| match removes && roster.members.len() > 3 {
-                    true => roster.remove(group.member_id, report),
-                    false => roster.member(group.member_id).map(|member| member.priority -= 1),
+                leader_state.edit_member_list(|member_list, report| match removes && member_list.members.len() > 3 {
+                    true => member_list.remove(group.member_id, report),
+                    false => member_list.member(group.member_id).map(|member| member.priority -= 1),
                 });
             let _ = edited.await;
         });

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use skerry_proto::memberpb::{Greeting, Seat};
+use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
@@ -18,7 +18,7 @@ use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Known;
 use skerry_scheduler::members::group::LastReport;
-use skerry_scheduler::members::{Group, seat};
+use skerry_scheduler::members::{Group, identity};
 use skerry_scheduler::persist::Storage;
 use skerry_scheduler::server::LeaderState;
 
@@ -40,7 +40,7 @@ pub(super) enum Stage {
 #[derive(Default)]
 pub(super) struct Offer {
     pub(super) is_open: Cell<bool>,
-    pub(super) seat: Cell<Option<Seat>>,
+    pub(super) identity: Cell<Option<MemberIdentity>>,
 }
 
 type Slot = Rc<RefCell<Option<Arc<LeaderState>>>>;
@@ -103,25 +103,25 @@ impl Machine {
         self.tasks.push(Box::pin(task));
     }
 
-    pub(super) fn greeting(&self) -> Greeting {
+    pub(super) fn hello(&self) -> HelloMessage {
         let member_id = self.group().map_or(0, |group| group.member_id);
-        Greeting {
+        HelloMessage {
             process: self.process,
             address: self.node.number.to_string(),
-            seat: (!matches!(self.stage, Stage::Empty))
-                .then(|| Seat { member_id, ..Seat::default() }),
+            identity: (!matches!(self.stage, Stage::Empty))
+                .then(|| MemberIdentity { member_id, ..MemberIdentity::default() }),
             known: self.known.first_hand(),
             leads: matches!(self.stage, Stage::Single) || self.leader_state().is_some(),
             wall_ms: self.wall.wall_ms(),
             node: Some(self.clock.own_report(&Default::default())),
-            ..Greeting::default()
+            ..HelloMessage::default()
         }
     }
 
-    pub(super) fn heard(&mut self, greeting: &Greeting) {
-        self.known.learn(greeting);
-        if greeting.seat.is_some() && self.group().is_some() {
-            self.clock.on_greeting(greeting);
+    pub(super) fn heard(&mut self, hello: &HelloMessage) {
+        self.known.learn(hello);
+        if hello.identity.is_some() && self.group().is_some() {
+            self.clock.on_hello(hello);
         }
     }
 
@@ -136,7 +136,7 @@ impl Machine {
     pub(super) fn become_group(&mut self, chance: &mut Chance) {
         let disk = self.node.disk();
         disk.pull_plug_after(chance.between(1, 5));
-        if seat::become_group(&*disk.engine(), &*disk.log(), &self.greeting()).is_err() {
+        if identity::become_group(&*disk.engine(), &*disk.log(), &self.hello()).is_err() {
             self.ledger.event("fault: power loss in the conversion", self.node.number);
         }
         self.lose_power(self.ledger.time(), chance);
@@ -158,11 +158,11 @@ impl Machine {
         chance: &mut Chance,
     ) -> Result<Vec<RaftMessage>, Broken> {
         let now = self.ledger.time();
-        match (&self.stage, self.offer.seat.take()) {
+        match (&self.stage, self.offer.identity.take()) {
             (Stage::Down { until }, _) if *until <= now => self.start(config, chance),
-            (Stage::Empty, Some(seat)) => {
-                self.ledger.seated(seat.member_id)?;
-                seat::save(&*self.node.disk().engine(), seat).expect("the disk works");
+            (Stage::Empty, Some(identity)) => {
+                self.ledger.joined(identity.member_id)?;
+                identity::save(&*self.node.disk().engine(), identity).expect("the disk works");
                 self.start(config, chance);
             }
             _ => {}
@@ -220,9 +220,9 @@ impl Machine {
         }
         self.known = Known::new(["0", "1", "2"].map(String::from));
         let engine = self.node.disk().engine();
-        let seat = seat::read(&*engine).expect("memory is read");
-        self.offer.is_open.set(seat.is_none());
-        let Some(Seat { member_id, .. }) = seat else {
+        let identity = identity::read(&*engine).expect("memory is read");
+        self.offer.is_open.set(identity.is_none());
+        let Some(MemberIdentity { member_id, .. }) = identity else {
             let is_empty = Storage::new(engine).load().expect("the rows are whole").is_empty();
             self.stage = if is_empty { Stage::Empty } else { Stage::Single };
             return;

@@ -1,18 +1,18 @@
 //! Runs in which the nodes are the members of a scheduler group: `make sim KIND=member SEED=7`.
 //!
-//! Each `machine` runs the production raftstore, leader state, roster, clock, founding rule and conversion. Three start
+//! Each `machine` runs the production raftstore, leader state, member list, clock, founding rule and conversion. Three start
 //! empty and found a cluster; in even seeds two more join, and members are removed again. Meanwhile `faults` kill,
 //! freeze, wipe and isolate them, mostly the leader. `clients` ask every leader state that exists, including deposed ones.
 //!
 //! Time advances in fixed steps, because a leader state's futures are polled rather than woken.
 //!
-//! What it does not do: it has no gateway, and greetings are function calls. `tests/tests/drills/members.rs` covers
+//! What it does not do: it has no gateway, and hello messages are function calls. `tests/tests/drills/members.rs` covers
 //! those.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use skerry_proto::memberpb::Greeting;
+use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::snapshot::is_snapshot;
@@ -136,7 +136,7 @@ impl Members {
                 self.send(number, message);
             }
             if self.machines[number].is_awake() && self.chance.percent(1) {
-                self.greet(number)?;
+                self.probe(number)?;
             }
             if let Some(leader_state) = self.machines[number].leader_state()
                 && self.chance.percent(10)
@@ -172,7 +172,7 @@ impl Members {
         let region = &report.region;
         let agrees =
             |number: usize| self.machines[number].region().is_some_and(|own| *own == *region);
-        let is_final = leader_state.cluster().roster().next_step(&report).is_none();
+        let is_final = leader_state.cluster().member_list().next_step(&report).is_none();
         is_final
             && region.peers.iter().filter(|peer| !peer.is_learner()).count() >= 3
             && region.peers.iter().all(|peer| self.machine_of(peer.id).is_some_and(agrees))
@@ -212,16 +212,16 @@ impl Members {
         }
     }
 
-    /// One round of greetings from a machine to all that it reaches.
-    fn greet(&mut self, from: usize) -> Result<(), Broken> {
-        let (own, mut answers) = (self.machines[from].greeting(), BTreeMap::new());
+    /// One round of discovery from a machine to all that it reaches.
+    fn probe(&mut self, from: usize) -> Result<(), Broken> {
+        let (own, mut answers) = (self.machines[from].hello(), BTreeMap::new());
         for to in (0..MACHINES).filter(|to| *to != from) {
             if self.machines[to].is_awake()
                 && self.network.is_open(from, to)
                 && self.network.is_open(to, from)
             {
                 self.machines[to].heard(&own);
-                let answer = self.machines[to].greeting();
+                let answer = self.machines[to].hello();
                 self.machines[from].heard(&answer);
                 answers.insert(answer.address.clone(), answer);
             }
@@ -244,7 +244,7 @@ impl Members {
         Ok(())
     }
 
-    fn join(&mut self, from: usize, newcomer: Greeting, leader: usize) {
+    fn join(&mut self, from: usize, newcomer: HelloMessage, leader: usize) {
         let Some(leader_state) = self.machines[leader].leader_state() else {
             return self.machines[leader].become_group(&mut self.chance);
         };
@@ -252,10 +252,10 @@ impl Members {
         self.machines[leader].spawn(async move {
             // The leader calls back first. A machine that has restarted has dropped its end.
             if offer.is_open.get()
-                && let Ok(seat) = leader_state.admit(&newcomer).await
+                && let Ok(identity) = leader_state.admit(&newcomer).await
                 && !is_lost
             {
-                offer.seat.set(Some(seat));
+                offer.identity.set(Some(identity));
             }
         });
     }

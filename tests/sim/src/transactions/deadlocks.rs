@@ -366,14 +366,14 @@ impl World {
         let now = self.now;
         (0..self.nodes.len()).for_each(|node| self.note_waits(node));
         let running = |node: &usize| self.nodes[*node].server.is_some();
-        let seats = (0..self.nodes.len()).filter(running).filter_map(|node| {
+        let hosts = (0..self.nodes.len()).filter(running).filter_map(|node| {
             let term = self.leads_first(node)?;
             Some((node, self.nodes[node].life, term))
         });
-        let seats: Vec<_> = seats.collect();
+        let hosts: Vec<_> = hosts.collect();
         // While a deposed leader still thinks it leads, there is no reliable detector.
-        let seat = match seats[..] {
-            [seat] if self.nodes[seat.0].is_awake(now) => Some(seat),
+        let host = match hosts[..] {
+            [host] if self.nodes[host.0].is_awake(now) => Some(host),
             _ => None,
         };
         let mut conns = Vec::new();
@@ -384,9 +384,9 @@ impl World {
                 continue;
             };
             let conn = &server.deadlocks.conn;
-            let ends_there = seat.is_some_and(|(to, life, _)| conn.to == Some((to, life)));
+            let ends_there = host.is_some_and(|(to, life, _)| conn.to == Some((to, life)));
             let lags = |to: usize| self.network.lags(number, to) || self.network.lags(to, number);
-            let is_slow = seat.is_some_and(|(to, ..)| lags(to));
+            let is_slow = host.is_some_and(|(to, ..)| lags(to));
             let stands = node.is_awake(now) && server.stands_until(now) == now;
             let is_well = stands && !conn.is_dead && !is_slow;
             conns.push((ends_there && is_well).then_some((node.life, conn.number)));
@@ -417,6 +417,6 @@ impl World {
             }
         }
         let cycles = &mut self.txns().cycles;
-        cycles.look(now, seat, conns, standing)
+        cycles.look(now, host, conns, standing)
     }
 }

@@ -16,7 +16,7 @@ struct Door {
     page: SocketAddr,
 }
 
-/// The greeting of a raft line, for another cluster.
+/// The handshake of a raft line, for another cluster.
 const RAFT_LINE: &str = "skerry raft messages v1\n1 1 a:1\n";
 
 enum Peer {

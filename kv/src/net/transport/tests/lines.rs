@@ -12,7 +12,7 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// Accepts a line, checks its greeting, and answers it.
+    /// Accepts a line, checks its handshake, and answers it.
     pub(super) async fn accept(listener: &TcpListener, answer: Answer) -> Receiver {
         let mut socket = BufReader::new(listener.accept().await.expect("it comes").0);
         assert_eq!(read_text(&mut socket).await.as_deref(), Some(PREFACE));

@@ -1,5 +1,5 @@
 //! The members of a group. Joining and removing change only this list, which is one row. The leader then brings raft's
-//! configuration in line with it, one step at a time ([`Roster::next_step`]), so any later leader can finish the work.
+//! configuration in line with it, one step at a time ([`MemberList::next_step`]), so any later leader can finish the work.
 //!
 //! **Invariant.** A member gets a vote only once it has the rows.
 //!
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use skerry_proto::eraftpb::ConfChangeType;
-use skerry_proto::memberpb::Greeting;
+use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::raft_cmdpb::{ChangePeerRequest, ChangePeerV2Request, TransferLeaderRequest};
@@ -25,7 +25,7 @@ use crate::{Error, Result};
 const VOTERS_MAX: usize = 5;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Roster {
+pub struct MemberList {
     pub members: BTreeMap<u64, Member>,
     /// When the scheduler was last recovered, in Unix milliseconds; or 0. Members from before that are shut out.
     pub generation: u64,
@@ -42,16 +42,16 @@ pub struct Member {
     process: u64,
 }
 
-impl Roster {
-    /// The roster of a scheduler that was rebuilt from its stores.
-    pub fn recovered_at(now_ms: u64) -> Roster {
-        Roster { generation: now_ms, ..Roster::default() }
+impl MemberList {
+    /// The member list of a scheduler that was rebuilt from its stores.
+    pub fn recovered_at(now_ms: u64) -> MemberList {
+        MemberList { generation: now_ms, ..MemberList::default() }
     }
 
     /// Adds a member and returns its id. It replaces the member at its address, and takes over its name and priority.
     /// The caller must have checked that the newcomer is the process that answers at that address.
-    pub fn admit(&mut self, newcomer: &Greeting) -> u64 {
-        let Greeting { address, process, name, .. } = newcomer.clone();
+    pub fn admit(&mut self, newcomer: &HelloMessage) -> u64 {
+        let HelloMessage { address, process, name, .. } = newcomer.clone();
         let id = self.last_id + 1;
         let before = self.members.iter().find(|(_, member)| member.address == address);
         let member = match before.map(|(id, member)| (*id, member.clone())) {
@@ -81,7 +81,7 @@ impl Roster {
         found.map(|(id, _)| *id).ok_or_else(|| unknown(name))
     }
 
-    /// A follower's roster may be too old to know a member, so absence alone does not mean removal.
+    /// A follower's member list may be too old to know a member, so absence alone does not mean removal.
     pub fn has_removed(&self, id: u64) -> bool {
         id <= self.last_id && !self.members.contains_key(&id)
     }

@@ -1,7 +1,7 @@
 //! The calls between schedulers, apart from raft (`proto/proto/memberpb.proto`).
 //!
-//! A member greets all others every few seconds, and at once when a request finds no leader. Unlike raft's messages,
-//! greetings also reach a process that is not in the group yet, or not any more.
+//! A member probes all others every few seconds, and at once when a request finds no leader. Unlike raft's messages,
+//! hello messages also reach a process that is not in the group yet, or not any more.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, MutexGuard};
@@ -13,7 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use skerry_client::grpc::{describe, endpoint};
 use skerry_proto::memberpb::members_client::MembersClient;
 use skerry_proto::memberpb::members_server::Members;
-use skerry_proto::memberpb::{Greeting, Seat};
+use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::time::Clock;
 use skerry_scheduler::members::founding::{Known, Verdict};
@@ -29,7 +29,7 @@ use super::Member;
 use super::replica::Replica;
 use crate::error::{Error, Result};
 
-/// The longest and the shortest pause between rounds of greetings.
+/// The longest and the shortest pause between rounds of discovery.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 
@@ -39,11 +39,11 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// What a process knows of the other schedulers.
 #[derive(Default)]
 pub(super) struct Peers {
-    /// This process's own seat. That of a single scheduler has member id 0.
-    pub(super) seat: Option<Seat>,
+    /// This process's own identity. That of a single scheduler has member id 0.
+    pub(super) identity: Option<MemberIdentity>,
     known: Known,
-    /// The last greeting of each other member.
-    greetings: BTreeMap<u64, Greeting>,
+    /// The last hello message of each other member.
+    hellos: BTreeMap<u64, HelloMessage>,
     channels: BTreeMap<String, Channel>,
     dialer: Dialer,
 }
@@ -55,7 +55,7 @@ impl Peers {
 
     /// The members that should not lead.
     pub(super) fn slow(&self) -> BTreeSet<u64> {
-        self.greetings.iter().filter(|(_, greeting)| greeting.is_slow).map(|(id, _)| *id).collect()
+        self.hellos.iter().filter(|(_, hello)| hello.is_slow).map(|(id, _)| *id).collect()
     }
 
     fn channel(&mut self, address: &str) -> Option<Channel> {
@@ -68,20 +68,20 @@ impl Peers {
 
 #[tonic::async_trait]
 impl Members for Member {
-    async fn hello(&self, request: Request<Greeting>) -> tonic::Result<Response<Greeting>> {
-        self.on_greeting(request.get_ref());
+    async fn hello(&self, request: Request<HelloMessage>) -> tonic::Result<Response<HelloMessage>> {
+        self.on_hello(request.get_ref());
         let leads = match self.gateway.leader_state() {
             Some(leader_state) => leader_state.confirm().await.is_ok(),
             None => false,
         };
-        Ok(Response::new(self.greeting(leads)))
+        Ok(Response::new(self.hello(leads)))
     }
 
-    async fn join(&self, request: Request<Greeting>) -> tonic::Result<Response<Seat>> {
+    async fn join(&self, request: Request<HelloMessage>) -> tonic::Result<Response<MemberIdentity>> {
         let newcomer = request.into_inner();
         // Call back. This proves that the newcomer is reachable, and that any earlier member at its address is gone.
-        let there = self.greet(&newcomer.address).await;
-        if !there.is_some_and(|there| there.process == newcomer.process && there.seat.is_none()) {
+        let there = self.probe(&newcomer.address).await;
+        if !there.is_some_and(|there| there.process == newcomer.process && there.identity.is_none()) {
             let reason = format!(
                 "the leader does not reach this process at {}; check --advertise-addr",
                 newcomer.address
@@ -94,8 +94,8 @@ impl Members for Member {
             self.grow.notify_one();
             return Err(Status::unavailable("the scheduler is becoming a group"));
         }
-        let seat = leader_state.admit(&newcomer).await;
-        seat.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
+        let identity = leader_state.admit(&newcomer).await;
+        identity.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 }
 
@@ -104,13 +104,13 @@ impl Member {
         self.peers.lock().expect("no holder panics")
     }
 
-    pub(super) fn greeting(&self, leads: bool) -> Greeting {
+    pub(super) fn hello(&self, leads: bool) -> HelloMessage {
         let peers = self.peers();
-        Greeting {
+        HelloMessage {
             process: self.process,
             address: self.config.advertised().to_string(),
             name: self.config.name.clone(),
-            seat: peers.seat,
+            identity: peers.identity,
             known: peers.known.first_hand(),
             leads,
             wall_ms: self.clock.wall_ms(),
@@ -119,10 +119,10 @@ impl Member {
         }
     }
 
-    async fn greet(&self, address: &str) -> Option<Greeting> {
+    async fn probe(&self, address: &str) -> Option<HelloMessage> {
         let mut client = MembersClient::new(self.peers().channel(address)?);
-        let greeting = self.greeting(self.gateway.leader_state().is_some_and(|leader_state| !leader_state.is_over()));
-        Some(timeout(HELLO_TIMEOUT, client.hello(greeting)).await.ok()?.ok()?.into_inner())
+        let hello = self.hello(self.gateway.leader_state().is_some_and(|leader_state| !leader_state.is_over()));
+        Some(timeout(HELLO_TIMEOUT, client.hello(hello)).await.ok()?.ok()?.into_inner())
     }
 
     fn other_addresses(&self) -> Vec<String> {
@@ -134,68 +134,68 @@ impl Member {
             .collect()
     }
 
-    /// Takes note of another process's greeting.
-    fn on_greeting(&self, greeting: &Greeting) {
+    /// Takes note of another process's hello message.
+    fn on_hello(&self, hello: &HelloMessage) {
         let mut peers = self.peers();
-        let Some(own) = peers.seat else { return peers.known.learn(greeting) };
+        let Some(own) = peers.identity else { return peers.known.learn(hello) };
         let is_fellow =
-            |seat: &Seat| *seat != own && Seat { member_id: own.member_id, ..*seat } == own;
-        let (Some(Seat { member_id, .. }), Some(replica)) =
-            (greeting.seat.filter(is_fellow), self.replica.get())
+            |identity: &MemberIdentity| *identity != own && MemberIdentity { member_id: own.member_id, ..*identity } == own;
+        let (Some(MemberIdentity { member_id, .. }), Some(replica)) =
+            (hello.identity.filter(is_fellow), self.replica.get())
         else {
             return;
         };
-        self.clock.on_greeting(greeting);
-        replica.resolver.learn(StoreId::new(member_id), &greeting.address);
-        if greeting.leads
-            && let Some(channel) = peers.channel(&greeting.address)
+        self.clock.on_hello(hello);
+        replica.resolver.learn(StoreId::new(member_id), &hello.address);
+        if hello.leads
+            && let Some(channel) = peers.channel(&hello.address)
         {
-            peers.known.learn(greeting);
-            self.gateway.follow(member_id, &greeting.address, channel);
+            peers.known.learn(hello);
+            self.gateway.follow(member_id, &hello.address, channel);
         }
         if peers
-            .greetings
-            .insert(member_id, greeting.clone())
-            .is_none_or(|old| old.process != greeting.process)
+            .hellos
+            .insert(member_id, hello.clone())
+            .is_none_or(|old| old.process != hello.process)
         {
             self.news.notify_one();
         }
     }
 
-    /// Greets all known addresses, for an empty process.
+    /// Probes all known addresses, for an empty process.
     pub(super) async fn founding_round(&self) -> Verdict {
-        let greet = async |address: String| Some((address.clone(), self.greet(&address).await?));
-        let answers = join_all(self.other_addresses().into_iter().map(greet)).await;
+        let probe = async |address: String| Some((address.clone(), self.probe(&address).await?));
+        let answers = join_all(self.other_addresses().into_iter().map(probe)).await;
         // A founder begins alone, so its clock must be outvoted before.
-        answers.iter().flatten().for_each(|(_, answer)| self.clock.on_greeting(answer));
-        let own = self.greeting(false);
+        answers.iter().flatten().for_each(|(_, answer)| self.clock.on_hello(answer));
+        let own = self.hello(false);
         let mut peers = self.peers();
         let verdict = peers.known.verdict(&own, &answers.into_iter().flatten().collect());
         if verdict == Verdict::Found {
             // From this moment, no other process may hear that this one is empty.
-            peers.seat = Some(Seat::default());
+            peers.identity = Some(MemberIdentity::default());
         }
         verdict
     }
 
-    pub(super) async fn ask_to_join(&self, leader: &str) -> std::result::Result<Seat, String> {
+    pub(super) async fn ask_to_join(&self, leader: &str) -> std::result::Result<MemberIdentity, String> {
         let mut client = MembersClient::new(self.peers().channel(leader).expect("it has answered"));
-        let answer = timeout(JOIN_TIMEOUT, client.join(self.greeting(false))).await;
+        let answer = timeout(JOIN_TIMEOUT, client.join(self.hello(false))).await;
         let answer = answer.map_err(|_| format!("{leader} does not answer"))?;
         answer.map(Response::into_inner).map_err(|status| describe(&status))
     }
 
-    /// Greets the others for as long as this member runs. Returns only if it must not run any more.
-    pub(super) async fn keep_greeting(&self, replica: &Replica) -> Result<()> {
+    /// Probes the others for as long as this member runs. Returns only if it must not run any more.
+    pub(super) async fn run_discovery(&self, replica: &Replica) -> Result<()> {
         // One call per address at a time, so that a frozen member neither delays the others nor piles up calls.
         let (mut calls, mut busy, mut warned) =
             (FuturesUnordered::new(), BTreeSet::new(), BTreeSet::new());
         loop {
-            self.read_roster(replica)?;
+            self.read_member_list(replica)?;
             for address in
                 self.other_addresses().into_iter().filter(|address| busy.insert(address.clone()))
             {
-                calls.push(async move { (self.greet(&address).await, address) });
+                calls.push(async move { (self.probe(&address).await, address) });
             }
             let mut pause = std::pin::pin!(async {
                 sleep(PAUSE_MIN).await;
@@ -208,7 +208,7 @@ impl Member {
                 };
                 busy.remove(&address);
                 let Some(answer) = answer else { continue };
-                self.on_greeting(&answer);
+                self.on_hello(&answer);
                 if let Some(problem) = self.problem_with(&answer)?
                     && warned.insert((answer.process, problem))
                 {
@@ -219,8 +219,8 @@ impl Member {
     }
 
     /// Returns a warning about another process, or an error if its answer shows that this member must stop.
-    fn problem_with(&self, answer: &Greeting) -> Result<Option<&'static str>> {
-        let Some((own, other)) = self.peers().seat.zip(answer.seat) else { return Ok(None) };
+    fn problem_with(&self, answer: &HelloMessage) -> Result<Option<&'static str>> {
+        let Some((own, other)) = self.peers().identity.zip(answer.identity) else { return Ok(None) };
         if other.cluster_id != own.cluster_id {
             return Ok(Some(
                 "another scheduler belongs to a different cluster; remove its data to let it join",
@@ -236,25 +236,25 @@ impl Member {
     }
 
     /// Learns the members' addresses from the local rows, and forgets those of former members.
-    fn read_roster(&self, replica: &Replica) -> Result<()> {
-        let roster = Layout::Group.roster(&*self.engine)?;
-        if roster.members.is_empty() {
-            // This member has no rows yet, or was removed. It relies on the leader's greetings.
+    fn read_member_list(&self, replica: &Replica) -> Result<()> {
+        let member_list = Layout::Group.member_list(&*self.engine)?;
+        if member_list.members.is_empty() {
+            // This member has no rows yet, or was removed. It relies on the leader's hello messages.
             return Ok(());
         }
 
-        let Peers { known, greetings, channels, .. } = &mut *self.peers();
-        greetings.retain(|id, _| !roster.has_removed(*id));
+        let Peers { known, hellos, channels, .. } = &mut *self.peers();
+        hellos.retain(|id, _| !member_list.has_removed(*id));
         let mut addresses: Vec<String> = self
             .config
             .join
             .iter()
-            .chain(greetings.values().map(|it| &it.address))
+            .chain(hellos.values().map(|it| &it.address))
             .cloned()
             .collect();
-        for (id, member) in &roster.members {
-            // A greeting is newer than the roster: the member may have moved.
-            let address = greetings.get(id).map_or(&member.address, |greeting| &greeting.address);
+        for (id, member) in &member_list.members {
+            // A hello message is newer than the member list: the member may have moved.
+            let address = hellos.get(id).map_or(&member.address, |hello| &hello.address);
             replica.resolver.learn(StoreId::new(*id), address);
             addresses.push(address.clone());
         }
@@ -263,18 +263,18 @@ impl Member {
         Ok(())
     }
 
-    /// Writes the new addresses of members that have moved to the roster.
+    /// Writes the new addresses of members that have moved to the member list.
     pub(super) async fn save_addresses(
         &self,
         leader_state: &Arc<LeaderState>,
         own_id: u64,
     ) -> skerry_scheduler::Result<()> {
         let mut addresses: BTreeMap<_, _> =
-            self.peers().greetings.iter().map(|(id, it)| (*id, it.address.clone())).collect();
+            self.peers().hellos.iter().map(|(id, it)| (*id, it.address.clone())).collect();
         addresses.insert(own_id, self.config.advertised().to_string());
-        let edited = leader_state.edit_roster(|roster, _| {
+        let edited = leader_state.edit_member_list(|member_list, _| {
             for (id, address) in addresses {
-                roster.members.entry(id).and_modify(|member| member.address = address);
+                member_list.members.entry(id).and_modify(|member| member.address = address);
             }
             Ok(())
         });

@@ -4,12 +4,12 @@
 //! | --- | --- |
 //! | nothing | new, or wiped |
 //! | rows in [`Layout::Single`] | a single scheduler |
-//! | a seat | a member |
+//! | an identity | a member |
 //!
-//! **Invariant.** The seat and the layout of the rows change in one synced batch, so a crash leaves no other state.
+//! **Invariant.** The identity and the layout of the rows change in one synced batch, so a crash leaves no other state.
 
 use prost::Message as _;
-use skerry_proto::memberpb::{Greeting, Seat};
+use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_raftstore::Error as EngineError;
 use skerry_raftstore::engine::log::LogEngine;
@@ -29,42 +29,42 @@ const KEY: &[u8] = b"Seat";
 /// The margin for ids that the lost majority issued after the survivor last heard from it.
 const IDS_UNSEEN: u64 = 1 << 32;
 
-pub fn read(engine: &dyn Engine) -> Result<Option<Seat>> {
-    let seat = engine.get(ColumnFamily::Raft, KEY)?.map(Seat::decode).transpose();
-    Ok(seat.map_err(|error| EngineError::Corrupted {
-        what: "the member's seat".to_string(),
+pub fn read(engine: &dyn Engine) -> Result<Option<MemberIdentity>> {
+    let identity = engine.get(ColumnFamily::Raft, KEY)?.map(MemberIdentity::decode).transpose();
+    Ok(identity.map_err(|error| EngineError::Corrupted {
+        what: "the member's identity".to_string(),
         reason: error.to_string(),
     })?)
 }
 
-/// Saves the seat of a member that joins. This must precede its first raft message.
-pub fn save(engine: &dyn Engine, seat: Seat) -> Result<()> {
-    save_with(engine, seat, WriteBatch::new())
+/// Saves the identity of a member that joins. This must precede its first raft message.
+pub fn save(engine: &dyn Engine, identity: MemberIdentity) -> Result<()> {
+    save_with(engine, identity, WriteBatch::new())
 }
 
-fn save_with(engine: &dyn Engine, seat: Seat, mut batch: WriteBatch) -> Result<()> {
-    batch.put(ColumnFamily::Raft, KEY, seat.encode_to_vec());
+fn save_with(engine: &dyn Engine, identity: MemberIdentity, mut batch: WriteBatch) -> Result<()> {
+    batch.put(ColumnFamily::Raft, KEY, identity.encode_to_vec());
     Ok(engine.write(batch, Durability::Synced)?)
 }
 
 /// Turns a single scheduler, which must have stopped writing, into a group of one.
-pub fn become_group(engine: &dyn Engine, log: &dyn LogEngine, own: &Greeting) -> Result<Seat> {
-    let (mut rows, mut roster) =
-        (Layout::Single.load(&*engine.view())?, Layout::Single.roster(engine)?);
+pub fn become_group(engine: &dyn Engine, log: &dyn LogEngine, own: &HelloMessage) -> Result<MemberIdentity> {
+    let (mut rows, mut member_list) =
+        (Layout::Single.load(&*engine.view())?, Layout::Single.member_list(engine)?);
     let cluster_id = persist::cluster_id(&rows).expect("a single scheduler has a cluster").get();
-    let seat = Seat { cluster_id, generation: roster.generation, member_id: roster.admit(own) };
-    let peers = vec![Peer { id: seat.member_id, store_id: seat.member_id, ..Peer::default() }];
-    // Without a seat, this region is ignored, and the next attempt overwrites it.
+    let identity = MemberIdentity { cluster_id, generation: member_list.generation, member_id: member_list.admit(own) };
+    let peers = vec![Peer { id: identity.member_id, store_id: identity.member_id, ..Peer::default() }];
+    // Without an identity, this region is ignored, and the next attempt overwrites it.
     bootstrap(
         engine,
         log,
         &Region { id: REGION.get(), region_epoch: Some(EPOCH), peers, ..Region::default() },
     )?;
-    rows.push(Change::Roster(roster));
+    rows.push(Change::MemberList(member_list));
     let mut batch = Layout::Group.batch(&rows);
     Layout::Single.clear(&mut batch);
-    save_with(engine, seat, batch)?;
-    Ok(seat)
+    save_with(engine, identity, batch)?;
+    Ok(identity)
 }
 
 /// The plan for turning the survivor of a lost majority into a single scheduler.
@@ -81,18 +81,18 @@ pub struct Recovery {
 
 impl Recovery {
     /// Reads the engine of a member that is not running. Changes nothing.
-    pub fn plan(engine: &dyn Engine, seat: Seat, now_ms: u64) -> Result<Recovery> {
-        let (mut rows, mut roster) =
-            (Layout::Group.load(&*engine.view())?, Layout::Group.roster(engine)?);
-        if roster.members.remove(&seat.member_id).is_none() {
+    pub fn plan(engine: &dyn Engine, identity: MemberIdentity, now_ms: u64) -> Result<Recovery> {
+        let (mut rows, mut member_list) =
+            (Layout::Group.load(&*engine.view())?, Layout::Group.member_list(engine)?);
+        if member_list.members.remove(&identity.member_id).is_none() {
             return Err(Error::Recover(
                 "this member was removed, or has never received the data".to_string(),
             ));
         }
-        let others = std::mem::take(&mut roster.members).into_values();
+        let others = std::mem::take(&mut member_list.members).into_values();
         let dropped =
             others.map(|member| format!("{} at {}", member.name, member.address)).collect();
-        roster.generation = now_ms.max(roster.generation + 1);
+        member_list.generation = now_ms.max(member_list.generation + 1);
         let bound =
             |row: &Change| if let Change::IdBound(bound) = row { Some(*bound) } else { None };
         let id_bound = rows.iter().find_map(bound).unwrap_or(0) + IDS_UNSEEN;
@@ -102,7 +102,7 @@ impl Recovery {
             !matches!(row, Change::LastLeader(..) | Change::SilentSince(..) | Change::Temporary(_))
         });
         rows.extend([
-            Change::Roster(roster),
+            Change::MemberList(member_list),
             Change::IdBound(id_bound),
             Change::TimestampLimit(limit_ms),
         ]);
