@@ -10,7 +10,7 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::region::compare_ends;
 use skerry_proto::types::{PeerId, RegionId};
 
-use crate::extent::{Estimate, Extent};
+use crate::region_size::{Estimate, RegionSize};
 use crate::message::{
     Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
     WorkerMessage,
@@ -118,9 +118,9 @@ pub struct RegionReport {
     /// The region's approximate size.
     pub size: Estimate,
     /// Data written since the last report.
-    pub written: Extent,
+    pub written: RegionSize,
     /// Data read at the leader since the last report.
-    pub read: Extent,
+    pub read: RegionSize,
     /// The period that `written` and `read` cover, on the monotonic clock.
     pub interval: Range<Duration>,
 }

@@ -13,7 +13,7 @@ use crate::credits::Credits;
 use crate::disk::DiskHealth;
 use crate::engine::Engine;
 use crate::engine::log::LogEngine;
-use crate::extent::FlowTally;
+use crate::region_size::FlowTally;
 use crate::meta::StoreMeta;
 use crate::metrics::latencies::Latencies;
 use crate::outside::ReadGuard;

@@ -43,7 +43,7 @@ pub mod effects;
 pub mod engine;
 pub mod environment;
 pub mod error;
-pub mod extent;
+pub mod region_size;
 pub mod format;
 pub mod keys;
 pub mod message;

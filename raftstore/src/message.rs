@@ -27,7 +27,7 @@ pub use crate::context::RequestContext;
 use crate::credits::Credit;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
-use crate::extent::{Estimate, Extent, FlowTally};
+use crate::region_size::{Estimate, RegionSize, FlowTally};
 use crate::reply::{Refusal, Reply};
 use crate::snapshot::SnapshotId;
 
@@ -92,7 +92,7 @@ pub enum WorkerMessage {
         size: Estimate,
     },
     /// The result of a measurement.
-    Measured { region: Arc<metapb::Region>, size: Extent },
+    Measured { region: Arc<metapb::Region>, size: RegionSize },
     /// A frozen neighbour asks `target` to absorb or decline it.
     Merge { target: Box<metapb::Region>, step: mergepb::Step },
     /// Replaces a replica whose region has lost its majority.
@@ -195,7 +195,7 @@ pub enum Origin {
         /// The parent's replica here led the region when it applied the split.
         campaign: bool,
         /// Its share of the parent's size.
-        extent: Extent,
+        region_size: RegionSize,
     },
 }
 
@@ -203,7 +203,7 @@ impl Origin {
     /// The initial estimate of the region's size.
     pub fn estimate(self) -> Estimate {
         match self {
-            Origin::Split { extent, .. } => Estimate { extent, is_bound: false },
+            Origin::Split { region_size, .. } => Estimate { region_size, is_bound: false },
             Origin::Disk | Origin::Message => Estimate::default(),
         }
     }
@@ -357,7 +357,7 @@ pub struct Applied {
     pub proposed_at: Option<Duration>,
     /// Changes of the region, in order.
     pub changes: Vec<Change>,
-    pub written: Extent,
+    pub written: RegionSize,
     /// Whether anything but locks was deleted, so that the region may have shrunk.
     pub has_deletes: bool,
     /// The worker has stopped for this replica and will not touch its data again.
@@ -379,7 +379,7 @@ impl Applied {
             term: 0,
             proposed_at: None,
             changes: Vec::new(),
-            written: Extent::default(),
+            written: RegionSize::default(),
             has_deletes: false,
             removed: false,
         }

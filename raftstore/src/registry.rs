@@ -25,7 +25,7 @@ use skerry_proto::types::{PeerId, RegionId, Term};
 use crate::Result as EngineResult;
 use crate::changes::ChangeLog;
 use crate::engine::{ColumnFamily, Engine, View};
-use crate::extent::FlowTally;
+use crate::region_size::FlowTally;
 use crate::keys;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted;

@@ -6,7 +6,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, value};
-use skerry_kv::mvcc::{Lock, LockKind, Record, RecordKind, RecordRef};
+use skerry_kv::mvcc::{Lock, LockKind, WriteRecord, RecordKind, RecordRef};
 use skerry_proto::codec;
 use skerry_proto::types::Ts;
 
@@ -36,7 +36,7 @@ fn keys(criterion: &mut Criterion) {
 
 fn records(criterion: &mut Criterion) {
     let short_value = || Some(Bytes::from(value(1, VALUE_BYTES)));
-    let write = Record::new(RecordKind::Put, Ts::from(7), short_value());
+    let write = WriteRecord::new(RecordKind::Put, Ts::from(7), short_value());
     let lock = Lock::new(LockKind::Put, Bytes::from(value(2, 16)), Ts::from(7), 3_000);
     let lock = Lock { short_value: short_value(), ..lock };
     let (written, locked) = (write.encode(), lock.encode());

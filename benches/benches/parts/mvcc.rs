@@ -5,7 +5,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, key, value};
-use skerry_kv::mvcc::{Changes, Key, Mvcc, ReadRules, Reader, Record, RecordKind, Scanner};
+use skerry_kv::mvcc::{Changes, Key, Mvcc, ReadRules, Reader, WriteRecord, RecordKind, Scanner};
 use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
@@ -46,7 +46,7 @@ impl History {
                 for version in 1..=versions {
                     let commit = Ts::from(10 * version);
                     let short_value = Some(Bytes::from(value(number ^ version, VALUE_BYTES)));
-                    let write = Record::new(RecordKind::Put, commit.previous(), short_value);
+                    let write = WriteRecord::new(RecordKind::Put, commit.previous(), short_value);
                     changes.put_record(&Key::of(&key(number)), commit, &write);
                 }
             }

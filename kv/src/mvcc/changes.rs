@@ -3,7 +3,7 @@
 //! | family    | indexed by            | holds                                                                  |
 //! | --------- | --------------------- | ---------------------------------------------------------------------- |
 //! | `lock`    | key                   | a [`Lock`]: start timestamp, primary key, put or delete, a short value |
-//! | `write`   | key, commit timestamp | a [`Record`]: start timestamp, put, delete or rollback, a short value  |
+//! | `write`   | key, commit timestamp | a [`WriteRecord`]: start timestamp, put, delete or rollback, a short value  |
 //! | `default` | key, start timestamp  | a value that is too long for its lock and record                       |
 //!
 //! The shared locks of a key are one entry, so changes to them are merged with the stored entry at the end.
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
-use super::{Key, Lock, Reader, Record};
+use super::{Key, Lock, Reader, WriteRecord};
 use crate::error::Result;
 use crate::txn::planted::planted;
 
@@ -110,9 +110,9 @@ impl Changes {
     }
 
     /// Sets the record of `key` at `ts`.
-    pub fn put_record(&mut self, key: &Key, ts: Ts, record: &Record) {
+    pub fn put_record(&mut self, key: &Key, ts: Ts, record: &WriteRecord) {
         planted!(RollbackForgotten if record.kind == super::RecordKind::Rollback, return);
-        planted!(RollbackUnprotected if record.protected, let record = &Record::rollback(ts, false));
+        planted!(RollbackUnprotected if record.protected, let record = &WriteRecord::rollback(ts, false));
         self.batch.put(ColumnFamily::Write, key.at(ts), record.encode());
     }
 

@@ -16,7 +16,7 @@ use skerry_proto::types::Ts;
 
 pub use kvrpcpb::write_conflict::Reason;
 
-use super::{Key, Lock, LockKind, Record, State};
+use super::{Key, Lock, LockKind, WriteRecord, State};
 use crate::storage::account;
 
 /// The result of everything in [`crate::txn`] that can fail.
@@ -197,7 +197,7 @@ impl Error {
     }
 
     /// Returns the error for a transaction that wants `lock`, and has met the `newest` record of `key`, at `ts`.
-    pub fn conflict(key: &Key, lock: &Lock, ts: Ts, newest: &Record, reason: Reason) -> Error {
+    pub fn conflict(key: &Key, lock: &Lock, ts: Ts, newest: &WriteRecord, reason: Reason) -> Error {
         Error::about(key, |key| {
             Error::WriteConflict(Box::new(WriteConflict {
                 key,
@@ -216,7 +216,7 @@ impl Error {
         lock: &Lock,
         state: &State,
         ts: Ts,
-        newest: &Record,
+        newest: &WriteRecord,
     ) -> Error {
         let reason = match state {
             _ if lock.is_pessimistic() => Reason::PessimisticRetry,
@@ -227,7 +227,7 @@ impl Error {
     }
 
     /// Returns the error for a lock that comes after its transaction's record. For a prewrite, that is a conflict.
-    pub(super) fn txn_is_over(key: &Key, lock: &Lock, ts: Ts, newest: &Record) -> Error {
+    pub(super) fn txn_is_over(key: &Key, lock: &Lock, ts: Ts, newest: &WriteRecord) -> Error {
         match lock.is_pessimistic() {
             true => Error::about(key, |key| Error::TxnIsOver { key, start_ts: lock.start_ts }),
             false => Error::conflict(key, lock, ts, newest, Reason::SelfRolledBack),
@@ -238,7 +238,7 @@ impl Error {
         Error::Invalid(format!("a commit at {commit_ts} is not after the start at {start_ts}"))
     }
 
-    pub(super) fn timestamp_taken(key: &Key, commit_ts: Ts, other: &Record) -> Error {
+    pub(super) fn timestamp_taken(key: &Key, commit_ts: Ts, other: &WriteRecord) -> Error {
         let other = other.start_ts;
         Error::Invalid(format!(
             "{key:?} was committed at {commit_ts} by the transaction that began at {other}"

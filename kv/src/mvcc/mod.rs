@@ -10,7 +10,7 @@
 //! the one that started at 8. It writes in two phases:
 //!
 //! 1. *Prewrite* puts a [`Lock`] on every key, with the new value.
-//! 2. *Commit* then takes a *commit timestamp*, and replaces each lock with a [`Record`] at that timestamp.
+//! 2. *Commit* then takes a *commit timestamp*, and replaces each lock with a [`WriteRecord`] at that timestamp.
 //!
 //! ```
 //! # use skerry_kv::mvcc::{Key, Lock, LockKind, Mvcc, Reader, error::Error};
@@ -47,7 +47,7 @@
 //! | map     | from                          | to                                                        |
 //! | ------- | ----------------------------- | --------------------------------------------------------- |
 //! | locks   | key, start timestamp          | a [`Lock`]; usually a key has at most one (invariant 1)   |
-//! | records | key, timestamp (newest first) | a [`Record`]: a commit or a rollback                      |
+//! | records | key, timestamp (newest first) | a [`WriteRecord`]: a commit or a rollback                      |
 //! | values  | key, start timestamp          | a value that is too long for its lock and record          |
 //!
 //! Below, three transactions have committed, T35 was rolled back, T40 has only prewritten, and T43 has reserved a key.
@@ -233,7 +233,7 @@ pub enum LockKind {
 
 /// How a transaction has ended at a key. A commit is stored at its commit timestamp, a rollback at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Record {
+pub struct WriteRecord {
     pub kind: RecordKind,
     /// Identifies the transaction, and its long value.
     pub start_ts: Ts,
@@ -404,7 +404,7 @@ impl<'view> Mvcc<'view> {
             // A long value stays where it is: the record finds it by `start_ts`, as the lock did.
             State::Prewritten(lock) => {
                 let mut record =
-                    Record::new(lock.record_kind(), start_ts, lock.short_value.clone());
+                    WriteRecord::new(lock.record_kind(), start_ts, lock.short_value.clone());
                 if lock.use_async_commit {
                     record.overlapped_rollback = self.overlaps_rollback(key, commit_ts)?;
                 }
@@ -453,7 +453,7 @@ impl<'view> Mvcc<'view> {
     }
 
     fn record_rollback(&mut self, key: &Key, start_ts: Ts, retention: Retention) -> Result<()> {
-        let rollback = Record::rollback(start_ts, retention == Retention::Protected);
+        let rollback = WriteRecord::rollback(start_ts, retention == Retention::Protected);
         // What to write depends on the record at `start_ts`, or else the one before.
         match self.reader.newest_record(key, start_ts)? {
             // A repeat, which can only add protection.
@@ -464,7 +464,7 @@ impl<'view> Mvcc<'view> {
             }
             // Another transaction's commit stays, and carries the rollback.
             Some((ts, commit)) if ts == start_ts => {
-                self.changes.put_record(key, ts, &Record { overlapped_rollback: true, ..commit });
+                self.changes.put_record(key, ts, &WriteRecord { overlapped_rollback: true, ..commit });
             }
             Some((ts, older)) if older.is_replaceable() => {
                 self.changes.delete_record(key, ts);
@@ -518,14 +518,14 @@ impl Lock {
     }
 }
 
-impl Record {
+impl WriteRecord {
     /// Creates a commit record.
-    pub fn new(kind: RecordKind, start_ts: Ts, short_value: Option<Bytes>) -> Record {
-        Record { kind, start_ts, short_value, overlapped_rollback: false, protected: false }
+    pub fn new(kind: RecordKind, start_ts: Ts, short_value: Option<Bytes>) -> WriteRecord {
+        WriteRecord { kind, start_ts, short_value, overlapped_rollback: false, protected: false }
     }
 
-    pub fn rollback(start_ts: Ts, protected: bool) -> Record {
-        Record { protected, ..Record::new(RecordKind::Rollback, start_ts, None) }
+    pub fn rollback(start_ts: Ts, protected: bool) -> WriteRecord {
+        WriteRecord { protected, ..WriteRecord::new(RecordKind::Rollback, start_ts, None) }
     }
 
     /// Whether the transaction that started at this record's timestamp is rolled back.

@@ -12,7 +12,7 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
-use super::{Key, Lock, LockKind, Record, RecordKind, RecordRef};
+use super::{Key, Lock, LockKind, WriteRecord, RecordKind, RecordRef};
 use crate::error::Result;
 use crate::storage::account;
 
@@ -76,37 +76,37 @@ impl<'view> Reader<'view> {
         key: &Key,
         ts: Ts,
         is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
-    ) -> Result<Option<(Ts, Record)>> {
+    ) -> Result<Option<(Ts, WriteRecord)>> {
         let writes = self.writes(key)?;
         writes.seek(&key.at(ts))?;
         find_from(writes, key, is_wanted)
     }
 
     /// Returns the newest record of `key` at or below `ts`, with its timestamp.
-    pub fn newest_record(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
+    pub fn newest_record(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, WriteRecord)>> {
         self.newest_record_where(key, ts, |_, _| true)
     }
 
     /// Returns the record of `key` at exactly `ts`.
-    pub fn record_at(&self, key: &Key, ts: Ts) -> Result<Option<Record>> {
+    pub fn record_at(&self, key: &Key, ts: Ts) -> Result<Option<WriteRecord>> {
         let bytes = self.view.get(ColumnFamily::Write, &key.at(ts))?;
         bytes.map(|bytes| RecordRef::decode(&bytes).map(RecordRef::to_owned)).transpose()
     }
 
     /// Returns the newest put or delete of `key` at or below `ts`.
-    pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
+    pub fn newest_change(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, WriteRecord)>> {
         let (view, writes) = (self.view, self.writes(key)?);
         writes.seek(&key.at(ts))?;
         change_from(view, writes, key)
     }
 
     /// Returns the put that a read at `ts` sees, or `None` if the key has no value then.
-    pub fn visible_put(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, Record)>> {
+    pub fn visible_put(&mut self, key: &Key, ts: Ts) -> Result<Option<(Ts, WriteRecord)>> {
         Ok(self.newest_change(key, ts)?.filter(|(_, write)| write.kind == RecordKind::Put))
     }
 
     /// Returns the value of a put record.
-    pub fn load_value(&mut self, key: &Key, write: Record) -> Result<Bytes> {
+    pub fn load_value(&mut self, key: &Key, write: WriteRecord) -> Result<Bytes> {
         assert_eq!(write.kind, RecordKind::Put, "only puts have values");
         let value = match write.short_value {
             Some(value) => value,
@@ -149,7 +149,7 @@ pub(super) fn record_of<'a>(
 pub(crate) fn seek_data_from(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
-) -> Result<Option<(Ts, Record)>> {
+) -> Result<Option<(Ts, WriteRecord)>> {
     find_from(writes, key, |_, record| record.kind.changes_data())
 }
 
@@ -159,7 +159,7 @@ pub(super) fn change_from(
     view: &dyn View,
     writes: &mut SteppingCursor<'_, impl DerefMut<Target: Cursor>>,
     key: &Key,
-) -> Result<Option<(Ts, Record)>> {
+) -> Result<Option<(Ts, WriteRecord)>> {
     for _ in 0..STEPS_BEFORE_SEEK {
         match record_of(writes, key)? {
             Some((_, record)) if !record.kind.changes_data() => writes.forward()?,
@@ -188,7 +188,7 @@ fn find_from(
     writes: &mut SteppingCursor<'_>,
     key: &Key,
     is_wanted: impl Fn(Ts, &RecordRef<'_>) -> bool,
-) -> Result<Option<(Ts, Record)>> {
+) -> Result<Option<(Ts, WriteRecord)>> {
     while let Some((ts, write)) = record_of(writes, key)? {
         if is_wanted(ts, &write) {
             return Ok(Some((ts, write.to_owned())));

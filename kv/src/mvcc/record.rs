@@ -1,4 +1,4 @@
-//! Encodes [`Record`]s, the entries of the `write` family. After format and kind (see [`super::fields`]):
+//! Encodes [`WriteRecord`]s, the entries of the `write` family. After format and kind (see [`super::fields`]):
 //!
 //! | part | bytes | when |
 //! | --- | --- | --- |
@@ -11,7 +11,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use super::fields::{self, Fields};
-use super::{Record, RecordKind};
+use super::{WriteRecord, RecordKind};
 use crate::error::Result;
 
 impl RecordKind {
@@ -30,7 +30,7 @@ impl RecordKind {
     }
 }
 
-impl Record {
+impl WriteRecord {
     pub fn encode(&self) -> Bytes {
         let value_bytes = self.short_value.as_ref().map_or(0, Bytes::len);
         let mut bytes = Vec::with_capacity(17 + value_bytes);
@@ -50,7 +50,7 @@ impl Record {
     }
 }
 
-/// A [`Record`] borrowed from the engine's memory. Scans inspect many records and copy few.
+/// A [`WriteRecord`] borrowed from the engine's memory. Scans inspect many records and copy few.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordRef<'a> {
     pub kind: RecordKind,
@@ -80,8 +80,8 @@ impl<'a> RecordRef<'a> {
         Ok(write)
     }
 
-    pub fn to_owned(self) -> Record {
-        Record {
+    pub fn to_owned(self) -> WriteRecord {
+        WriteRecord {
             kind: self.kind,
             start_ts: self.start_ts,
             short_value: self.short_value.map(Bytes::copy_from_slice),
@@ -98,7 +98,7 @@ mod tests {
 
     use super::*;
 
-    fn any_write() -> impl Strategy<Value = Record> {
+    fn any_write() -> impl Strategy<Value = WriteRecord> {
         let kind = prop_oneof![
             Just(RecordKind::Put),
             Just(RecordKind::Delete),
@@ -107,10 +107,10 @@ mod tests {
         ];
         let value = prop::option::of(vec(any::<u8>(), 0..255).prop_map(Bytes::from));
         (kind, any::<u64>(), value, any::<bool>(), any::<bool>()).prop_map(
-            |(kind, start_ts, short_value, overlapped_rollback, protected)| Record {
+            |(kind, start_ts, short_value, overlapped_rollback, protected)| WriteRecord {
                 overlapped_rollback,
                 protected,
-                ..Record::new(kind, Ts::from(start_ts), short_value)
+                ..WriteRecord::new(kind, Ts::from(start_ts), short_value)
             },
         )
     }
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn what_a_newer_version_wrote_is_refused_by_name() {
-        let mut bytes = Record::rollback(Ts::from(5), true).encode().to_vec();
+        let mut bytes = WriteRecord::rollback(Ts::from(5), true).encode().to_vec();
         bytes.push(b'z');
         assert!(RecordRef::decode(&bytes).unwrap_err().to_string().contains("field 'z'"));
         assert!(RecordRef::decode(b"").unwrap_err().to_string().contains("cut off"));

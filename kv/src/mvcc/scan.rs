@@ -22,7 +22,7 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
 use super::reader::{change_from, long_value, record_of, value_of_lock};
-use super::{Key, Lock, LockCheck, ReadRules, Record, RecordKind, Version};
+use super::{Key, Lock, LockCheck, ReadRules, WriteRecord, RecordKind, Version};
 use crate::error::Result;
 
 /// The most keys in a batch.
@@ -41,7 +41,7 @@ pub enum Found {
 pub type Step = (Key, Option<Found>);
 
 /// A put or delete, with its commit timestamp.
-type Change = Option<(Ts, Record)>;
+type Change = Option<(Ts, WriteRecord)>;
 
 /// A scan in either direction.
 pub struct Scanner<'view> {
@@ -248,7 +248,7 @@ impl<'view> Scanner<'view> {
     }
 
     /// Returns the item for the newest visible record, or `None` if that is missing or a delete.
-    fn item_for_record(&mut self, key: Key, record: Option<(Ts, Record)>) -> Result<Option<Found>> {
+    fn item_for_record(&mut self, key: Key, record: Option<(Ts, WriteRecord)>) -> Result<Option<Found>> {
         let Some((commit_ts, write)) = record else { return Ok(None) };
         self.processed.processed_versions += 1;
         if write.kind == RecordKind::Delete {

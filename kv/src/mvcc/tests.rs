@@ -102,7 +102,7 @@ enum Command {
         cost: bool,
     },
     /// Looks up a transaction's record on a key.
-    Record { key: String, start: u64 },
+    WriteRecord { key: String, start: u64 },
 }
 
 #[derive(Default)]
@@ -118,7 +118,7 @@ impl Runner {
     fn record(&self, key: &str, commit: u64, kind: RecordKind, start: u64, value: Option<Bytes>) {
         let (key, mut changes) = (Key::of(key.as_bytes()), Changes::new());
         let short = value.and_then(|value| changes.place_value(&key, Ts::from(start), value));
-        changes.put_record(&key, Ts::from(commit), &Record::new(kind, Ts::from(start), short));
+        changes.put_record(&key, Ts::from(commit), &WriteRecord::new(kind, Ts::from(start), short));
         self.write(changes);
     }
 
@@ -201,8 +201,8 @@ impl goldenscript::Runner for Runner {
                     (Key::of(key.as_bytes()), Ts::from(*start), Changes::new());
                 let view = self.engine.view();
                 let write = match Reader::new(&*view).record_at(&key, start)? {
-                    Some(write) => Record { overlapped_rollback: true, ..write },
-                    None => Record::rollback(start, *protected),
+                    Some(write) => WriteRecord { overlapped_rollback: true, ..write },
+                    None => WriteRecord::rollback(start, *protected),
                 };
                 changes.put_record(&key, start, &write);
                 self.write(changes);
@@ -268,7 +268,7 @@ impl Runner {
                 }
                 output
             }
-            Command::Record { key, start } => {
+            Command::WriteRecord { key, start } => {
                 let (view, key) = (self.engine.view(), Key::of(key.as_bytes()));
                 let (reader, start_ts) = (Reader::new(&*view), Ts::from(*start));
                 match Mvcc::new(Reader::new(&*view)).recorded_state(&key, start_ts).unwrap() {

@@ -28,7 +28,7 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::effects::{OrphanedPeer, RegionReport, SplitAsk};
-use skerry_raftstore::extent::{Extent, FlowTally};
+use skerry_raftstore::region_size::{RegionSize, FlowTally};
 use skerry_raftstore::outside;
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
@@ -80,9 +80,9 @@ pub struct ReporterSettings {
 #[derive(Clone, Debug)]
 pub struct StoreFlow {
     /// Written to the regions that it leads.
-    pub written: Extent,
+    pub written: RegionSize,
     /// Read from its leaders and followers.
-    pub read: Extent,
+    pub read: RegionSize,
     /// Lets the scheduler compute rates.
     pub interval: pdpb::TimeInterval,
 }
@@ -257,8 +257,8 @@ fn heartbeat_of(report: RegionReport, tick: Duration, clock: &dyn Clock) -> Regi
         down_peers: down.collect(),
         pending_peers,
         // 0 would mean that the size is not known yet.
-        approximate_size: size.extent.bytes.max(1),
-        approximate_keys: size.extent.keys,
+        approximate_size: size.region_size.bytes.max(1),
+        approximate_keys: size.region_size.keys,
         is_size_bound: size.is_bound,
         bytes_written: written.bytes,
         keys_written: written.keys,

@@ -26,7 +26,7 @@ use crate::incremental::Incremental;
 use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{long_value, seek_data_from};
-use crate::mvcc::{Key, Lock, LockCheck, ReadRules, Record, RecordKind};
+use crate::mvcc::{Key, Lock, LockCheck, ReadRules, WriteRecord, RecordKind};
 use crate::storage::page::{Page, sum_of};
 use crate::storage::{RegionView, check_key};
 
@@ -213,7 +213,7 @@ fn add_version(
     view: &dyn View,
     key: &Key,
     commit_ts: Ts,
-    write: Record,
+    write: WriteRecord,
 ) -> Result<()> {
     let is_delete = write.kind == RecordKind::Delete;
     let value = match write.short_value {

@@ -28,7 +28,7 @@ use super::error::{Error, Reason, Result, WriteConflict};
 use super::lock_waits::LockWaits;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, WriteRecord, RecordKind};
 use crate::storage::{RegionView, account};
 
 /// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.
@@ -263,7 +263,7 @@ impl PessimisticLock {
         reader: &mut Reader<'_>,
         key: &Key,
         must_not_exist: bool,
-        data: Option<(Ts, Record)>,
+        data: Option<(Ts, WriteRecord)>,
         locked_with_conflict_ts: Ts,
     ) -> Result<KeyLocked> {
         if must_not_exist && data.is_some() {

@@ -14,7 +14,7 @@ use super::{admin, merge};
 use crate::Result;
 use crate::engine::{ColumnFamily, KeyRange, WriteBatch};
 use crate::environment::Environment;
-use crate::extent::Extent;
+use crate::region_size::RegionSize;
 use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
 use crate::planted::planted;
 use crate::reply::Refusal;
@@ -139,7 +139,7 @@ impl Applier {
             let is_put = matches!(request.command, Some(request::Command::Put(_)));
             let family = put_request(batch, request);
             report.has_deletes |= !is_put && family != ColumnFamily::Lock;
-            report.written += Extent::of_pair(family, (batch.byte_size() - before) as u64);
+            report.written += RegionSize::of_pair(family, (batch.byte_size() - before) as u64);
         }
         Ok(None)
     }

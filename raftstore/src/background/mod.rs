@@ -26,7 +26,7 @@ use crate::effects::Effects;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
 use crate::environment::Environment;
-use crate::extent::Estimate;
+use crate::region_size::Estimate;
 use crate::keys::{self, DataSpace};
 use crate::message::{BackgroundTask, LogTask, WorkerMessage};
 use crate::planted::planted;

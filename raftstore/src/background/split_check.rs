@@ -21,7 +21,7 @@ use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
 use crate::environment::Counters;
-use crate::extent::{Estimate, Extent};
+use crate::region_size::{Estimate, RegionSize};
 use crate::keys::{self, DataSpace};
 
 mod outline;
@@ -61,7 +61,7 @@ struct Map {
 impl SplitCheck<'_> {
     /// Returns the split keys (none if no split is needed) and a new size estimate. `known` is the previous estimate.
     pub(super) fn run(&self, known: Estimate) -> Result<(Vec<Bytes>, Estimate)> {
-        if known.is_bound && !self.config.is_large(known.extent) {
+        if known.is_bound && !self.config.is_large(known.region_size) {
             return Ok((Vec::new(), known));
         }
         let mut occupied = 0;
@@ -77,11 +77,11 @@ impl SplitCheck<'_> {
         if self.config.is_large(bound) {
             return self.find_keys(false);
         }
-        let extent = match known.is_bound {
+        let region_size = match known.is_bound {
             true => bound,
-            false => Extent { bytes: occupied, ..known.extent },
+            false => RegionSize { bytes: occupied, ..known.region_size },
         };
-        Ok((Vec::new(), Estimate { extent, ..known }))
+        Ok((Vec::new(), Estimate { region_size, ..known }))
     }
 
     /// Returns the middle key and the region's size, regardless of the limits.
@@ -90,7 +90,7 @@ impl SplitCheck<'_> {
     }
 
     /// Returns the size of the region's live data.
-    pub(super) fn size(&self) -> Result<Extent> {
+    pub(super) fn size(&self) -> Result<RegionSize> {
         Ok(total_of(&self.measure(self.engine.view().as_ref())?))
     }
 
@@ -98,13 +98,13 @@ impl SplitCheck<'_> {
         let view = self.engine.view();
         let outlines = self.measure(view.as_ref())?;
         let total = total_of(&outlines);
-        let size = Estimate { extent: total, is_bound: true };
+        let size = Estimate { region_size: total, is_bound: true };
         let config = self.config;
         if !config.is_large(total) && !halve {
             return Ok((Vec::new(), size));
         }
         let by_number = total.bytes <= config.region_size_max.bytes() && !halve;
-        let weigh = |extent: Extent| if by_number { extent.records } else { extent.bytes };
+        let weigh = |region_size: RegionSize| if by_number { region_size.records } else { region_size.bytes };
         let cut = outlines.into_iter().max_by_key(|(_, outline)| weigh(outline.total()));
         let Some((map, outline)) = cut else {
             return Ok((Vec::new(), size));
@@ -151,7 +151,7 @@ impl SplitCheck<'_> {
         map: &Map,
         outline: &Outline,
         boundaries: Boundaries,
-        weigh: impl Fn(Extent) -> u64,
+        weigh: impl Fn(RegionSize) -> u64,
     ) -> Result<Vec<Bytes>> {
         let Boundaries { step, count_max } = boundaries;
         let (mut keys, mut wanted): (Vec<Bytes>, u64) = (Vec::new(), step);
@@ -207,24 +207,24 @@ fn outline_of(
     }
 }
 
-fn total_of(outlines: &[(Map, Outline)]) -> Extent {
-    outlines.iter().fold(Extent::default(), |sum, (_, outline)| sum + outline.total())
+fn total_of(outlines: &[(Map, Outline)]) -> RegionSize {
+    outlines.iter().fold(RegionSize::default(), |sum, (_, outline)| sum + outline.total())
 }
 
 /// Returns an upper bound on the size of a region that takes `occupied` bytes in the engine.
-fn bound(occupied: u64, known: Estimate) -> Extent {
+fn bound(occupied: u64, known: Estimate) -> RegionSize {
     let bytes = occupied.saturating_mul(COMPRESSION_MAX);
     let keys = bytes / PAIR_BYTES_MIN;
     if !known.is_bound {
-        return Extent { bytes, keys, records: keys };
+        return RegionSize { bytes, keys, records: keys };
     }
-    let Extent { bytes: known_bytes, keys: known_keys, records } = known.extent;
-    Extent { bytes: bytes.min(known_bytes), keys: keys.min(known_keys), records: keys.min(records) }
+    let RegionSize { bytes: known_bytes, keys: known_keys, records } = known.region_size;
+    RegionSize { bytes: bytes.min(known_bytes), keys: keys.min(known_keys), records: keys.min(records) }
 }
 
 /// The size of the pair at the cursor.
-fn extent_of(family: ColumnFamily, cursor: &dyn Cursor) -> Extent {
-    Extent::of_pair(family, (cursor.key().len() + cursor.value().len()) as u64)
+fn region_size_of(family: ColumnFamily, cursor: &dyn Cursor) -> RegionSize {
+    RegionSize::of_pair(family, (cursor.key().len() + cursor.value().len()) as u64)
 }
 
 /// The spacing and maximum number of split keys.

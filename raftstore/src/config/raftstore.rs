@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{ByteSize, Check, check};
 use crate::Result;
-use crate::extent::Extent;
+use crate::region_size::RegionSize;
 
 /// `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -170,8 +170,8 @@ impl RaftConfig {
     }
 
     /// Whether a region of this size should be split.
-    pub fn is_large(&self, extent: Extent) -> bool {
-        extent.bytes > self.region_size_max.bytes() || extent.records > self.region_keys_max
+    pub fn is_large(&self, region_size: RegionSize) -> bool {
+        region_size.bytes > self.region_size_max.bytes() || region_size.records > self.region_keys_max
     }
 
     /// Fills in unset worker counts from the number of cores. Below four cores, a second worker of a kind only makes

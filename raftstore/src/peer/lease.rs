@@ -13,13 +13,13 @@ use crate::registry::ReadDelegate;
 use std::sync::Arc;
 
 #[derive(Debug, Default)]
-pub(super) struct Lease {
+pub(super) struct LeaderLease {
     until: Option<Duration>,
     /// The term in which `MsgTimeoutNow` was sent.
     handed_over: Option<u64>,
 }
 
-impl Lease {
+impl LeaderLease {
     pub(super) fn until(&self) -> Option<Duration> {
         self.until
     }

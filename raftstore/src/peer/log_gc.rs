@@ -56,7 +56,7 @@ impl Peer {
             let Some(matched) = progress.map(|progress| progress.matched) else { continue };
             let needs_snapshot = matched < storage.log.truncated().index;
             let bytes = match needs_snapshot {
-                true => self.size.extent.bytes.max(behind::FAR),
+                true => self.size.region_size.bytes.max(behind::FAR),
                 false => storage.bytes_after(matched),
             };
             let lag = Lag { store_id: peer.store(), bytes, needs_snapshot, bytes_per_second: 0 };

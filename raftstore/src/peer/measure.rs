@@ -9,7 +9,7 @@ use skerry_proto::metapb;
 
 use super::Peer;
 use crate::effects::Effects;
-use crate::extent::{Estimate, Extent};
+use crate::region_size::{Estimate, RegionSize};
 use crate::message::BackgroundTask;
 
 /// The age at which a measurement is repeated.
@@ -22,7 +22,7 @@ pub(super) struct Measuring {
     /// When the last request was made.
     asked_at: Duration,
     /// While a request is waiting: the estimate at that time.
-    before: Option<Extent>,
+    before: Option<RegionSize>,
 }
 
 impl Peer {
@@ -33,14 +33,14 @@ impl Peer {
         let is_due = !self.size.is_bound || self.measuring.has_deletes || is_old;
         let is_on = self.environment.config.measure_bytes_per_second.bytes() > 0;
         if is_on && is_due && self.is_leader() && self.measuring.before.is_none() {
-            let before = Some(self.size.extent);
+            let before = Some(self.size.region_size);
             self.measuring = Measuring { has_deletes: false, asked_at: now, before };
             effects.background.push(BackgroundTask::Measure(self.region().clone()));
         }
     }
 
     /// Handles the result of a measurement of `region`.
-    pub fn measured(&mut self, region: &metapb::Region, size: Extent, effects: &mut Effects) {
+    pub fn measured(&mut self, region: &metapb::Region, size: RegionSize, effects: &mut Effects) {
         let Some(before) = self.measuring.before.take() else { return };
         if !self.is_active() {
             return;
@@ -49,13 +49,13 @@ impl Peer {
             return self.measure_if_due(effects);
         }
         // The measurement may have missed what was written since the request.
-        let now = self.size.extent;
-        let since = Extent {
+        let now = self.size.region_size;
+        let since = RegionSize {
             bytes: now.bytes.saturating_sub(before.bytes),
             keys: now.keys.saturating_sub(before.keys),
             records: now.records.saturating_sub(before.records),
         };
-        self.size = Estimate { extent: size + since, is_bound: true };
+        self.size = Estimate { region_size: size + since, is_bound: true };
         self.report(effects);
     }
 }

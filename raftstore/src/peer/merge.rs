@@ -34,7 +34,7 @@ use slog::info;
 
 use super::{Peer, epoch_not_match};
 use crate::effects::Effects;
-use crate::extent::Estimate;
+use crate::region_size::Estimate;
 use crate::message::{AdminDone, Waiters, WorkerMessage};
 use crate::planted::planted;
 use crate::region::check_merge;

@@ -37,7 +37,7 @@ use slog::{Drain as _, Level, LevelFilter, Logger, debug, info};
 
 use self::cache::EntryCache;
 use self::destroy::Lifecycle;
-use self::lease::Lease;
+use self::lease::LeaderLease;
 use self::log::ReplicaLog;
 use self::propose::Writes;
 use self::read::ReadIndexQueue;
@@ -45,7 +45,7 @@ use self::peer_storage::PeerStorage;
 use crate::Result;
 use crate::effects::Effects;
 use crate::environment::{Counters, Environment};
-use crate::extent::{Estimate, Extent, FlowTally};
+use crate::region_size::{Estimate, RegionSize, FlowTally};
 use crate::message::{
     Applied, ApplyMessage, BackgroundTask, Change, Command, CommandKind, NewPeer, Origin,
     PeerSerial, Proposal, Registration, RequestContext,
@@ -105,7 +105,7 @@ pub struct Peer {
     writes: Writes,
     proposals: VecDeque<Proposal>,
     reads: ReadIndexQueue,
-    lease: Lease,
+    lease: LeaderLease,
     delegate: Option<Arc<ReadDelegate>>,
     /// The number of log tasks created so far.
     tasks: u64,
@@ -144,12 +144,12 @@ pub struct Peer {
     /// Replicas that the last report listed as pending or down.
     reported_unhealthy: Vec<PeerId>,
     /// Data written since the last split check.
-    unchecked: Extent,
+    unchecked: RegionSize,
     /// The region's size.
     size: Estimate,
     measuring: measure::Measuring,
     /// Data written since the last report.
-    unreported: Extent,
+    unreported: RegionSize,
     /// Data read since the last report. Shared with reader threads.
     read_tally: Arc<FlowTally>,
     /// When `unreported` and `read_tally` were last reset.
@@ -219,7 +219,7 @@ impl Peer {
             writes: Writes::default(),
             proposals: VecDeque::new(),
             reads: ReadIndexQueue::default(),
-            lease: Lease::default(),
+            lease: LeaderLease::default(),
             delegate: None,
             tasks: 0,
             unpersisted: VecDeque::new(),
@@ -241,10 +241,10 @@ impl Peer {
             handed_over_at: 0,
             heard: BTreeMap::new(),
             reported_unhealthy: Vec::new(),
-            unchecked: Extent::default(),
+            unchecked: RegionSize::default(),
             size: new.origin.estimate(),
             measuring: measure::Measuring::default(),
-            unreported: Extent::default(),
+            unreported: RegionSize::default(),
             read_tally: Arc::default(),
             reported_at: environment.clock.monotonic(),
             sleep: sleep::Sleep::default(),

@@ -10,7 +10,7 @@ use skerry_proto::types::PeerId;
 
 use super::Peer;
 use crate::effects::{Effects, RegionReport};
-use crate::extent::Extent;
+use crate::region_size::RegionSize;
 
 /// Ticks between reports during a membership change, whose next step may be waiting for one.
 const UNSETTLED_REPORT_TICKS: u64 = 10;
@@ -67,7 +67,7 @@ impl Peer {
     /// Follower reads count towards the store's load. A region's report covers only reads at its leader.
     fn tick_follower_reads(&self) {
         if self.ticks.is_multiple_of(FOLLOWER_READS_TICKS) {
-            let Extent { keys, bytes, .. } = self.read_tally.take();
+            let RegionSize { keys, bytes, .. } = self.read_tally.take();
             self.environment.follower_reads.count(keys, bytes);
         }
     }
@@ -75,8 +75,8 @@ impl Peer {
     /// Resets the traffic counters of a new leader. The previous leader has reported the writes so far, and the reads
     /// so far were follower reads.
     pub(super) fn forget_flow(&mut self) {
-        self.unreported = Extent::default();
-        let Extent { keys, bytes, .. } = self.read_tally.take();
+        self.unreported = RegionSize::default();
+        let RegionSize { keys, bytes, .. } = self.read_tally.take();
         self.environment.follower_reads.count(keys, bytes);
         self.reported_at = self.environment.clock.monotonic();
     }

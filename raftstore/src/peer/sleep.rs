@@ -33,7 +33,7 @@ use skerry_proto::types::{PeerId, StoreId};
 
 use super::Peer;
 use crate::effects::Effects;
-use crate::extent::Extent;
+use crate::region_size::RegionSize;
 use crate::planted::planted;
 
 /// If nothing has changed, a sleeping leader reports to the scheduler only once in this many report intervals.
@@ -108,7 +108,7 @@ impl Peer {
         let interval = Duration::from_millis(config.report_ticks * config.tick_ms);
         let age = self.environment.clock.monotonic().saturating_sub(self.reported_at);
         // A sleeping leader still reports: promptly if it has unreported traffic, otherwise rarely.
-        let has_news = self.unreported != Extent::default() || self.read_tally.keys() > 0;
+        let has_news = self.unreported != RegionSize::default() || self.read_tally.keys() > 0;
         let intervals = if has_news { 1 } else { IDLE_REPORT_EVERY };
         // A sweep may come a tick early. Half an interval of slack keeps it from skipping a report.
         if age + interval / 2 >= interval * intervals {
@@ -125,7 +125,7 @@ impl Peer {
             return self.wake_leader(effects);
         }
         let needed = self.environment.config.hibernate_after_ticks;
-        // Lease reads bypass this worker, so only the read counter reveals them.
+        // LeaderLease reads bypass this worker, so only the read counter reveals them.
         let seen = (self.raft_group.raft.raft_log.last_index(), self.read_tally.keys());
         let is_used = seen != std::mem::replace(&mut self.sleep.seen, seen);
         self.sleep.quiet_ticks = match needed > 0 && !is_used && self.is_group_quiescent() {

@@ -29,7 +29,7 @@ use super::Peer;
 use crate::effects::Effects;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch};
-use crate::extent::Estimate;
+use crate::region_size::Estimate;
 use crate::keys;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted;

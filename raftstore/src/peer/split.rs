@@ -16,7 +16,7 @@ use slog::info;
 
 use super::{Peer, epoch_not_match};
 use crate::effects::{Effects, SplitAsk};
-use crate::extent::{Estimate, Extent};
+use crate::region_size::{Estimate, RegionSize};
 use crate::message::{AdminDone, BackgroundTask, NewPeer, Origin, Waiters, WorkerMessage};
 use crate::reply::{Refusal, Reply};
 
@@ -74,13 +74,13 @@ impl Peer {
         self.environment.meta.lock().expect("no holder panics").split(&parts, former);
         let leads = self.is_active() && self.is_leader();
         let campaign = leads && self.applied_term == self.raft_group.raft.term;
-        let extent = self.size.extent / parts.len() as u64;
+        let region_size = self.size.region_size / parts.len() as u64;
         for child in born {
             let peer = *child.peer_on_store(store).expect("looked at above");
             effects.workers.push(WorkerMessage::Create(Box::new(NewPeer {
                 region: child.clone(),
                 peer,
-                origin: Origin::Split { campaign, extent },
+                origin: Origin::Split { campaign, region_size },
                 merge: None,
                 messages: Vec::new(),
             })));
@@ -88,7 +88,7 @@ impl Peer {
         for child in dead {
             effects.background.push(BackgroundTask::CleanRange { range: child.bounds().into() });
         }
-        (self.size, self.unchecked) = (Estimate { extent, is_bound: false }, Extent::default());
+        (self.size, self.unchecked) = (Estimate { region_size, is_bound: false }, RegionSize::default());
         if self.is_active() {
             self.check_split_if_large(effects);
             self.update_delegate();
@@ -97,9 +97,9 @@ impl Peer {
     }
 
     /// Accounts for written data, and requests a split check once enough has accumulated.
-    pub(super) fn check_size(&mut self, written: Extent, effects: &mut Effects) {
+    pub(super) fn check_size(&mut self, written: RegionSize, effects: &mut Effects) {
         self.unchecked += written;
-        self.size.extent += written;
+        self.size.region_size += written;
         self.unreported += written;
         let due = self.environment.config.split_check_size.bytes();
         if self.is_leader() && self.unchecked.bytes >= due {
@@ -110,13 +110,13 @@ impl Peer {
     /// Requests a split check if the region is estimated to be too large. One check yields only a few parts, and a
     /// previous leader may not have completed its split.
     pub(super) fn check_split_if_large(&mut self, effects: &mut Effects) {
-        if self.is_leader() && self.environment.config.is_large(self.size.extent) {
+        if self.is_leader() && self.environment.config.is_large(self.size.region_size) {
             self.request_split_check(effects);
         }
     }
 
     fn request_split_check(&mut self, effects: &mut Effects) {
-        self.unchecked = Extent::default();
+        self.unchecked = RegionSize::default();
         let (region, size) = (self.region().clone(), self.size);
         effects.background.push(BackgroundTask::CheckSplit { region, halve: false, size });
     }
@@ -133,7 +133,7 @@ impl Peer {
             return;
         }
         // The check may have missed data written while it ran.
-        self.size = Estimate { extent: size.extent + self.unchecked, ..size };
+        self.size = Estimate { region_size: size.region_size + self.unchecked, ..size };
         if self.is_leader() && !keys.is_empty() {
             let (region, peer) = (self.region().clone(), self.peer);
             effects.split_asks.push(SplitAsk { region, peer, keys });

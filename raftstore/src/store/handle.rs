@@ -13,7 +13,7 @@ use super::router::{Router, bytes_waiting};
 use super::{Offer, offered, raft_worker};
 use crate::behind::LagTracker;
 use crate::environment::{Counters, Environment};
-use crate::extent::{Estimate, Extent};
+use crate::region_size::{Estimate, RegionSize};
 use crate::message::{BackgroundTask, Command, CommandKind, WorkerMessage};
 use crate::outside::ReadGuard;
 use crate::registry::LocalReader;
@@ -142,7 +142,7 @@ impl StoreHandle {
     }
 
     /// Returns the amount read from followers since the last call.
-    pub fn take_follower_reads(&self) -> Extent {
+    pub fn take_follower_reads(&self) -> RegionSize {
         self.router.environment.follower_reads.take()
     }
 

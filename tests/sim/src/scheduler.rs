@@ -165,7 +165,7 @@ impl Scheduler {
             term: report.term,
             pending_peers: report.pending.iter().filter_map(|id| peer(*id)).collect(),
             down_peers: report.down.iter().map(stats).collect(),
-            approximate_size: report.size.extent.bytes,
+            approximate_size: report.size.region_size.bytes,
             is_size_bound: report.size.is_bound,
             region: Some(report.region.clone()),
             ..RegionHeartbeatRequest::default()

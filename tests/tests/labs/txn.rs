@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Changes, Key, Lock, LockKind, Record, RecordKind, RecordRef, key};
+use skerry_kv::mvcc::{Changes, Key, Lock, LockKind, WriteRecord, RecordKind, RecordRef, key};
 use skerry_kv::storage::RegionView;
 use skerry_kv::txn::{Concurrency, Error, ReadCommand, WriteCommand};
 use skerry_proto::metapb::Region;
@@ -24,7 +24,7 @@ pub(crate) struct TxnLab {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Contents {
     pub(crate) locks: Vec<(Vec<u8>, Lock)>,
-    pub(crate) writes: Vec<(Vec<u8>, u64, Record)>,
+    pub(crate) writes: Vec<(Vec<u8>, u64, WriteRecord)>,
     pub(crate) values: Vec<(Vec<u8>, u64, Bytes)>,
 }
 
@@ -83,7 +83,7 @@ impl TxnLab {
         changes.put_record(
             &Key::of(user),
             Ts::from(commit),
-            &Record::new(kind, Ts::from(start), None),
+            &WriteRecord::new(kind, Ts::from(start), None),
         );
         self.set(changes);
     }
@@ -134,8 +134,8 @@ fn user_of(data_key: &[u8]) -> Vec<u8> {
 }
 
 /// The record of a put.
-pub(crate) fn put(start: u64, value: &'static [u8]) -> Record {
-    Record::new(RecordKind::Put, Ts::from(start), Some(Bytes::from_static(value)))
+pub(crate) fn put(start: u64, value: &'static [u8]) -> WriteRecord {
+    WriteRecord::new(RecordKind::Put, Ts::from(start), Some(Bytes::from_static(value)))
 }
 
 /// The lock of a put, as the prewrites of these labs make it: its primary key is 1.

@@ -1,7 +1,7 @@
 //! Project 4A: locks, records and values of single keys, written by `Changes` and read by `Reader`.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Changes, Key, Lock, Mvcc, Reader, Record, RecordKind, State, Version};
+use skerry_kv::mvcc::{Changes, Key, Lock, Mvcc, Reader, WriteRecord, RecordKind, State, Version};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Operation};
 
@@ -27,7 +27,7 @@ fn record_of(lab: &TxnLab, start: u64) -> State {
     Mvcc::new(Reader::new(&*view.view)).state(&key, Ts::from(start)).expect("memory is read")
 }
 
-fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, Record)> {
+fn newest(lab: &TxnLab, user: &[u8]) -> Option<(u64, WriteRecord)> {
     let (view, key) = (lab.view(), Key::of(user));
     let mut reader = Reader::new(&*view.view);
     let found = reader.newest_record(&key, Ts::MAX).expect("memory is read");
@@ -164,7 +164,7 @@ fn test_most_recent_write_4a() {
     let lab = two_versions();
     // A record of a transaction that began before all others may be the newest.
     lab.record(KEY, RecordKind::Delete, 1, 5_000);
-    let delete = Record::new(RecordKind::Delete, Ts::from(1), None);
+    let delete = WriteRecord::new(RecordKind::Delete, Ts::from(1), None);
     assert_eq!(newest(&lab, KEY), Some((5_000, delete)));
     assert_eq!(newest(&lab, &[16]), None, "a key that another begins with");
     lab.committed(&[16], b"v", 7, 8);

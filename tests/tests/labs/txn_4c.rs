@@ -1,7 +1,7 @@
 //! Project 4C: rollback, status checks, lock resolution and scans.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Key, ReadRules, Record, RecordKind};
+use skerry_kv::mvcc::{Key, ReadRules, WriteRecord, RecordKind};
 use skerry_kv::txn::check_txn_status::{CheckTxnStatus, TxnStatus};
 use skerry_kv::txn::resolve_lock::ResolveRegion;
 use skerry_kv::txn::rollback::Rollback;
@@ -18,8 +18,8 @@ fn roll_back(lab: &TxnLab, start: u64, users: &[u8]) -> Result<(), Error> {
 }
 
 /// The record of a rollback. That of the primary key, 1, is protected.
-fn rolled_back(user: u8, start: u64) -> (Vec<u8>, u64, Record) {
-    (vec![user], start, Record::rollback(Ts::from(start), user == 1))
+fn rolled_back(user: u8, start: u64) -> (Vec<u8>, u64, WriteRecord) {
+    (vec![user], start, WriteRecord::rollback(Ts::from(start), user == 1))
 }
 
 #[test]
@@ -114,7 +114,7 @@ fn test_check_txn_status_ttl_expired_4c() {
     lock_for(&lab, 8);
     let answer = status(&lab, START, 6 << 40);
     assert_eq!(answer, TxnStatus::RolledBack(Action::TtlExpireRollback));
-    let writes = vec![(vec![3], START, Record::rollback(Ts::from(START), true))];
+    let writes = vec![(vec![3], START, WriteRecord::rollback(Ts::from(START), true))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
 
@@ -154,7 +154,7 @@ fn test_check_txn_status_no_lock_no_write_4c() {
     let lab = TxnLab::new();
     let answer = status(&lab, START, 6 << 40);
     assert_eq!(answer, TxnStatus::RolledBack(Action::LockNotExistRollback));
-    let writes = vec![(vec![3], START, Record::rollback(Ts::from(START), true))];
+    let writes = vec![(vec![3], START, WriteRecord::rollback(Ts::from(START), true))];
     assert_eq!(lab.contents(), Contents { writes, ..Contents::default() });
 }
 

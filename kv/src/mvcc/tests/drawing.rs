@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
 
-use crate::mvcc::{Key, Lock, Record, RecordKind, RecordRef, key};
+use crate::mvcc::{Key, Lock, WriteRecord, RecordKind, RecordRef, key};
 
 /// A timestamp as scripts write it: the counter alone where the milliseconds are 0.
 pub(crate) fn number(ts: Ts) -> String {
@@ -21,7 +21,7 @@ pub(crate) fn text(bytes: &[u8]) -> String {
 }
 
 /// Each record with its key and timestamp.
-pub(crate) fn records(engine: &dyn Engine) -> Vec<(String, Ts, Record)> {
+pub(crate) fn records(engine: &dyn Engine) -> Vec<(String, Ts, WriteRecord)> {
     let view = engine.view();
     let mut cursor = view.cursor(ColumnFamily::Write, &KeyRange::default()).expect("memory");
     let mut valid = cursor.seek_to_first().expect("memory");
@@ -63,7 +63,7 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
     for key in keys {
         write!(output, "{key:8}").expect("strings take everything");
         for ts in &times {
-            let at = |(of, at, _): &&(String, Ts, Record)| of == key && at == ts;
+            let at = |(of, at, _): &&(String, Ts, WriteRecord)| of == key && at == ts;
             let cell = records.iter().find(at).map(|(_, _, write)| cell(write));
             write!(output, "{:14}", cell.unwrap_or_default()).expect("strings take everything");
         }
@@ -74,7 +74,7 @@ pub(crate) fn draw(engine: &dyn Engine) -> String {
     output
 }
 
-pub(crate) fn cell(write: &Record) -> String {
+pub(crate) fn cell(write: &WriteRecord) -> String {
     let value = write.short_value.as_deref().map(text).unwrap_or_default();
     let cell = match write.kind {
         RecordKind::Put if write.short_value.is_none() => {

@@ -94,10 +94,10 @@ fn record(engine: &MemoryEngine, key: &Key, ts: Ts) -> String {
     let record = Reader::new(&*engine.view()).record_at(key, ts).expect("it is in memory");
     let Some(record) = record else { return String::new() };
     let what = match record {
-        Record { protected: true, .. } => "protected".to_string(),
-        Record { kind: RecordKind::Rollback, .. } => "rollback".to_string(),
-        Record { overlapped_rollback: true, .. } => format!("put, T{} rollback", ts.get()),
-        Record { .. } => "put".to_string(),
+        WriteRecord { protected: true, .. } => "protected".to_string(),
+        WriteRecord { kind: RecordKind::Rollback, .. } => "rollback".to_string(),
+        WriteRecord { overlapped_rollback: true, .. } => format!("put, T{} rollback", ts.get()),
+        WriteRecord { .. } => "put".to_string(),
     };
     format!("T{} {what}", record.start_ts.get())
 }

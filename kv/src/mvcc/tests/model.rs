@@ -72,7 +72,7 @@ fn store(histories: &[History]) -> MemoryEngine {
                 RecordKind::Put => changes.place_value(&key, start, entry.value()),
                 _ => None,
             };
-            changes.put_record(&key, Ts::from(*ts), &Record::new(entry.kind, start, short));
+            changes.put_record(&key, Ts::from(*ts), &WriteRecord::new(entry.kind, start, short));
         }
         if let Some(lock) = lock_of(history) {
             changes.put_lock(&key, &lock);

@@ -3,7 +3,7 @@
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_raftstore::config::RaftConfig;
-use skerry_raftstore::extent::Estimate;
+use skerry_raftstore::region_size::Estimate;
 use skerry_raftstore::outside::ReportSink;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::RunningStore;
@@ -17,8 +17,8 @@ use super::*;
 #[test]
 fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
     let interval = pdpb::TimeInterval { start_timestamp: 10, end_timestamp: 20 };
-    let extent = |bytes, keys| Extent { bytes, keys, records: 0 };
-    let (written, read) = (extent(1, 2), extent(3, 4));
+    let region_size = |bytes, keys| RegionSize { bytes, keys, records: 0 };
+    let (written, read) = (region_size(1, 2), region_size(3, 4));
     let others = pdpb::StoreStats { capacity: 5, ..Default::default() };
     let stats = StoreFlow { written, read, interval }.add_to(others);
     assert_eq!((stats.bytes_written, stats.keys_written), (1, 2));
@@ -79,7 +79,7 @@ async fn reporter(
 /// A region with replicas 71 to 74, led by the first, of which the third needs a snapshot and the last is silent.
 fn report() -> RegionReport {
     let peer = |id| metapb::Peer { id, store_id: id - 70, ..Default::default() };
-    let extent = |bytes, keys| Extent { bytes, keys, records: 0 };
+    let region_size = |bytes, keys| RegionSize { bytes, keys, records: 0 };
     RegionReport {
         region: metapb::Region {
             id: 7,
@@ -90,9 +90,9 @@ fn report() -> RegionReport {
         term: 6,
         pending: vec![PeerId::new(73)],
         down: vec![(PeerId::new(74), 1_200)],
-        size: Estimate { extent: extent(1_000, 50), is_bound: false },
-        written: extent(100, 5),
-        read: extent(200, 8),
+        size: Estimate { region_size: region_size(1_000, 50), is_bound: false },
+        written: region_size(100, 5),
+        read: region_size(200, 8),
         interval: Duration::ZERO..Duration::from_secs(60),
     }
 }
@@ -124,7 +124,7 @@ async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     let flow = reporter.take_flow();
     assert_eq!((flow.written.bytes, flow.written.keys), (200, 10), "of both regions");
     assert_eq!((flow.read.bytes, flow.read.keys), (400, 16));
-    assert_eq!(reporter.take_flow().written, Extent::default(), "it is told once");
+    assert_eq!(reporter.take_flow().written, RegionSize::default(), "it is told once");
 }
 
 /// A leader keeps asking until its region is split.

@@ -24,7 +24,7 @@ use skerry_proto::types::Ts;
 use super::super::error::{AssertionFailed, Error, Reason, Result};
 use super::super::planted::planted;
 use super::{Change, Mutation, Prewrite};
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, RecordKind, State};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, WriteRecord, RecordKind, State};
 
 /// The result for a key that passed the checks.
 pub(super) enum Checked {
@@ -274,7 +274,7 @@ impl Prewrite {
 }
 
 /// The newest record of a key and its timestamp, if it has one.
-type Newest = Option<(Ts, Record)>;
+type Newest = Option<(Ts, WriteRecord)>;
 
 /// Returns the newest put or delete at or below `newest`.
 fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<Newest> {
@@ -284,6 +284,6 @@ fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<New
     }
 }
 
-fn is_put((_, write): (Ts, Record)) -> bool {
+fn is_put((_, write): (Ts, WriteRecord)) -> bool {
     write.kind == RecordKind::Put
 }

@@ -33,7 +33,7 @@ use self::checks::Checked;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, Record, State};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, WriteRecord, State};
 use crate::storage::{RegionView, account};
 
 mod checks;
@@ -377,7 +377,7 @@ impl Prewrite {
         assert!(commit_ts > start_ts, "a commit is not after its start");
         for ToLock { key, lock, value, before, is_newest_seen } in locks {
             let short = value.and_then(|value| mvcc.changes.place_value(&key, start_ts, value));
-            let mut record = Record::new(lock.record_kind(), start_ts, short);
+            let mut record = WriteRecord::new(lock.record_kind(), start_ts, short);
             // If the newest record was seen, `commit_ts` is above all of them, which saves looking for one there.
             record.overlapped_rollback =
                 !is_newest_seen && mvcc.overlaps_rollback(&key, commit_ts)?;

@@ -1,7 +1,7 @@
 //! Transactional reads are counted in the read flow of their view.
 
 use super::*;
-use crate::mvcc::{Changes, Record, RecordKind};
+use crate::mvcc::{Changes, WriteRecord, RecordKind};
 
 #[test]
 fn gets_and_scans_count_the_versions_that_they_answer() {
@@ -13,7 +13,7 @@ fn gets_and_scans_count_the_versions_that_they_answer() {
         changes.put_record(
             &key(user),
             Ts::from(10),
-            &Record::new(RecordKind::Put, start_ts, value),
+            &WriteRecord::new(RecordKind::Put, start_ts, value),
         );
     }
     world.apply(changes.into_batch());

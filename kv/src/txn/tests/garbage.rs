@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::garbage::CollectGarbage;
 use super::*;
 use crate::mvcc::tests::drawing::records;
-use crate::mvcc::{Changes, Record, RecordKind};
+use crate::mvcc::{Changes, WriteRecord, RecordKind};
 
 const KEYS: [&str; 3] = ["a", "a1", "b"];
 /// Above all timestamps of the histories.
@@ -47,7 +47,7 @@ fn world(histories: &[History]) -> World {
                 }
                 _ => None,
             };
-            let write = Record::new(kind, start_ts, short);
+            let write = WriteRecord::new(kind, start_ts, short);
             changes.put_record(&key(user), Ts::from(commit_ts), &write);
         }
     }

@@ -5,10 +5,10 @@
 
 use bytes::Bytes;
 
-use super::{Map, extent_of};
+use super::{Map, region_size_of};
 use crate::Result;
 use crate::engine::View;
-use crate::extent::Extent;
+use crate::region_size::RegionSize;
 
 /// Above this many marks, they are thinned to half as many.
 const MARKS_MAX: usize = 1024;
@@ -18,7 +18,7 @@ const MARKS_MAX: usize = 1024;
 pub(super) struct Outline {
     /// In the order of their keys.
     marks: Vec<Mark>,
-    total: Extent,
+    total: RegionSize,
     /// The minimum bytes between two marks.
     spacing: u64,
 }
@@ -27,7 +27,7 @@ pub(super) struct Mark {
     /// A data key, which may not exist.
     pub(super) key: Bytes,
     /// The amount of data before the key.
-    pub(super) before: Extent,
+    pub(super) before: RegionSize,
 }
 
 impl Outline {
@@ -37,20 +37,20 @@ impl Outline {
         let mut cursor = view.cursor_once(map.family, &map.range)?;
         let mut is_valid = cursor.seek_to_first()?;
         while is_valid {
-            outline.add(cursor.key(), extent_of(map.family, cursor.as_ref()));
+            outline.add(cursor.key(), region_size_of(map.family, cursor.as_ref()));
             is_valid = cursor.next()?;
         }
         Ok(outline)
     }
 
     /// Adds the data from `key` up to the next key added. Keys must ascend.
-    pub(super) fn add(&mut self, key: &[u8], extent: Extent) {
+    pub(super) fn add(&mut self, key: &[u8], region_size: RegionSize) {
         let last = self.marks.last().map(|mark| mark.before.bytes);
         if last.is_none_or(|last| self.total.bytes - last >= self.spacing) {
             let key = Bytes::copy_from_slice(key);
             self.marks.push(Mark { key, before: self.total });
         }
-        self.total += extent;
+        self.total += region_size;
         if self.marks.len() > MARKS_MAX {
             self.thin_out();
         }
@@ -61,7 +61,7 @@ impl Outline {
         &self.marks
     }
 
-    pub(super) fn total(&self) -> Extent {
+    pub(super) fn total(&self) -> RegionSize {
         self.total
     }
 

@@ -19,10 +19,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::outline::Outline;
-use super::{Map, extent_of};
+use super::{Map, region_size_of};
 use crate::Result;
 use crate::engine::{Cursor, Engine, KeyRange, View};
-use crate::extent::{Extent, scale};
+use crate::region_size::{RegionSize, scale};
 
 /// How many parts of about equal file size a map is divided into.
 const PARTS: u64 = 64;
@@ -66,9 +66,9 @@ fn add(
     let range =
         KeyRange { start: places[0].key.clone(), end: places[places.len() - 1].key.clone() };
     let mut cursor = view.cursor_once(map.family, &range)?;
-    let (mut sample, mut is_valid) = (Extent::default(), cursor.seek_to_first()?);
+    let (mut sample, mut is_valid) = (RegionSize::default(), cursor.seek_to_first()?);
     while is_valid && (sample.bytes < SAMPLE_BYTES || sample.keys < SAMPLE_PAIRS) {
-        sample += extent_of(map.family, cursor.as_ref());
+        sample += region_size_of(map.family, cursor.as_ref());
         is_valid = cursor.next()?;
     }
     let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };

@@ -68,7 +68,7 @@ impl Case {
     }
 
     /// Returns the exact size of each part between the split keys.
-    fn parts(&self, family: ColumnFamily, keys: &[Bytes]) -> Vec<Extent> {
+    fn parts(&self, family: ColumnFamily, keys: &[Bytes]) -> Vec<RegionSize> {
         let view = self.engine.view();
         let starts = std::iter::once(Bytes::new()).chain(keys.iter().cloned());
         let ends = keys.iter().cloned().chain(std::iter::once(Bytes::new()));
@@ -155,7 +155,7 @@ fn assert_within(part: u64, share: u64, percent: u64, what: &str) {
     assert!(is_near, "{part} is not within {percent}% of {share}: {what}");
 }
 
-fn assert_equal_parts(case: &Case, keys: &[Bytes], weigh: impl Fn(&Extent) -> u64, what: &str) {
+fn assert_equal_parts(case: &Case, keys: &[Bytes], weigh: impl Fn(&RegionSize) -> u64, what: &str) {
     let parts: Vec<u64> = case.parts(FAMILY, keys).iter().map(weigh).collect();
     let share = parts.iter().sum::<u64>() / parts.len() as u64;
     parts.iter().for_each(|part| assert_within(*part, share, 25, &format!("{what} {parts:?}")));
@@ -177,8 +177,8 @@ fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
             let whole = case.parts(FAMILY, &[])[0];
             assert_eq!(keys.len(), 2, "52 MiB make three parts: {shape}");
             assert_equal_parts(&case, &keys, |part| part.bytes, shape);
-            assert_within(size.extent.bytes, whole.bytes, 5, shape);
-            assert_within(size.extent.keys, whole.keys, 5, shape);
+            assert_within(size.region_size.bytes, whole.bytes, 5, shape);
+            assert_within(size.region_size.keys, whole.keys, 5, shape);
             assert_eq!((case.scans(), case.samples()), (0, 1), "{shape}");
             assert!(size.is_bound);
         }
@@ -192,7 +192,7 @@ fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
         let (keys, size) = case.run();
         assert_eq!((keys.len(), case.scans()), (0, 0));
         // Nothing is sampled here, and the engine's range sizes are less accurate during compaction.
-        assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
+        assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
         // A measured region that has not grown is not measured again, whatever size the engine reports.
         let other = Case {
             config: RaftConfig { region_size_max: ByteSize::mib(23), ..case.config },
@@ -208,7 +208,7 @@ fn what_no_table_file_has_yet_is_counted_and_cut() {
     let case = rocks(&config, |engine| fill(engine, 0..32 << 10, ordered), |_| ());
     let (keys, size) = case.run();
     assert_eq!((case.scans(), case.samples()), (1, 0));
-    assert_eq!(size.extent, case.parts(FAMILY, &[])[0], "counted exactly");
+    assert_eq!(size.region_size, case.parts(FAMILY, &[])[0], "counted exactly");
     assert_eq!(keys.len(), 1);
     assert_equal_parts(&case, &keys, |part| part.bytes, "counted");
 }
@@ -223,7 +223,7 @@ fn what_waits_in_buffers_behind_the_files_is_seen() {
     let case = rocks(&config, |engine| fill(engine, 0..20 << 10, ordered), grow);
     let (keys, size) = case.run();
     assert_eq!((case.scans(), case.samples()), (0, 1));
-    assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 5, "with the buffers");
+    assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 5, "with the buffers");
     assert_equal_parts(&case, &keys, |part| part.bytes, "with the buffers");
 }
 
@@ -242,7 +242,7 @@ fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_l
     assert!(case.engine.table_size(FAMILY, &whole).expect("a size") > 55 * MIB);
     let (keys, size) = case.run();
     assert_eq!((keys.len(), case.scans()), (0, 0), "20 MiB of 24: {size:?}");
-    assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 15, "its size");
+    assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 15, "its size");
 }
 
 #[test]
@@ -263,7 +263,7 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
     let case = rocks(&config, filled, remove);
     let (keys, size) = case.run();
     assert_eq!((keys.len(), case.scans()), (2, 0));
-    assert_within(size.extent.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
+    assert_within(size.region_size.bytes, case.parts(FAMILY, &[])[0].bytes, 10, "its size");
     assert_equal_parts(&case, &keys, |part| part.bytes, "what is left");
 }
 
@@ -288,7 +288,7 @@ fn a_large_region_with_too_many_records_is_cut_by_their_number() {
         case.config.region_size_max = ByteSize::gib(1);
         (case.config.region_keys_max, case.config.split_keys) = (60_000, 25_000);
         let (keys, size) = case.run();
-        assert_within(size.extent.records, 100_000, 5, "records");
+        assert_within(size.region_size.records, 100_000, 5, "records");
         assert!((2..=3).contains(&keys.len()), "{} keys", keys.len());
         let share = 100_000 / (keys.len() as u64 + 1);
         for part in case.parts(WRITE, &keys) {
@@ -303,7 +303,7 @@ fn a_map_with_many_small_pairs_in_front_of_a_few_large_ones_has_marks_between_th
     let mut outline = Outline::default();
     let bytes = |number: u64| if number < 100_000 { 20 } else { 100_000 };
     for number in 0..100_100 {
-        outline.add(&u64::to_be_bytes(number), Extent::of_pair(FAMILY, bytes(number)));
+        outline.add(&u64::to_be_bytes(number), RegionSize::of_pair(FAMILY, bytes(number)));
     }
     assert_eq!(outline.total().bytes, 100_000 * 20 + 100 * 100_000);
     let marks = outline.marks();
@@ -352,7 +352,7 @@ fn blobs_among_small_values_count_where_they_are() {
     let case =
         rocks(&RocksConfig { enable_blob_files: true, ..RocksConfig::small() }, mixed, |_| ());
     let (keys, size) = case.run();
-    assert!((50..61).contains(&(size.extent.bytes / MIB)), "{size:?}");
+    assert!((50..61).contains(&(size.region_size.bytes / MIB)), "{size:?}");
     let parts = case.parts(FAMILY, &keys);
     assert!(
         parts.len() == 3 && parts.iter().all(|it| (15..22).contains(&(it.bytes / MIB))),

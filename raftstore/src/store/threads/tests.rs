@@ -18,7 +18,7 @@ use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{KeyRange, WriteBatch};
-use crate::extent::Extent;
+use crate::region_size::RegionSize;
 use crate::message::{
     Applied, ApplyMessage, ApplyTask, BackgroundTask, Command, CommandKind, LogTask, PeerSerial,
     Persisted, Proposal, RequestContext, StoreMessage, Waiters, WorkerMessage, Written,
@@ -131,8 +131,8 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
         pending: Vec::new(),
         down: Vec::new(),
         size: Default::default(),
-        written: Extent::default(),
-        read: Extent::default(),
+        written: RegionSize::default(),
+        read: RegionSize::default(),
         interval: Duration::ZERO..Duration::ZERO,
     };
     let applied = |region_id: &RegionId| Applied::nothing(*region_id, serial);

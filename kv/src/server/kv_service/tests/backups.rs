@@ -6,7 +6,7 @@ use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportRespo
 use skerry_raftstore::engine::{Durability, Engine as _};
 
 use super::*;
-use crate::mvcc::{Changes, Key, Lock, LockKind, Record, RecordKind};
+use crate::mvcc::{Changes, Key, Lock, LockKind, WriteRecord, RecordKind};
 use crate::raw::cut::HOLD_MAX;
 
 async fn step(world: &World, step: Step) -> CutResponse {
@@ -42,10 +42,10 @@ fn commit(world: &World, versions: &[(&str, u64, &str)]) {
     for (key, commit_ts, value) in versions {
         let (key, start_ts) = (Key::of(key.as_bytes()), Ts::from(commit_ts - 1));
         let write = match value.is_empty() {
-            true => Record::new(RecordKind::Delete, start_ts, None),
+            true => WriteRecord::new(RecordKind::Delete, start_ts, None),
             false => {
                 let short = changes.place_value(&key, start_ts, value.to_string().into());
-                Record::new(RecordKind::Put, start_ts, short)
+                WriteRecord::new(RecordKind::Put, start_ts, short)
             }
         };
         changes.put_record(&key, Ts::from(*commit_ts), &write);

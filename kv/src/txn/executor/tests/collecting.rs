@@ -10,7 +10,7 @@ use skerry_raftstore::engine::{Durability, Engine};
 use super::*;
 use crate::gc::worker::{GcDeps, GcWorker};
 use crate::mvcc::tests::drawing::{locks, records};
-use crate::mvcc::{Changes, Lock, LockKind, Record, RecordKind};
+use crate::mvcc::{Changes, Lock, LockKind, WriteRecord, RecordKind};
 
 /// Sends all status checks to this store, treating each key as its own region.
 pub(super) struct Here(pub(super) Arc<TxnStore>);
@@ -166,7 +166,7 @@ fn many_versions(world: &World, count: usize, is_overwritten: impl Fn(usize) -> 
     for number in 0..count {
         let versions = if is_overwritten(number) { 1..3_u64 } else { 1..2 };
         for ts in versions.map(|version| Ts::from(version * 10)) {
-            let write = Record::new(RecordKind::Put, ts.previous(), Some("v".into()));
+            let write = WriteRecord::new(RecordKind::Put, ts.previous(), Some("v".into()));
             changes.put_record(&key(&format!("{number:05}")), ts, &write);
         }
     }
@@ -238,7 +238,7 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     assert_eq!(round.reported_free(), (50, whole()), "the scheduler's leader may have changed");
 
     let size =
-        |(user, ts, write): &(String, Ts, Record)| key(user).at(*ts).len() + write.encode().len();
+        |(user, ts, write): &(String, Ts, WriteRecord)| key(user).at(*ts).len() + write.encode().len();
     let size: usize = records(&*world.engine).iter().map(size).sum();
     let order = ReportResponse { collect_to: 50, ..order };
     assert!(round.part.on_response(order.clone(), Duration::ZERO, None), "there is more work");

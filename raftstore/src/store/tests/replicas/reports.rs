@@ -14,13 +14,13 @@ fn every_replica_knows_how_large_its_region_is_and_parts_share_it() {
     cluster.machine(heir).store.take_reports();
     cluster.hand_over(1, heir);
     let all: u64 = 32 << 10;
-    let size = cluster.machine(heir).store.take_reports()[0].size.extent;
+    let size = cluster.machine(heir).store.take_reports()[0].size.region_size;
     assert!((all..all + (1 << 10)).contains(&size.bytes) && size.keys == 32, "{size:?}");
     cluster.split(1, "m", 2);
     let reports = cluster.machine(heir).store.take_reports();
     for region_id in [1, 2] {
         let of_region = reports.iter().rfind(|report| report.region.id == region_id);
-        let bytes = of_region.expect("it leads both").size.extent.bytes;
+        let bytes = of_region.expect("it leads both").size.region_size.bytes;
         assert!((all / 2..all / 2 + (1 << 10)).contains(&bytes), "region {region_id}: {bytes}");
     }
 }

@@ -8,14 +8,14 @@ use crate::engine::ColumnFamily;
 /// A region's estimated size.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Estimate {
-    pub extent: Extent,
+    pub region_size: RegionSize,
     /// Whether this is a measurement plus all later writes, and so an approximate upper bound.
     pub is_bound: bool,
 }
 
 /// An amount of data. For a region it is an estimate: writes are added as they happen, and split checks correct it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Extent {
+pub struct RegionSize {
     /// Bytes of keys and values.
     pub bytes: u64,
     pub keys: u64,
@@ -23,16 +23,16 @@ pub struct Extent {
     pub records: u64,
 }
 
-impl Extent {
-    /// The extent of one put or delete. A delete counts too, because it is not known whether the key existed.
-    pub fn of_pair(family: ColumnFamily, bytes: u64) -> Extent {
-        Extent { bytes, keys: 1, records: u64::from(family == ColumnFamily::Write) }
+impl RegionSize {
+    /// The size of one put or delete. A delete counts too, because it is not known whether the key existed.
+    pub fn of_pair(family: ColumnFamily, bytes: u64) -> RegionSize {
+        RegionSize { bytes, keys: 1, records: u64::from(family == ColumnFamily::Write) }
     }
 
-    /// Scales the extent to `bytes`, keeping the mean pair size.
-    pub fn with_bytes(self, bytes: u64) -> Extent {
+    /// Scales the size to `bytes`, keeping the mean pair size.
+    pub fn with_bytes(self, bytes: u64) -> RegionSize {
         let scaled = |count| scale(count, bytes, self.bytes);
-        Extent { bytes, keys: scaled(self.keys), records: scaled(self.records) }
+        RegionSize { bytes, keys: scaled(self.keys), records: scaled(self.records) }
     }
 }
 
@@ -62,35 +62,35 @@ impl FlowTally {
     }
 
     /// Returns the counts and resets them.
-    pub fn take(&self) -> Extent {
+    pub fn take(&self) -> RegionSize {
         let bytes = self.bytes.swap(0, Ordering::Relaxed);
         let keys = self.keys.swap(0, Ordering::Relaxed);
-        Extent { bytes, keys, records: 0 }
+        RegionSize { bytes, keys, records: 0 }
     }
 }
 
-impl AddAssign for Extent {
-    fn add_assign(&mut self, other: Extent) {
+impl AddAssign for RegionSize {
+    fn add_assign(&mut self, other: RegionSize) {
         self.bytes += other.bytes;
         self.keys += other.keys;
         self.records += other.records;
     }
 }
 
-impl Add for Extent {
-    type Output = Extent;
+impl Add for RegionSize {
+    type Output = RegionSize;
 
-    fn add(mut self, other: Extent) -> Extent {
+    fn add(mut self, other: RegionSize) -> RegionSize {
         self += other;
         self
     }
 }
 
-impl Div<u64> for Extent {
-    type Output = Extent;
+impl Div<u64> for RegionSize {
+    type Output = RegionSize;
 
-    fn div(self, parts: u64) -> Extent {
-        let Extent { bytes, keys, records } = self;
-        Extent { bytes: bytes / parts, keys: keys / parts, records: records / parts }
+    fn div(self, parts: u64) -> RegionSize {
+        let RegionSize { bytes, keys, records } = self;
+        RegionSize { bytes: bytes / parts, keys: keys / parts, records: records / parts }
     }
 }
