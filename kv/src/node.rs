@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use skerry_client::grpc::{Grpc, Transport};
+use skerry_client::grpc::{Grpc, GrpcOptions};
 use skerry_client::{Client, Options};
 use skerry_proto::metapb;
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
@@ -325,7 +325,7 @@ impl Node {
     fn start_tasks(&mut self, config: &Config, link: &Link, txn: &Arc<TxnStore>) {
         let StoreIdentity { cluster_id, store_id, api_version } = self.identity;
         let scheduler = self.scheduler();
-        let stores = Arc::new(Grpc::new(Arc::clone(&scheduler), Transport::CALLS));
+        let stores = Arc::new(Grpc::new(Arc::clone(&scheduler), GrpcOptions::CALLS));
         let client = match link {
             // Locks name their keys in full, so this client reaches those of all keyspaces.
             Link::Ports(_) => Client::new(

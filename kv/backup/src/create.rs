@@ -131,7 +131,7 @@ pub async fn create(
         barrier,
         barrier_life,
         kept_from: 0,
-        began: (cluster.client().timestamp().await?, cluster.client().carrier().now()),
+        began: (cluster.client().timestamp().await?, cluster.client().transport().now()),
         deleted: RefCell::default(),
     };
     draft.drop_corrupted(repository, options.verified_within, meter).await?;
@@ -200,7 +200,7 @@ impl Run<'_> {
 
     /// Estimates the present timestamp.
     fn now(&self) -> u64 {
-        let passed = self.cluster.client().carrier().now() - self.began.1;
+        let passed = self.cluster.client().transport().now() - self.began.1;
         Ts::compose(self.began.0.physical_ms() + passed.as_millis() as u64, 0).get()
     }
 
@@ -278,7 +278,7 @@ impl Run<'_> {
             (is_progress, exporter.run(task).await)
         };
         let mut results = stream::iter(tasks).map(run).buffer_unordered(self.workers.parallel());
-        let mut saved_at = client.carrier().now();
+        let mut saved_at = client.transport().now();
         while let Some((is_progress, exported)) = results.next().await {
             match exported? {
                 Ok(exported) => {
@@ -290,9 +290,9 @@ impl Run<'_> {
                 Err(deletion) => self.deleted.borrow_mut().push(deletion),
             }
             meter.step();
-            if client.carrier().now() >= saved_at + SAVE_INTERVAL {
+            if client.transport().now() >= saved_at + SAVE_INTERVAL {
                 draft.save(repository, self.began.0.get()).await?;
-                saved_at = client.carrier().now();
+                saved_at = client.transport().now();
             }
         }
         let Some(deletion) = self.deleted.borrow().get(known).cloned() else { return Ok(()) };
@@ -307,7 +307,7 @@ impl Run<'_> {
     async fn renew(&self, cut: &Cut, is_pinned: &Cell<bool>) -> std::convert::Infallible {
         let client = self.cluster.client();
         loop {
-            client.carrier().sleep(RENEW_INTERVAL).await;
+            client.transport().sleep(RENEW_INTERVAL).await;
             if is_pinned.get() {
                 cut.send_step(client, Step::Keep).await;
             }

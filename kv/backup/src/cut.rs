@@ -42,7 +42,7 @@ impl Cut {
     /// Tries until the client's timeout. Every region needs a leader.
     pub(crate) async fn take(client: &Client) -> Result<Cut> {
         let options = Options { attempt_timeout: STEP_TIMEOUT, ..client.options() };
-        let (client, clock) = (&client.with_options(options), client.carrier());
+        let (client, clock) = (&client.with_options(options), client.transport());
         let (end, mut stores) = (clock.now() + options.timeout, BTreeSet::new());
         let mut pause = PAUSE_MIN;
         loop {
@@ -63,11 +63,11 @@ impl Cut {
         let id = client.timestamp().await?.get();
         let taken = async {
             let holders = prepare(client, id, stores).await?;
-            let began = client.carrier().now();
+            let began = client.transport().now();
             on_all(client, &holders, id, Step::Hold).await.result?;
             let ts = client.timestamp().await?.get();
             let pinned = on_all(client, &holders, id, Step::Pin).await;
-            let pause = pinned.held_for.unwrap_or(client.carrier().now() - began);
+            let pause = pinned.held_for.unwrap_or(client.transport().now() - began);
             Ok(Cut { id, ts, pause, regions: confirm_all(client, id, pinned).await?, holders })
         };
         let taken = taken.await;
@@ -129,7 +129,7 @@ async fn confirm_all(client: &Client, id: u64, mut pinned: Responses) -> Result<
                 "region {region} has no leader, or has changed it{cause}"
             )));
         }
-        client.carrier().sleep(PAUSE_MIN * stalls as u32).await;
+        client.transport().sleep(PAUSE_MIN * stalls as u32).await;
         pinned = on_all(client, &pinned.stores, id, Step::Pin).await;
         stalls = if pinned.regions.len() > most { 0 } else { stalls + 1 };
         most = most.max(pinned.regions.len());

@@ -120,7 +120,7 @@ impl Workers {
     }
 
     pub(crate) async fn leader_at(&self, boundary: &[u8]) -> Option<StoreId> {
-        let found = self.cluster.as_ref()?.0.carrier().region(boundary).await;
+        let found = self.cluster.as_ref()?.0.transport().region(boundary).await;
         Some(found.ok()?.1?.store())
     }
 
@@ -132,7 +132,7 @@ impl Workers {
         meter: &Meter<'_>,
     ) -> Option<T> {
         let (client, request) = self.cluster.as_ref()?;
-        let now = client.carrier().now();
+        let now = client.transport().now();
         if *self.stores.borrow().get(&store)? > now {
             return None;
         }
@@ -180,14 +180,14 @@ impl Workers {
     pub async fn settle(&self) {
         if let Some((client, _)) = &self.cluster {
             client
-                .carrier()
-                .sleep(self.unsettled_until.get().saturating_sub(client.carrier().now()))
+                .transport()
+                .sleep(self.unsettled_until.get().saturating_sub(client.transport().now()))
                 .await;
         }
     }
 
     fn spare(&self, store: StoreId, reason: &str) {
-        let now = self.cluster.as_ref().map(|(client, _)| client.carrier().now());
+        let now = self.cluster.as_ref().map(|(client, _)| client.transport().now());
         self.stores.borrow_mut().insert(store, now.unwrap_or_default() + SPARED_FOR);
         self.trouble.borrow_mut().get_or_insert_with(|| format!("store {}: {reason}", store.get()));
     }

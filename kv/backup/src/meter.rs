@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use skerry_client::Carrier;
+use skerry_client::Transport;
 
 /// How far a command has come in its current stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct Meter<'a> {
     report: &'a dyn Fn(Progress),
     progress: Cell<Progress>,
     /// The clock, and the bytes per second.
-    limit: Option<(&'a dyn Carrier, u64)>,
+    limit: Option<(&'a dyn Transport, u64)>,
     /// When the bytes so far will have been paid for.
     paid_at: Cell<Duration>,
     spent: Cell<u64>,
@@ -44,7 +44,7 @@ impl<'a> Meter<'a> {
     }
 
     /// 0 bytes per second is no limit.
-    pub fn limited(self, clock: &'a dyn Carrier, bytes_per_second: u64) -> Meter<'a> {
+    pub fn limited(self, clock: &'a dyn Transport, bytes_per_second: u64) -> Meter<'a> {
         Meter { limit: (bytes_per_second > 0).then_some((clock, bytes_per_second)), ..self }
     }
 

@@ -12,7 +12,7 @@ use skerry_backup::create::Cluster;
 use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::About;
 use skerry_backup::target::WallClock;
-use skerry_client::grpc::{SchedulerClient, Transport};
+use skerry_client::grpc::{SchedulerClient, GrpcOptions};
 use skerry_client::{Client, Options};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
@@ -49,7 +49,7 @@ impl Connected {
         let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer).await?);
         let options =
             Options { timeout: TIMEOUT, attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() };
-        let client = Client::over_grpc(Arc::clone(&scheduler), Transport::CALLS).await?;
+        let client = Client::over_grpc(Arc::clone(&scheduler), GrpcOptions::CALLS).await?;
         let id = scheduler.cluster_id().await?;
         let clock = Arc::new(ClusterClock::new(Arc::new(SystemClock)));
         let status = http.get("/status").await?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use skerry_client::grpc::{SchedulerClient, Transport};
+use skerry_client::grpc::{SchedulerClient, GrpcOptions};
 use skerry_client::regions::Route;
 use skerry_client::{Client, Options, Pair};
 
@@ -42,7 +42,7 @@ impl Cluster {
         timeout: Duration,
     ) -> Result<Cluster> {
         let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
-        let transport = Transport { is_streamed: api == Api::Batch, connections };
+        let transport = GrpcOptions { is_streamed: api == Api::Batch, connections };
         let client = Client::over_grpc(Arc::clone(&scheduler), transport).await?;
         for found in scheduler.regions(b"", REGIONS_MAX).await? {
             client.regions().insert(Route::new(found.region.unwrap_or_default(), found.leader));

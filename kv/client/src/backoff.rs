@@ -19,16 +19,16 @@ pub(crate) struct Backoff<'a> {
 
 impl<'a> Backoff<'a> {
     pub(crate) fn new(client: &'a Client) -> Backoff<'a> {
-        Backoff { client, began: client.carrier().now(), pause: PAUSE_MIN }
+        Backoff { client, began: client.transport().now(), pause: PAUSE_MIN }
     }
 
     pub(crate) fn elapsed(&self) -> Duration {
-        self.client.carrier().now().saturating_sub(self.began)
+        self.client.transport().now().saturating_sub(self.began)
     }
 
     pub(crate) fn time_left(&self) -> Duration {
         let end = self.began.saturating_add(self.client.options.timeout).min(self.client.deadline);
-        end.saturating_sub(self.client.carrier().now())
+        end.saturating_sub(self.client.transport().now())
     }
 
     pub(crate) fn attempt_time(&self) -> Duration {
@@ -44,8 +44,8 @@ impl<'a> Backoff<'a> {
         self.client.shared.retries.fetch_add(1, Ordering::Relaxed);
         // Jitter keeps two clients from colliding again. The clock's low digits serve, and the simulator can replay
         // them.
-        let jitter = self.client.carrier().now().subsec_micros() % 64;
-        self.client.carrier().sleep(self.pause * (64 + jitter) / 128).await;
+        let jitter = self.client.transport().now().subsec_micros() % 64;
+        self.client.transport().sleep(self.pause * (64 + jitter) / 128).await;
         self.pause = (2 * self.pause).min(PAUSE_MAX);
         Ok(())
     }

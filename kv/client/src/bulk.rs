@@ -72,7 +72,7 @@ impl Client {
         request: JobRequest,
         time: Duration,
     ) -> Result<JobResponse> {
-        self.within(time, self.carrier().send(store, request.into())).await?.try_into()
+        self.within(time, self.transport().send(store, request.into())).await?.try_into()
     }
 
     /// Returns a clone that does not divide a region's keys among requests. The caller must limit their size.
@@ -84,7 +84,7 @@ impl Client {
 
     /// Asks the scheduler, and not the cache, for the region that contains a boundary.
     pub async fn look_up_region(&self, boundary: &[u8]) -> Result<Region> {
-        let found = self.within(self.options.attempt_timeout, self.carrier().region(boundary));
+        let found = self.within(self.options.attempt_timeout, self.transport().region(boundary));
         Ok(found.await.map_err(Error::without_effect)?.0)
     }
 
@@ -118,7 +118,7 @@ impl Client {
     async fn call_store<R: Call>(&self, store: StoreId, request: R) -> Result<R::Response> {
         let mut request: Request = request.into();
         request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
-        let sent = self.within(self.options.attempt_timeout, self.carrier().send(store, request));
+        let sent = self.within(self.options.attempt_timeout, self.transport().send(store, request));
         let mut response = sent.await.map_err(Error::without_effect)?;
         match response.region_error().take() {
             Some(error) => Err(Error::Busy(error.message)),

@@ -72,7 +72,7 @@ impl Client {
     pub async fn timestamp(&self) -> Result<Ts> {
         let mut backoff = Backoff::new(self);
         loop {
-            let result = self.within(backoff.attempt_time(), self.carrier().timestamp()).await;
+            let result = self.within(backoff.attempt_time(), self.transport().timestamp()).await;
             match result.map_err(Error::without_effect) {
                 Err(Error::Busy(reason)) => {
                     backoff.pause(Error::Busy(format!("no timestamp: {reason}"))).await?
@@ -160,7 +160,7 @@ impl Client {
         context.region_id = route.region.id;
         context.region_epoch = route.region.region_epoch;
         context.api_version = self.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();
-        let send = async { self.carrier().send(peer.store(), request).await };
+        let send = async { self.transport().send(peer.store(), request).await };
         let failure = match self.within(time, send).await {
             Ok(mut response) => match response.region_error().take() {
                 None => return Ok(response),
@@ -207,7 +207,7 @@ impl Client {
         // First the fallback: the cache ignores the scheduler's region if that is older than ours.
         self.regions().insert(avoiding(failed.clone()));
         let time = Backoff::new(self).time_left().min(REFRESH_TIMEOUT);
-        let found = self.within(time, self.carrier().region(&failed.region.start_key)).await;
+        let found = self.within(time, self.transport().region(&failed.region.start_key)).await;
         if let Ok((region, leader)) = found {
             let route = Route::new(region, leader.or(Some(failed.peer)));
             self.regions().insert(avoiding(route));
@@ -239,7 +239,7 @@ impl Client {
             if let Some(route) = self.regions().find(boundary) {
                 return Ok(route);
             }
-            let found = self.within(backoff.attempt_time(), self.carrier().region(boundary)).await;
+            let found = self.within(backoff.attempt_time(), self.transport().region(boundary)).await;
             match found.map_err(Error::without_effect) {
                 Ok((region, leader)) => {
                     let route = Route::new(region, leader);
@@ -262,7 +262,7 @@ impl Client {
             return Err(Error::Busy("the deadline has passed".to_string()));
         }
         // In a block, so that no timer is set for work that is ready at once.
-        let timer = async { self.carrier().sleep(time).await };
+        let timer = async { self.transport().sleep(time).await };
         match select(pin!(work), pin!(timer)).await {
             Either::Left((result, _)) => result,
             Either::Right(_) => Err(Error::Unknown("no response in time".to_string())),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::KeyspaceId;
 
-use crate::carrier::{BoxFuture, Carrier};
+use crate::transport::{BoxFuture, Transport};
 use crate::keys::KeyForm;
 use crate::regions::RegionCache;
 
@@ -16,14 +16,14 @@ use crate::regions::RegionCache;
 pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) options: Options,
-    /// On the carrier's clock.
+    /// On the transport's clock.
     pub(crate) deadline: Duration,
     pub(crate) has_whole_batches: bool,
     keyspace: Option<KeyspaceId>,
 }
 
 pub(crate) struct Shared {
-    pub(crate) carrier: Arc<dyn Carrier>,
+    pub(crate) transport: Arc<dyn Transport>,
     pub(crate) retries: AtomicU64,
     /// Counts replica reads, so that replicas take turns.
     pub(crate) replica_reads: AtomicUsize,
@@ -78,10 +78,10 @@ impl Default for Options {
 }
 
 impl Client {
-    /// Creates a client over any carrier. A cluster of API V2 needs a keyspace; one of API V1 has none.
-    pub fn new(carrier: Arc<dyn Carrier>, keyspace: Option<KeyspaceId>) -> Client {
+    /// Creates a client over any transport. A cluster of API V2 needs a keyspace; one of API V1 has none.
+    pub fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Client {
         let (regions, retries, replica_reads) = Default::default();
-        let shared = Arc::new(Shared { carrier, regions, retries, replica_reads });
+        let shared = Arc::new(Shared { transport, regions, retries, replica_reads });
         Client {
             shared,
             options: Options::default(),
@@ -98,7 +98,7 @@ impl Client {
 
     /// Returns a clone whose operations and transactions all fail once `time` has passed from now.
     pub fn with_deadline(&self, time: Duration) -> Client {
-        Client { deadline: self.carrier().now().saturating_add(time), ..self.clone() }
+        Client { deadline: self.transport().now().saturating_add(time), ..self.clone() }
     }
 
     /// Returns a clone that works in another keyspace, or with `None` in a cluster of API V1.
@@ -138,11 +138,11 @@ impl Client {
 
     /// Waits for a rollback, so that a retry does not meet its own locks. Under a deadline it runs in the background.
     pub(crate) async fn clean_up(&self, task: BoxFuture<'static, ()>) {
-        if self.deadline == Duration::MAX { task.await } else { self.carrier().spawn(task) }
+        if self.deadline == Duration::MAX { task.await } else { self.transport().spawn(task) }
     }
 
-    /// Returns the carrier, for its clock.
-    pub fn carrier(&self) -> &dyn Carrier {
-        &*self.shared.carrier
+    /// Returns the transport, for its clock.
+    pub fn transport(&self) -> &dyn Transport {
+        &*self.shared.transport
     }
 }

@@ -70,13 +70,13 @@ pub(crate) struct LockOwner {
     pub(crate) primary: Bytes,
     /// The timestamp of the latest pessimistic lock; 0 without one.
     pub(crate) for_update_ts: Ts,
-    /// The carrier's clock just before `start_ts`.
+    /// The transport's clock just before `start_ts`.
     began: Duration,
 }
 
 impl LockOwner {
     pub(crate) async fn begin(client: &Client) -> Result<LockOwner> {
-        let (began, start_ts) = (client.carrier().now(), client.timestamp().await?);
+        let (began, start_ts) = (client.transport().now(), client.timestamp().await?);
         Ok(LockOwner {
             client: client.clone(),
             start_ts,
@@ -88,7 +88,7 @@ impl LockOwner {
 
     /// Stores count a lock's time to live from `start_ts`, so it includes the age of the transaction.
     fn ttl_ms(&self) -> u64 {
-        (self.client.carrier().now().saturating_sub(self.began) + LOCK_TTL).as_millis() as u64
+        (self.client.transport().now().saturating_sub(self.began) + LOCK_TTL).as_millis() as u64
     }
 
     /// Returns a client for removing locks. It has no deadline, and tries for as long as they would live anyway.
@@ -101,7 +101,7 @@ impl LockOwner {
     /// Extends the life of the primary lock until this future is dropped.
     pub(crate) async fn keep_alive(self) -> Infallible {
         loop {
-            self.client.carrier().sleep(HEARTBEAT_INTERVAL).await;
+            self.client.transport().sleep(HEARTBEAT_INTERVAL).await;
             let request = TxnHeartBeatRequest {
                 primary_lock: self.primary.clone(),
                 start_version: self.start_ts.get(),
@@ -186,7 +186,7 @@ impl Committer {
             Ok(Committed::Except(rest, commit_ts)) if self.is_async => {
                 let client = self.owner.client.with_deadline(Duration::MAX);
                 self.owner.client = client.clone();
-                client.carrier().spawn(self.commit_rest(rest, commit_ts).boxed());
+                client.transport().spawn(self.commit_rest(rest, commit_ts).boxed());
             }
             Ok(Committed::Except(rest, commit_ts)) => self.commit_rest(rest, commit_ts).await,
             Err(error) if self.may_have_committed => return Err(error.into_unknown()),

@@ -17,7 +17,7 @@
 //!
 //! # How it is built
 //!
-//! The client has no socket, clock or thread of its own: a [`Carrier`] provides them. So the same code runs over gRPC,
+//! The client has no socket, clock or thread of its own: a [`Transport`] provides them. So the same code runs over gRPC,
 //! inside the process of an embedded store, and in the simulator.
 //!
 //! | file | what it does |
@@ -28,8 +28,8 @@
 //! | [`locks`] | resolves the locks of other transactions |
 //! | `call`, `batch`, `backoff` | send requests to the leaders of regions, and retry |
 //! | [`regions`], [`keys`] | the region cache; the three forms of a key |
-//! | [`carrier`], [`message`] | the interface to the outside |
-//! | [`grpc`] | the carrier for a cluster on the network |
+//! | [`transport`], [`message`] | the interface to the outside |
+//! | [`grpc`] | the transport for a cluster on the network |
 //!
 //! **Invariant.** Every error except [`Error::Unknown`] means that the write did not happen and never will. The
 //! exceptions are raw writes of many keys, which are not atomic.
@@ -41,7 +41,7 @@ mod batch;
 pub mod blocking;
 mod bulk;
 mod call;
-pub mod carrier;
+pub mod transport;
 mod client;
 mod commit;
 mod error;
@@ -56,7 +56,7 @@ mod scan;
 mod tests;
 mod transaction;
 
-pub use carrier::Carrier;
+pub use transport::Transport;
 pub use client::{Client, CommitMode, Options};
 pub use error::{Error, Result};
 pub use raw::Swapped;

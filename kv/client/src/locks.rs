@@ -17,7 +17,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
-use crate::carrier::BoxFuture;
+use crate::transport::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, Result};
 
@@ -161,7 +161,7 @@ impl Client {
         }
         let (now, mut resolutions) = (self.timestamp().await?, Vec::new());
         for (lock, mut keys) in groups.into_values() {
-            let is_dead = lock.lock_version < self.carrier().dead_before().get();
+            let is_dead = lock.lock_version < self.transport().dead_before().get();
             let mut status =
                 txn_status(self, lock, read_ts, if is_dead { Ts::MAX } else { now }).await?;
             keys.sort();

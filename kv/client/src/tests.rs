@@ -14,11 +14,11 @@ use skerry_proto::metapb::{Peer, Region, RegionEpoch};
 use skerry_proto::types::{StoreId, Ts};
 
 use crate::backoff::Backoff;
-use crate::carrier::BoxFuture;
+use crate::transport::BoxFuture;
 use crate::locks::{TxnStatus, txn_status};
 use crate::message::{Request, Response};
 use crate::regions::{RegionCache, Route};
-use crate::{Carrier, Client, CommitMode, Error, Options, Result};
+use crate::{Transport, Client, CommitMode, Error, Options, Result};
 
 /// Gives the scripted responses in order, and then refuses. Its scheduler knows no regions.
 #[derive(Default)]
@@ -46,7 +46,7 @@ impl Script {
     }
 }
 
-impl Carrier for Script {
+impl Transport for Script {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         self.state().sent.push((store.get(), request));
         Box::pin(async { self.state().responses.pop_front().unwrap_or_else(refused) })

@@ -59,7 +59,7 @@ const NO_ADDRESS: &str = "in-process:0";
 /// A handle to the thread that runs the servers.
 pub(super) struct Fleet {
     pub(super) scheduler: Arc<SchedulerClient>,
-    pub(super) carrier: Arc<InProcess>,
+    pub(super) transport: Arc<InProcess>,
     stop: oneshot::Sender<()>,
     thread: JoinHandle<crate::Result<()>>,
 }
@@ -100,8 +100,8 @@ impl Fleet {
         let thread = time::spawn("skerry-fleet", move || run_thread(&plan, &started, stopped));
         match running.recv() {
             Ok((stores, scheduler)) => {
-                let (carrier, client) = InProcess::open(stores);
-                Ok((Fleet { scheduler, carrier, stop, thread }, client))
+                let (transport, client) = InProcess::open(stores);
+                Ok((Fleet { scheduler, transport, stop, thread }, client))
             }
             // The thread exited during startup; its result has the reason.
             Err(_ended) => Err(match thread.join() {
@@ -113,7 +113,7 @@ impl Fleet {
 
     /// Stops all servers.
     pub(super) fn stop(self) -> Result<()> {
-        self.carrier.close();
+        self.transport.close();
         // Sending fails if the thread has already exited; `join` returns the reason.
         let _ = self.stop.send(());
         match self.thread.join() {

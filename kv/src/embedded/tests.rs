@@ -4,7 +4,7 @@
 use std::thread;
 
 use bytes::Bytes;
-use skerry_client::Carrier;
+use skerry_client::Transport;
 use skerry_client::message::{Request, Response};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
@@ -263,7 +263,7 @@ fn fleet(db: &Db) -> &Fleet {
 
 /// Returns the context of a request for the region of `key`.
 fn context(db: &Db, key: &[u8]) -> Context {
-    let (region, _) = block_on(fleet(db).carrier.region(&encode_bytes(key))).unwrap();
+    let (region, _) = block_on(fleet(db).transport.region(&encode_bytes(key))).unwrap();
     let (region_epoch, peer) = (region.region_epoch, Some(region.peers[0]));
     Context { region_id: region.id, region_epoch, peer, ..Default::default() }
 }
@@ -272,7 +272,7 @@ fn context(db: &Db, key: &[u8]) -> Context {
 fn send(db: &Db, mut request: Request) -> Response {
     *request.context() = context(db, b"a");
     let store = request.context().peer.unwrap().store();
-    let mut response = block_on(fleet(db).carrier.send(store, request)).unwrap();
+    let mut response = block_on(fleet(db).transport.send(store, request)).unwrap();
     assert_eq!(*response.region_error(), None);
     response
 }

@@ -1,4 +1,4 @@
-//! The client's [`Carrier`] for stores in the same process: a request is a function call on the caller's thread.
+//! The client's [`Transport`] for stores in the same process: a request is a function call on the caller's thread.
 //!
 //! Clones of the client may outlive the database. They get an error once it is closed.
 
@@ -7,9 +7,9 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 use skerry_client::blocking::{block_on, runtime};
-use skerry_client::carrier::BoxFuture;
+use skerry_client::transport::BoxFuture;
 use skerry_client::message::{Request, Response};
-use skerry_client::{Carrier, Client, Error, Result};
+use skerry_client::{Transport, Client, Error, Result};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::time::{Clock, SystemClock};
@@ -22,17 +22,17 @@ use crate::txn::Timestamps;
 pub(crate) struct Stores {
     pub(crate) services: BTreeMap<StoreId, KvService>,
     pub(crate) timestamps: Arc<dyn Timestamps>,
-    /// See [`Carrier::dead_before`].
+    /// See [`Transport::dead_before`].
     pub(crate) dead_before: Ts,
 }
 
 pub(crate) struct InProcess(RwLock<Option<Arc<Stores>>>);
 
 impl InProcess {
-    /// Returns the carrier and a client over it.
+    /// Returns the transport and a client over it.
     pub(crate) fn open(stores: Stores) -> (Arc<InProcess>, Client) {
-        let carrier = Arc::new(InProcess(RwLock::new(Some(Arc::new(stores)))));
-        (Arc::clone(&carrier), Client::new(carrier, None))
+        let transport = Arc::new(InProcess(RwLock::new(Some(Arc::new(stores)))));
+        (Arc::clone(&transport), Client::new(transport, None))
     }
 
     /// Refuses new requests, and waits a while for those in progress.
@@ -50,7 +50,7 @@ impl InProcess {
     }
 }
 
-impl Carrier for InProcess {
+impl Transport for InProcess {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             match self.stores()?.services.get(&store) {

@@ -80,7 +80,7 @@ async fn back_up(
 ) -> Result<()> {
     let key = schedule.key_file.as_deref().map(Key::read).transpose()?;
     let repository = Repository::open_or_create(&schedule.url)?.with_key(key);
-    let meter = Meter::silent().limited(cluster.client.carrier(), schedule.bytes_per_second);
+    let meter = Meter::silent().limited(cluster.client.transport(), schedule.bytes_per_second);
     let next_within = schedule.interval().saturating_mul(INTERVALS_KEPT);
     let verified_within = VERIFIED_WITHIN_SECONDS / schedule.interval_seconds;
     let options = Options { is_full: false, next_within, is_scheduled: true, verified_within };

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX, serve};
 use skerry_backup::{Repository, access};
-use skerry_client::grpc::{Grpc, SchedulerClient, Transport};
+use skerry_client::grpc::{Grpc, SchedulerClient, GrpcOptions};
 use skerry_client::{Client, Options};
 use skerry_kv::server::kv_service::BackupWorker;
 use skerry_proto::backuppb::{JobRequest, JobResponse};
@@ -27,7 +27,7 @@ struct Worker {
 }
 
 pub(crate) fn start(scheduler: Arc<SchedulerClient>) -> BackupWorker {
-    let client = Client::new(Arc::new(Grpc::new(scheduler, Transport::CALLS)), None);
+    let client = Client::new(Arc::new(Grpc::new(scheduler, GrpcOptions::CALLS)), None);
     let client =
         client.with_options(Options { attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() });
     let worker = Arc::new(Worker {
@@ -49,7 +49,7 @@ pub(crate) fn start(scheduler: Arc<SchedulerClient>) -> BackupWorker {
 
 impl Worker {
     async fn run(self: Arc<Self>, request: JobRequest) -> Result<Bytes> {
-        let arrived = self.client.carrier().now();
+        let arrived = self.client.transport().now();
         let turn = Arc::clone(&self.turns).acquire_owned().await;
         let (mut sender, receiver) = oneshot::channel();
         tokio::task::spawn_blocking(move || {

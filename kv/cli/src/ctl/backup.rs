@@ -193,7 +193,7 @@ async fn make(
     );
     let workers = cluster.workers(&repository).await?;
     let created = with_gauge(is_json, async |meter| {
-        let meter = meter.limited(cluster.client.carrier(), rate.bytes_per_second());
+        let meter = meter.limited(cluster.client.transport(), rate.bytes_per_second());
         create(cluster, &repository, &workers, options, &meter).await
     });
     let Created { manifest, is_resumed, read_bytes, new_bytes, raw_pause } = created.await?;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::stream::{BoxStream, TryStreamExt};
 use serde_json::json;
-use skerry_client::grpc::{SchedulerClient, Transport};
+use skerry_client::grpc::{SchedulerClient, GrpcOptions};
 use skerry_client::{Client, Options, Pair, Scan};
 
 use super::answering::{do_not_answer, missing_for_a_leader, silent};
@@ -35,7 +35,7 @@ pub(super) async fn with_client(
         ..Options::default()
     };
     let client =
-        Client::over_grpc(Arc::clone(&scheduler), Transport::CALLS).await?.with_options(options);
+        Client::over_grpc(Arc::clone(&scheduler), GrpcOptions::CALLS).await?.with_options(options);
     match command(&client).await {
         Err(error) if client.retries() > 0 => match lost_majority(&scheduler, &client).await {
             Some(reason) => Err(Error(format!("{reason} ({error})"))),

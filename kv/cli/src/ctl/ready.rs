@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 use skerry_client::Client;
-use skerry_client::grpc::{SchedulerClient, Transport};
+use skerry_client::grpc::{SchedulerClient, GrpcOptions};
 use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
 use skerry_raftstore::time::{Clock, SystemClock};
@@ -79,7 +79,7 @@ async fn attempt(addresses: &[String], replicas_wanted: usize) -> Result<(usize,
         let reason = format!("a region has {replicas} of {replicas_wanted} replicas");
         return Err(Error(reason));
     }
-    let client = Client::over_grpc(scheduler.into(), Transport::CALLS).await?;
+    let client = Client::over_grpc(scheduler.into(), GrpcOptions::CALLS).await?;
     client.with_deadline(ATTEMPT_TIMEOUT / 2).get(KEY).await?;
     Ok((count, replicas))
 }

@@ -212,7 +212,7 @@ pub(super) async fn export(
 }
 
 fn limited<'a>(meter: Meter<'a>, cluster: &'a Connected, selection: &Selection) -> Meter<'a> {
-    meter.limited(cluster.client.carrier(), selection.bytes_per_second())
+    meter.limited(cluster.client.transport(), selection.bytes_per_second())
 }
 
 /// Runs `work` on the pairs that `client` sees, and keeps their snapshot from being collected meanwhile. Fails if

@@ -1,4 +1,4 @@
-//! The carrier for a cluster on the network. It needs a tokio runtime.
+//! The transport for a cluster on the network. It needs a tokio runtime.
 //!
 //! Connections open on first use, and again after they break. After a failure the scheduler is asked whether the store
 //! has moved; if the scheduler is down, the old address stays in use.
@@ -20,7 +20,7 @@ use tonic::{Code, Status};
 use self::commands::Commands;
 use self::stream::SharedStream;
 use self::timestamps::Timestamps;
-use crate::carrier::{BoxFuture, Carrier};
+use crate::transport::{BoxFuture, Transport};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
@@ -41,18 +41,18 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How requests travel to a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Transport {
+pub struct GrpcOptions {
     /// Pack concurrent requests into the messages of a `BatchCommands` stream, instead of making a call for each.
     pub is_streamed: bool,
     /// Connections per store. Requests take turns on them.
     pub connections: usize,
 }
 
-impl Transport {
+impl GrpcOptions {
     /// One connection, and a call per request.
-    pub const CALLS: Transport = Transport { is_streamed: false, connections: 1 };
+    pub const CALLS: GrpcOptions = GrpcOptions { is_streamed: false, connections: 1 };
     /// One connection with one stream, which is cheaper under load.
-    pub const STREAM: Transport = Transport { is_streamed: true, connections: 1 };
+    pub const STREAM: GrpcOptions = GrpcOptions { is_streamed: true, connections: 1 };
 }
 
 impl Client {
@@ -65,13 +65,13 @@ impl Client {
     pub async fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Client> {
         let addresses = scheduler::addresses(schedulers);
         let scheduler = SchedulerClient::connect_with(&addresses, dialer).await?;
-        Client::over_grpc(Arc::new(scheduler), Transport::STREAM).await
+        Client::over_grpc(Arc::new(scheduler), GrpcOptions::STREAM).await
     }
 
     /// Connects to the cluster of `scheduler`. If it has API V2, the client works in the keyspace `DEFAULT`.
     pub async fn over_grpc(
         scheduler: Arc<SchedulerClient>,
-        transport: Transport,
+        options: GrpcOptions,
     ) -> Result<Client> {
         // Only with API V2 does a region start exactly where that keyspace does.
         let (start, _) = keyspace_bounds(KeyMode::Raw, KeyspaceId::DEFAULT);
@@ -79,20 +79,20 @@ impl Client {
         let region =
             found.region.ok_or_else(|| Error::Busy("the cluster is not ready yet".to_string()))?;
         let keyspace = (region.start_key == start).then_some(KeyspaceId::DEFAULT);
-        let carrier = Grpc::new(scheduler, transport);
+        let transport = Grpc::new(scheduler, options);
         for store in stores {
             // An unusable address is reported when a request needs that store.
-            let _ = carrier.add(store);
+            let _ = transport.add(store);
         }
-        Ok(Client::new(Arc::new(carrier), keyspace))
+        Ok(Client::new(Arc::new(transport), keyspace))
     }
 }
 
-/// The [`Carrier`] over gRPC.
+/// The [`Transport`] over gRPC.
 pub struct Grpc {
     scheduler: Arc<SchedulerClient>,
     timestamps: RwLock<Arc<SharedStream<Timestamps>>>,
-    transport: Transport,
+    options: GrpcOptions,
     stores: RwLock<BTreeMap<StoreId, Arc<Pool>>>,
     runtime: Handle,
     created: Instant,
@@ -109,13 +109,13 @@ struct Pool {
 }
 
 impl Grpc {
-    /// Creates the carrier on the current runtime, without connecting.
-    #[allow(clippy::disallowed_methods)] // This is the client's real clock; the simulator has another carrier.
-    pub fn new(scheduler: Arc<SchedulerClient>, transport: Transport) -> Grpc {
+    /// Creates the transport on the current runtime, without connecting.
+    #[allow(clippy::disallowed_methods)] // This is the client's real clock; the simulator has another transport.
+    pub fn new(scheduler: Arc<SchedulerClient>, options: GrpcOptions) -> Grpc {
         let timestamps =
             RwLock::new(Arc::new(SharedStream::new(Timestamps(Arc::clone(&scheduler)))));
         let (stores, runtime, created) = (RwLock::default(), Handle::current(), Instant::now());
-        Grpc { scheduler, timestamps, transport, stores, runtime, created }
+        Grpc { scheduler, timestamps, options, stores, runtime, created }
     }
 
     /// Returns a connection to a store, for calls that are not about one region.
@@ -165,10 +165,10 @@ impl Grpc {
             let calls =
                 TikvClient::new(dialer.lazy(&endpoint)).max_decoding_message_size(usize::MAX);
             let stream =
-                self.transport.is_streamed.then(|| SharedStream::new(Commands(calls.clone())));
+                self.options.is_streamed.then(|| SharedStream::new(Commands(calls.clone())));
             (calls, stream)
         };
-        let connections = (0..self.transport.connections.max(1)).map(connect).collect();
+        let connections = (0..self.options.connections.max(1)).map(connect).collect();
         let (next, has_failed) = (0.into(), false.into());
         let pool = Arc::new(Pool { address, generation, connections, next, has_failed });
         stores.insert(StoreId::new(id), Arc::clone(&pool));
@@ -190,7 +190,7 @@ impl Pool {
     }
 }
 
-impl Carrier for Grpc {
+impl Transport for Grpc {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             let pool = self.pool(store).await?;

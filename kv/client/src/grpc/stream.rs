@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
-use crate::carrier::BoxFuture;
+use crate::transport::BoxFuture;
 
 /// Requests that wait for the task. Further callers wait for capacity.
 const QUEUED_MAX: usize = 16_384;

@@ -50,7 +50,7 @@ fn history(db: &Db, key: &str) -> MvccInfo {
 }
 
 fn service(db: &Db) -> KvService {
-    fleet(db).carrier.stores().unwrap().services.values().next().unwrap().clone()
+    fleet(db).transport.stores().unwrap().services.values().next().unwrap().clone()
 }
 
 fn records(db: &Db, user: &str) -> usize {

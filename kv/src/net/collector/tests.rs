@@ -1,7 +1,7 @@
 //! Tests how long a store may rely on a safe point it received.
 
 use skerry_client::Client;
-use skerry_client::grpc::{Grpc, Transport};
+use skerry_client::grpc::{Grpc, GrpcOptions};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::memory::MemoryEngine;
 
@@ -39,7 +39,7 @@ async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
         storage,
         leads: Box::new(|_| true),
         client: Arc::new(Client::new(
-            Arc::new(Grpc::new(unreachable_scheduler(), Transport::CALLS)),
+            Arc::new(Grpc::new(unreachable_scheduler(), GrpcOptions::CALLS)),
             None,
         )),
         config: GcConfig::default(),

@@ -17,7 +17,7 @@ use skerry_proto::types::Ts;
 use skerry_scheduler::backups::Status;
 use tokio_stream::StreamExt;
 
-use super::carrier::Link;
+use super::transport::Link;
 use super::deletions::Model;
 use super::dialect::Dialect;
 use super::mailbox::{Effect, Rpc, Slot};

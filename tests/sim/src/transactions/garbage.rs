@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_client::carrier::BoxFuture;
+use skerry_client::transport::BoxFuture;
 use skerry_client::locks::TxnStatusClient;
 use skerry_client::message::{Request, Response};
 use skerry_kv::Error as Refused;

@@ -8,7 +8,7 @@
 //!                     └── timestamps, look-ups ──► scheduler, whose oracle loses power too
 //! ```
 //!
-//! 1. `workloads` picks the reads and writes, `client` records them, and `carrier` connects the shipped client to the
+//! 1. `workloads` picks the reads and writes, `client` records them, and `transport` connects the shipped client to the
 //!    world. Most transactions speak a `dialect`, to send what only other clients do. [`server`] is the layer above a
 //!    store; `stores` drives it, and `observe` reads its responses.
 //! 2. Requests are delayed, connections break, and responses are lost. A client may die whenever it receives something:
@@ -53,7 +53,7 @@ use super::world::World;
 use crate::checker::isolation::{Checked, check};
 
 mod backups;
-mod carrier;
+mod transport;
 mod client;
 mod deadlocks;
 pub(crate) mod deletions;
@@ -69,7 +69,7 @@ mod stores;
 mod trouble;
 mod workloads;
 
-use self::carrier::{Link, SimCarrier};
+use self::transport::{Link, SimTransport};
 use self::client::{App, Progress, Shared};
 use self::deadlocks::DetectorEvent;
 use self::garbage::Question;
@@ -349,11 +349,11 @@ impl World {
         life.progress.current.set(Ts::ZERO);
         let link =
             Rc::new(Link { outbox: life.outbox.clone(), shared, dialect: RefCell::default() });
-        let carrier = Arc::new(SimCarrier::default());
+        let transport = Arc::new(SimTransport::default());
         let app = App {
             number,
             chance: workloads::chance_of(seed, number, life.number),
-            client: skerry_client::Client::new(carrier.clone(), None),
+            client: skerry_client::Client::new(transport.clone(), None),
             link: link.clone(),
             progress: life.progress.clone(),
         };
@@ -362,7 +362,7 @@ impl World {
             false if hostile && number == 0 => Box::pin(hostile::live(app)),
             false => Box::pin(workloads::live(app, profile, backups, hostile)),
         };
-        life.going = Some(Box::pin(async move { carrier.drive(main, link).await }));
+        life.going = Some(Box::pin(async move { transport.drive(main, link).await }));
         self.go_on(number)
     }
 

@@ -8,7 +8,7 @@ use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
-use super::carrier::Link;
+use super::transport::Link;
 use super::hostile;
 use super::server::{Message, Observation};
 

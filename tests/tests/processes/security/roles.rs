@@ -1,7 +1,7 @@
 //! What each role may do, also inside a stream and through a follower; limited clients; the audit log.
 
 use futures_util::TryStreamExt;
-use skerry_client::grpc::{SchedulerClient, Transport};
+use skerry_client::grpc::{SchedulerClient, GrpcOptions};
 use skerry_client::{Error, Scan};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
@@ -104,7 +104,7 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
     let scheduler =
         Arc::new(SchedulerClient::connect_with(&scheduler, shop.clone()).await.expect("a cluster"));
     let reversed = |prefix| Scan { reverse: true, ..Scan::prefix(prefix) };
-    for transport in [Transport::CALLS, Transport::STREAM] {
+    for transport in [GrpcOptions::CALLS, GrpcOptions::STREAM] {
         let client = Client::over_grpc(scheduler.clone(), transport).await.expect("a cluster");
         client.put("shop/a", "1").await.expect("its own key");
         for key in ["shop", "shop0", "bank/a"] {

@@ -9,11 +9,11 @@ use skerry_proto::types::{StoreId, Ts};
 use crate::error::Result;
 use crate::message::{Request, Response};
 
-/// Carries a client's requests. A carrier never retries, and needs no timeouts: the client does both.
+/// Carries a client's requests. A transport never retries, and needs no timeouts: the client does both.
 ///
 /// The client retries after [`Busy`](crate::Error::Busy), which promises that the request was not executed, and after
 /// [`Unknown`](crate::Error::Unknown). It reports any other error at once.
-pub trait Carrier: Send + Sync {
+pub trait Transport: Send + Sync {
     /// Delivers a request to a store, at most once.
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>>;
 

@@ -1,7 +1,7 @@
-//! The simulated network as a [`Carrier`] of the shipped client.
+//! The simulated network as a [`Transport`] of the shipped client.
 //!
-//! A carrier must be `Send`, and the simulator's mailbox is not. So the carrier only queues jobs, and
-//! [`SimCarrier::drive`] runs them beside the client's own future. Dropping that future kills the client with all its
+//! A transport must be `Send`, and the simulator's mailbox is not. So the transport only queues jobs, and
+//! [`SimTransport::drive`] runs them beside the client's own future. Dropping that future kills the client with all its
 //! background tasks.
 
 use std::cell::RefCell;
@@ -13,9 +13,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use skerry_client::carrier::BoxFuture;
+use skerry_client::transport::BoxFuture;
 use skerry_client::message::{Request, Response};
-use skerry_client::{Carrier, Error, Result};
+use skerry_client::{Transport, Error, Result};
 use skerry_proto::kvrpcpb::PrewriteRequest;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
@@ -30,7 +30,7 @@ use crate::trace::Moment;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
 
-/// The part of a carrier that is not `Send`: a client's connection to the world.
+/// The part of a transport that is not `Send`: a client's connection to the world.
 pub(super) struct Link {
     pub(super) outbox: Outbox,
     pub(super) shared: Rc<Shared>,
@@ -39,7 +39,7 @@ pub(super) struct Link {
 }
 
 #[derive(Default)]
-pub(super) struct SimCarrier(Mutex<State>);
+pub(super) struct SimTransport(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -47,8 +47,8 @@ struct State {
     jobs: Vec<Box<dyn FnOnce(Rc<Link>) -> Task + Send>>,
 }
 
-impl SimCarrier {
-    /// Runs `main` and the carrier's jobs, forever.
+impl SimTransport {
+    /// Runs `main` and the transport's jobs, forever.
     pub(super) async fn drive(&self, main: Task, link: Rc<Link>) {
         let mut tasks = vec![main];
         let poll_all = poll_fn(|context| {
@@ -91,7 +91,7 @@ impl SimCarrier {
     }
 }
 
-impl Carrier for SimCarrier {
+impl Transport for SimTransport {
     fn send(&self, _: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         self.run(async move |link| link.exchange(request).await)
     }
