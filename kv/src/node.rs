@@ -588,7 +588,7 @@ fn store_context(
         store_id: identity.store_id,
         engine: Arc::clone(engine) as Arc<dyn Engine>,
         storage: replicas.storage.clone(),
-        inlet: Some(replicas.inlet.clone()),
+        receiver: Some(replicas.receiver.clone()),
         reporter: Some(replicas.reporter.clone()),
         stopping: stopping.subscribe(),
         metrics: Arc::clone(metrics),

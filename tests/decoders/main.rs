@@ -20,7 +20,7 @@ type Decode = fn(&[u8]) -> Option<()>;
 #[allow(clippy::disallowed_methods, reason = "the arguments belong to libFuzzer")]
 static DECODER: LazyLock<(Decode, Vec<u8>)> =
     LazyLock::new(|| match std::env::var("DECODER").unwrap_or_default().as_str() {
-        "raft-line" => (stores::raft_line, stores::sample_batch()),
+        "raft-connection" => (stores::raft_connection, stores::sample_batch()),
         "snapshot" => (stores::snapshot, stores::sample_snapshot()),
         "stored-record" => (stores::record, stores::sample_lock()),
         "backup-manifest" => (backups::manifest, backups::sample_manifest()),

@@ -1,4 +1,4 @@
-//! What a store decodes: raft lines, snapshots, and the records of its engine.
+//! What a store decodes: raft connections, snapshots, and the records of its engine.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,7 @@ use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
 use skerry_kv::mvcc::key::split_version;
 use skerry_kv::mvcc::{Key, Lock, LockKind, RecordRef};
-use skerry_kv::net::line;
+use skerry_kv::net::framing;
 use skerry_kv::raw::value::StoredValue;
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{RaftMessage, RaftSnapshotData, SnapshotCfFile, SnapshotMeta};
@@ -41,11 +41,11 @@ pub(crate) fn sample_batch() -> Vec<u8> {
     BatchRaftMessage { msgs, ..Default::default() }.encode_to_vec()
 }
 
-/// Takes the input as a batch behind a right header, and then as the next bytes of the line.
-pub(crate) fn raft_line(input: &[u8]) -> Option<()> {
+/// Takes the input as a batch behind a right header, and then as the next bytes of the connection.
+pub(crate) fn raft_connection(input: &[u8]) -> Option<()> {
     let header = [input.len() as u32, crc32c::crc32c(input)].map(u32::to_be_bytes).concat();
     let mut received = BytesMut::from(&[&header, input, input].concat()[..]);
-    let [first, _] = [(); 2].map(|()| line::decode(&mut received, 64 << 20));
+    let [first, _] = [(); 2].map(|()| framing::decode(&mut received, 64 << 20));
     let batch = first.ok()?.expect("the frame is complete");
     // This parses raft's message, whatever its type.
     batch.msgs.iter().try_for_each(|message| of_message(message).map(drop))

@@ -78,7 +78,7 @@ async fn happen(cluster: &mut Cluster, load: &Load, mishap: Mishap, draw: u64) -
         Mishap::LeaderFrozen => cluster.freeze(leader),
         Mishap::SchedulerKilled => cluster.kill_scheduler(),
         Mishap::LeaderCutOff | Mishap::LeaderHalfCutOff | Mishap::PairParted => {
-            cut_lines(cluster, leader, mishap, draw);
+            cut_connections(cluster, leader, mishap, draw);
         }
     }
     let moment = load.now();
@@ -93,7 +93,7 @@ async fn happen(cluster: &mut Cluster, load: &Load, mishap: Mishap, draw: u64) -
 }
 
 /// Sets up the partition for `mishap`.
-fn cut_lines(cluster: &Cluster, leader: usize, mishap: Mishap, draw: u64) {
+fn cut_connections(cluster: &Cluster, leader: usize, mishap: Mishap, draw: u64) {
     let stores = cluster.stores();
     let one_side = (draw >> 40).is_multiple_of(2);
     let of_pair = (leader + 1 + (draw >> 41) as usize % (stores - 1)) % stores;
@@ -176,7 +176,7 @@ async fn assert_succeeded(cluster: Cluster) {
     let mut ledger = Ledger::default();
     ledger.write(&cluster, 0..20, 100).await;
     let former = until_async("a leader is known", async || cluster.leader().await).await;
-    cut_lines(&cluster, former, Mishap::LeaderCutOff, 0);
+    cut_connections(&cluster, former, Mishap::LeaderCutOff, 0);
     until_async("another store leads", async || {
         cluster.leader().await.filter(|leader| *leader != former)
     })

@@ -157,7 +157,7 @@ const TRANSACTIONAL: Kind = Kind {
         "txn: deadlock",
         "txn: deadlock over stores",
         "txn: deadlock over stores, of three or more",
-        "txn: line to the detector broke",
+        "txn: connection to the detector broke",
         "txn: redirected by a former detector",
         "txn: reader pushed a lock",
         "txn: region error, asked again",
@@ -341,7 +341,7 @@ const LASTING: Kind = Kind {
     events: &[
         "lasting: store away",
         "lasting: disk hangs",
-        "lasting: line broken",
+        "lasting: connection broken",
         "lasting: scheduler away",
         "lasting: all stores cut",
         "healthy for long",

@@ -23,7 +23,7 @@ use skerry_security::Dialer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{sleep, timeout};
 
-use super::line::{self, ANSWER_INTERVAL, Answer};
+use super::framing::{self, ANSWER_INTERVAL, Answer};
 use super::scheduler_client::{Failure, SchedulerClient};
 use crate::error::{Error, Result};
 
@@ -102,9 +102,9 @@ fn advice(failure: &Failure, has_moved: bool) -> &'static str {
 
 /// Whether store `id` accepts raft messages at `address`. Probes with an empty message without a sender.
 pub(super) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, address: &str) -> bool {
-    let opened = timeout(ANSWER_TIMEOUT, line::open(dialer, address, cluster_id, "")).await;
-    let mut line = match opened {
-        Ok(Ok((line, Some(Answer::Ok)))) => line,
+    let opened = timeout(ANSWER_TIMEOUT, framing::open(dialer, address, cluster_id, "")).await;
+    let mut connection = match opened {
+        Ok(Ok((connection, Some(Answer::Ok)))) => connection,
         // A store that stops does not say which one it is, and may still send messages.
         Ok(Ok((_, answer))) => return answer == Some(Answer::Stopping),
         _ => return false,
@@ -114,11 +114,11 @@ pub(super) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, addres
     let to_peer = Some(metapb::Peer { store_id: id, ..metapb::Peer::default() });
     let msgs = vec![RaftMessage { to_peer, ..RaftMessage::default() }];
     let mut frame = Vec::new();
-    line::encode(&BatchRaftMessage { msgs, ..BatchRaftMessage::default() }, &mut frame);
+    framing::encode(&BatchRaftMessage { msgs, ..BatchRaftMessage::default() }, &mut frame);
     let probe = async {
-        line.write_all(&frame).await.ok()?;
-        line.flush().await.ok()?;
-        Answer::read(&mut line).await
+        connection.write_all(&frame).await.ok()?;
+        connection.flush().await.ok()?;
+        Answer::read(&mut connection).await
     };
     matches!(timeout(ANSWER_TIMEOUT, probe).await, Ok(Some(Answer::Ok | Answer::Stopping)))
 }

@@ -13,16 +13,16 @@
 //! | [`scrub`] | reads all data once in a while, and compares it with the other replicas |
 //! | [`timestamps`] | fetches timestamps, retrying until it succeeds |
 //! | [`transport`] | raft messages to other stores |
-//! | [`inlet`] | raft messages from other stores |
-//! | `line` | the format in which raft messages travel |
+//! | [`receiver`] | raft messages from other stores |
+//! | `framing` | the format in which raft messages travel |
 //! | `snapshots` | snapshots, both ways |
 
 pub mod claim;
 pub mod collector;
 pub mod deadlocks;
 pub mod heartbeats;
-pub mod inlet;
-pub mod line;
+pub mod receiver;
+pub mod framing;
 pub mod reporter;
 pub mod resolved;
 pub mod resolver;

@@ -35,7 +35,7 @@ use tonic::{Request, Status};
 
 use self::connection::ConnectionTask;
 use self::queue::Queue;
-use super::line::KEEP_ALIVE;
+use super::framing::KEEP_ALIVE;
 use super::resolver::Resolver;
 use super::snapshots;
 use crate::storage::DiskSpace;

@@ -23,7 +23,7 @@ use crate::config::Config;
 use crate::error::Result;
 use crate::metrics::Reading;
 use crate::net::SchedulerClient;
-use crate::net::inlet::RaftInlet;
+use crate::net::receiver::RaftReceiver;
 use crate::net::reporter::{ReportTo, Reporter, ReporterSettings};
 use crate::net::resolver::Resolver;
 use crate::net::transport::RaftTransport;
@@ -35,7 +35,7 @@ pub(super) struct Replicas {
     pub(super) storage: Arc<ReplicatedStorage>,
     pub(super) space: Arc<DiskSpace>,
     pub(super) reporter: Arc<Reporter>,
-    pub(super) inlet: RaftInlet,
+    pub(super) receiver: RaftReceiver,
     pub(super) transport: Arc<RaftTransport>,
     pub(super) sources: ReportSources,
     /// The log engine closes when dropped.
@@ -96,13 +96,13 @@ impl Replicas {
         let permits = config.storage.write_permits();
         let storage = ReplicatedStorage::new(store_id, handle.clone(), permits, space.clone());
         let (known, logger) = (space.clone(), logger.clone());
-        let inlet = RaftInlet::new(cluster_id, store_id, handle, resolver, known, stopping, logger);
+        let receiver = RaftReceiver::new(cluster_id, store_id, handle, resolver, known, stopping, logger);
         let replicas = Replicas {
             running,
             storage,
             space,
             reporter,
-            inlet,
+            receiver,
             transport,
             sources: opened.sources.clone(),
             _log: log,
@@ -117,8 +117,8 @@ impl Replicas {
     /// Returns the source of the raft readings in `/metrics`.
     pub(super) fn source(&self) -> Box<dyn Fn() -> Vec<Reading> + Send + Sync> {
         let (counters, store) = (self.handle().counters(), self.handle().downgrade());
-        let (storage, inlet, transport) =
-            (self.storage.clone(), self.inlet.clone(), self.transport.clone());
+        let (storage, receiver, transport) =
+            (self.storage.clone(), self.receiver.clone(), self.transport.clone());
         Box::new(move || {
             let mut readings = of_log(&counters);
             readings.extend(store.upgrade().iter().flat_map(of_replicas));
@@ -127,7 +127,7 @@ impl Replicas {
                 Reading::new(
                     "skerry_raft_misdirected_messages_total",
                     MISDIRECTED,
-                    inlet.misdirected(),
+                    receiver.misdirected(),
                 ),
                 Reading::new("skerry_raft_unsent_messages_total", UNSENT, transport.unsent()),
             ]);

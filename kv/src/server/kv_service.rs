@@ -28,7 +28,7 @@ use skerry_security::Peer;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::error::Error;
-use crate::net::inlet::RaftInlet;
+use crate::net::receiver::RaftReceiver;
 use crate::raw::put::spread_ttls;
 use crate::raw::{CompareAndSwap, Ordering, Put, RawStore, Scan, Swap};
 use crate::txn::TxnStore;
@@ -91,9 +91,9 @@ impl KvService {
         self.home.txn.reply_bytes_max()
     }
 
-    pub(super) fn inlet(&self) -> Result<&RaftInlet, Status> {
-        let inlet = self.home.inlet.as_ref();
-        inlet.ok_or_else(|| Status::unimplemented("this service receives no raft messages"))
+    pub(super) fn receiver(&self) -> Result<&RaftReceiver, Status> {
+        let receiver = self.home.receiver.as_ref();
+        receiver.ok_or_else(|| Status::unimplemented("this service receives no raft messages"))
     }
 }
 
@@ -102,7 +102,7 @@ type Reply<T> = Result<Response<T>, Status>;
 #[tonic::async_trait]
 impl Tikv for KvService {
     async fn snapshot(&self, request: Request<Streaming<SnapshotChunk>>) -> Reply<Done> {
-        self.inlet()?.snapshot(request).await
+        self.receiver()?.snapshot(request).await
     }
 
     async fn raw_get(&self, request: Request<RawGetRequest>) -> Reply<RawGetResponse> {

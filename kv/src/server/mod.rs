@@ -3,8 +3,8 @@
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
 //! 2. [`serve`] runs the gRPC service on the port's `connections`. `dispatch` checks a call's role, has its memory
 //!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`Probe`] reports liveness and shutdown, and
-//!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft lines on the
-//!    same port go to [`crate::net::inlet`].
+//!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections on the
+//!    same port go to [`crate::net::receiver`].
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message
@@ -29,7 +29,7 @@ use tower::util::BoxCloneSyncService;
 use crate::config::{AnswerCompression, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
-use crate::net::inlet::divert_lines;
+use crate::net::receiver::divert_raft_connections;
 
 mod attempts;
 mod connections;
@@ -104,8 +104,8 @@ pub async fn serve(
     let admission = Admission::new(request_size_max, budget, "server.requests-in-flight-size-max");
     // A log entry is smaller than the request size limit.
     let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_BYTES_MORE;
-    let inlet = service.inlet().ok().cloned();
-    let incoming = divert_lines(security.accept(listener), between_stores, move || inlet.clone());
+    let receiver = service.receiver().ok().cloned();
+    let incoming = divert_raft_connections(security.accept(listener), between_stores, move || receiver.clone());
     // Admission has the lower limit for clients: replication must work with any value of it.
     let mut store = TikvServer::new(service.clone())
         .max_decoding_message_size(between_stores)

@@ -159,7 +159,7 @@ impl Queues {
     /// Removes `ticket` from the queue of `key`. Returns the waiter that is now first in all its queues, if any.
     fn leave(&mut self, ticket: u64, key: &Bytes) -> Option<oneshot::Sender<()>> {
         let queue =
-            self.by_key.get_mut(key).expect("a latch stands in the line of each of its keys");
+            self.by_key.get_mut(key).expect("a latch stands in the queue of each of its keys");
         let place = queue.binary_search(&ticket).expect("tickets ascend");
         queue.remove(place);
         let Some(&next) = queue.front() else {
@@ -169,7 +169,7 @@ impl Queues {
         if place > 0 {
             return None;
         }
-        let waiter = self.waiting.get_mut(&next).expect("it was not the first of this line");
+        let waiter = self.waiting.get_mut(&next).expect("it was not the first of this queue");
         waiter.behind -= 1;
         if waiter.behind > 0 {
             return None;

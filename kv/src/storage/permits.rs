@@ -126,7 +126,7 @@ impl Permits {
         };
         let permit = waiting_in(Stage::Queue, granted).await;
         drop(guard);
-        permit.expect("the line lives as long as these permits, which this wait borrows")
+        permit.expect("the queue lives as long as these permits, which this wait borrows")
     }
 
     /// Releases a permit's capacity, and grants it to the waiters that now fit.

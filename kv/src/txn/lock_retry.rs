@@ -84,7 +84,7 @@ mod tests {
             }
         };
         let outcome = block_on(until_locked(ask, timeout, begins));
-        assert_eq!(waits.waiting(), 0, "it has left its line");
+        assert_eq!(waits.waiting(), 0, "it has left its queue");
         (outcome.map(|results| results.len()), waited.get())
     }
 

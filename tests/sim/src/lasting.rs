@@ -56,7 +56,7 @@ enum LastingFault {
     /// A store's raft log writes hang.
     DiskHangs(usize),
     /// Two stores do not hear each other, though all others hear both.
-    LineBroken(usize, usize),
+    ConnectionBroken(usize, usize),
     /// No store hears another for [`ALL_CUT`], though all reach the scheduler.
     AllCut,
     /// The scheduler is away, and stores restart, one after the other.
@@ -71,7 +71,7 @@ impl LastingFault {
             0 => LastingFault::StoreAway(store),
             1 => LastingFault::DiskHangs(store),
             2 if seed % 8 == 6 => LastingFault::AllCut,
-            2 => LastingFault::LineBroken(store, (store + 1) % stores),
+            2 => LastingFault::ConnectionBroken(store, (store + 1) % stores),
             _ => LastingFault::SchedulerAway,
         }
     }
@@ -80,7 +80,7 @@ impl LastingFault {
         match self {
             LastingFault::StoreAway(_) => "lasting: store away",
             LastingFault::DiskHangs(_) => "lasting: disk hangs",
-            LastingFault::LineBroken(..) => "lasting: line broken",
+            LastingFault::ConnectionBroken(..) => "lasting: connection broken",
             LastingFault::AllCut => "lasting: all stores cut",
             LastingFault::SchedulerAway => "lasting: scheduler away",
         }
@@ -91,7 +91,7 @@ impl LastingFault {
         match self {
             LastingFault::StoreAway(away) | LastingFault::DiskHangs(away) => node == *away,
             // A follower that does not hear its leader cannot know what it may read.
-            LastingFault::LineBroken(one, other) => {
+            LastingFault::ConnectionBroken(one, other) => {
                 way == Way::Replica && [*one, *other].contains(&node)
             }
             LastingFault::AllCut | LastingFault::SchedulerAway => false,
@@ -218,7 +218,7 @@ impl World {
                 self.invariants.stopped(node);
             }
             LastingFault::DiskHangs(node) => drop(self.stall(node, Part::LogWriter, end)),
-            LastingFault::LineBroken(one, other) => {
+            LastingFault::ConnectionBroken(one, other) => {
                 self.network.close(one, other);
                 self.network.close(other, one);
             }

@@ -65,7 +65,7 @@ mod health;
 pub mod invariants;
 pub mod lab;
 pub mod lasting;
-mod line;
+mod connection;
 pub mod members;
 mod merges;
 mod mishaps;

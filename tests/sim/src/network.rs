@@ -2,14 +2,14 @@
 //!
 //! A link is a pair of stores and a direction. Each has its own quality, and a partition closes some of them. A
 //! message's fate is decided when it is sent, so closing a link does not affect messages in flight. Some links may have
-//! little bandwidth for a while (`super::line`).
+//! little bandwidth for a while (`super::connection`).
 //!
 //! In a partition the scheduler either shares the connectivity of one store or still reaches all of them.
 
 use std::collections::BTreeMap;
 
 use super::chance::Chance;
-use super::line::Line;
+use super::connection::Connection;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
 /// How a link treats messages.
@@ -82,7 +82,7 @@ pub struct Network {
     closed: Vec<bool>,
     quality: Vec<LinkQuality>,
     /// The low-bandwidth links.
-    narrow: BTreeMap<usize, Line>,
+    narrow: BTreeMap<usize, Connection>,
     /// The store whose connectivity the scheduler shares, if any.
     scheduler_beside: Option<usize>,
 }
@@ -124,8 +124,8 @@ impl Network {
         if self.closed[link] || self.chance.percent(quality.lost) {
             return [None, None];
         }
-        if let Some(line) = self.narrow.get_mut(&link) {
-            return [line.carry(bytes, now, &mut self.chance), None];
+        if let Some(connection) = self.narrow.get_mut(&link) {
+            return [connection.carry(bytes, now, &mut self.chance), None];
         }
         let first = self.way(quality);
         let second = self.chance.percent(quality.doubled).then(|| self.way(quality));
@@ -221,7 +221,7 @@ impl Network {
     pub fn narrow(&mut self, now: Moment) {
         for link in 0..self.quality.len() {
             if self.chance.percent(50) {
-                self.narrow.insert(link, Line::new(now, &mut self.chance));
+                self.narrow.insert(link, Connection::new(now, &mut self.chance));
             }
         }
     }

@@ -21,10 +21,10 @@ async fn task_for(scheduler: &StandIn, address: String) -> StreamTask {
 #[tokio::test]
 async fn a_detector_that_falls_silent_is_left_within_seconds() {
     let (_silent, address) = port().await;
-    let mut line = task_for(&StandIn::default(), address).await;
+    let mut connection = task_for(&StandIn::default(), address).await;
     let time = StoppedTime::now();
     tokio::select! {
-        ended = line.stream(DeadlockRequest::default()) => drop(ended.expect_err("it is silent")),
+        ended = connection.stream(DeadlockRequest::default()) => drop(ended.expect_err("it is silent")),
         () = time.pass(Duration::from_secs(4)) => panic!("it is still waited for"),
     }
 }
@@ -33,9 +33,9 @@ async fn a_detector_that_falls_silent_is_left_within_seconds() {
 async fn a_detector_that_has_moved_is_looked_for_where_it_is() {
     let (scheduler, (gone, address)) = (StandIn::default(), port().await);
     drop(gone);
-    let line = task_for(&scheduler, address).await;
-    line.connect().await.expect_err("the port is closed");
+    let connection = task_for(&scheduler, address).await;
+    connection.connect().await.expect_err("the port is closed");
     let (_there, address) = port().await;
     scheduler.knows().stores.insert(1, Store { id: 1, address, ..Default::default() });
-    line.connect().await.expect("it is there");
+    connection.connect().await.expect("it is there");
 }

@@ -1,6 +1,6 @@
 //! The task that keeps the connection to one store open.
 //!
-//! 1. When there is a message, it opens a raft line ([`crate::net::line`]).
+//! 1. When there is a message, it opens a raft connection ([`crate::net::framing`]).
 //! 2. When the connection breaks, the address is marked stale, because the store may have moved. Messages are dropped
 //!    and reported for a while, and then it starts over.
 
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use super::queue::Queue;
 use super::{CONNECT_TIMEOUT, Shared};
-use crate::net::line::{self, Answer, KEEP_ALIVE};
+use crate::net::framing::{self, Answer, KEEP_ALIVE};
 
 /// The initial reconnect backoff. It doubles each time.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -72,7 +72,7 @@ impl ConnectionTask {
     async fn carry(&mut self) -> Result<Infallible, String> {
         let address = self.shared.address(self.store_id).await?;
         let Shared { dialer, cluster_id, sender, .. } = &*self.shared;
-        let opening = line::open(dialer, &address, *cluster_id, sender);
+        let opening = framing::open(dialer, &address, *cluster_id, sender);
         let (connection, answer) = match timeout(CONNECT_TIMEOUT, opening).await {
             Ok(opened) => opened.map_err(|error| format!("{address}: {error}"))?,
             Err(_) => return Err(format!("{address} does not answer")),
@@ -88,7 +88,7 @@ impl ConnectionTask {
         }
     }
 
-    /// Reads a line's answers until one ends it, or none comes.
+    /// Reads a connection's answers until one ends it, or none comes.
     async fn listen(
         &mut self,
         mut answers: impl AsyncBufRead + Unpin,

@@ -1,6 +1,6 @@
 //! The messages that wait for one store.
 //!
-//! While a raft line is open, the thread that offers messages also writes them to the socket, so no other thread is
+//! While a raft connection is open, the thread that offers messages also writes them to the socket, so no other thread is
 //! woken for them. What the socket does not take stays here, and the connection's task writes it when there is space.
 //!
 //! **Invariants.** Messages leave in the order of their arrival. No call waits for the network.
@@ -17,7 +17,7 @@ use skerry_proto::tikvpb::BatchRaftMessage;
 use tokio::io::AsyncWrite;
 use tokio::sync::Notify;
 
-use crate::net::line;
+use crate::net::framing;
 use crate::storage::DiskSpace;
 
 pub(super) const MESSAGES_MAX: usize = 16_384;
@@ -26,18 +26,18 @@ pub(super) const BYTES_MAX: usize = 64 << 20;
 pub(super) const BATCH_MESSAGES_MAX: usize = 1_024;
 /// A batch exceeds this only if it holds a single message.
 pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
-/// A line keeps a buffer of up to this size between batches.
+/// A connection keeps a buffer of up to this size between batches.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct Queue {
     state: Mutex<State>,
-    /// Signals messages while no line is open.
+    /// Signals messages while no connection is open.
     arrived: Notify,
 }
 
 struct State {
     waiting: Waiting,
-    line: Option<Line>,
+    connection: Option<RaftConnection>,
 }
 
 struct Waiting {
@@ -47,8 +47,8 @@ struct Waiting {
     space: Arc<DiskSpace>,
 }
 
-/// The writing half of a raft line.
-struct Line {
+/// The writing half of a raft connection.
+struct RaftConnection {
     socket: Pin<Box<dyn AsyncWrite + Send>>,
     /// The batch that is being written, and how much of it the socket has taken.
     frame: Vec<u8>,
@@ -60,7 +60,7 @@ struct Line {
 impl Queue {
     pub(super) fn new(space: Arc<DiskSpace>) -> Queue {
         let waiting = Waiting { messages: VecDeque::new(), bytes: 0, space };
-        Queue { state: Mutex::new(State { waiting, line: None }), arrived: Notify::new() }
+        Queue { state: Mutex::new(State { waiting, connection: None }), arrived: Notify::new() }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -71,14 +71,14 @@ impl Queue {
     pub(super) fn offer(&self, messages: Vec<RaftMessage>) -> Vec<RaftMessage> {
         let mut state = self.lock();
         let refused = messages.into_iter().filter_map(|it| state.waiting.push(it).err()).collect();
-        match state.line {
+        match state.connection {
             Some(_) => state.write(),
             None => self.arrived.notify_one(),
         }
         refused
     }
 
-    /// Resolves when a message is queued. Only for a queue without a line.
+    /// Resolves when a message is queued. Only for a queue without a connection.
     pub(super) async fn has_messages(&self) {
         while self.lock().waiting.messages.is_empty() {
             self.arrived.notified().await;
@@ -90,32 +90,32 @@ impl Queue {
         self.lock().waiting.take_batch()
     }
 
-    /// Closes the line, if there is one, and takes all messages.
+    /// Closes the connection, if there is one, and takes all messages.
     pub(super) fn clear(&self) -> VecDeque<RaftMessage> {
         let mut state = self.lock();
-        (state.line, state.waiting.bytes) = (None, 0);
+        (state.connection, state.waiting.bytes) = (None, 0);
         std::mem::take(&mut state.waiting.messages)
     }
 
     /// Writes all messages to `socket` from now on, until [`Queue::clear`]. Never resolves: the caller learns of a
-    /// broken line from its reading half, which also has the reason.
+    /// broken connection from its reading half, which also has the reason.
     pub(super) async fn write_to<Never>(&self, socket: impl AsyncWrite + Send + 'static) -> Never {
         let (socket, task) = (Box::pin(socket), Waker::noop().clone());
-        self.lock().line = Some(Line { socket, frame: Vec::new(), written: 0, task });
+        self.lock().connection = Some(RaftConnection { socket, frame: Vec::new(), written: 0, task });
         poll_fn(|context| {
             let mut state = self.lock();
-            state.line.iter_mut().for_each(|line| line.task.clone_from(context.waker()));
+            state.connection.iter_mut().for_each(|connection| connection.task.clone_from(context.waker()));
             state.write();
             Poll::Pending
         })
         .await
     }
 
-    /// Sends an empty batch, unless the line is busy with another.
+    /// Sends an empty batch, unless the connection is busy with another.
     pub(super) fn ping(&self) {
         let mut state = self.lock();
-        if let Some(line) = state.line.as_mut().filter(|line| line.frame.is_empty()) {
-            line::encode(&BatchRaftMessage::default(), &mut line.frame);
+        if let Some(connection) = state.connection.as_mut().filter(|connection| connection.frame.is_empty()) {
+            framing::encode(&BatchRaftMessage::default(), &mut connection.frame);
             state.write();
         }
     }
@@ -124,14 +124,14 @@ impl Queue {
 impl State {
     /// Writes until the queue is empty or the socket is full.
     fn write(&mut self) {
-        let State { waiting, line: Some(line) } = self else { return };
-        while matches!(line.poll_frame(), Poll::Ready(Ok(()))) && !waiting.messages.is_empty() {
-            line::encode(&waiting.take_batch(), &mut line.frame);
+        let State { waiting, connection: Some(connection) } = self else { return };
+        while matches!(connection.poll_frame(), Poll::Ready(Ok(()))) && !waiting.messages.is_empty() {
+            framing::encode(&waiting.take_batch(), &mut connection.frame);
         }
     }
 }
 
-impl Line {
+impl RaftConnection {
     /// Writes the rest of the current frame.
     fn poll_frame(&mut self) -> Poll<io::Result<()>> {
         let context = &mut Context::from_waker(&self.task);

@@ -8,16 +8,16 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 
-use self::lines::Receiver;
+use self::connections::Receiver;
 use super::queue::{BATCH_BYTES_MAX, BATCH_MESSAGES_MAX};
 use super::*;
 use crate::net::SchedulerClient;
-use crate::net::line::Answer;
+use crate::net::framing::Answer;
 use crate::net::stage::{
     CLUSTER, StandIn, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
 };
 
-mod lines;
+mod connections;
 
 const OTHER: StoreId = StoreId::new(2);
 
@@ -61,7 +61,7 @@ fn taken(losses: &Losses) -> Vec<(u64, u64)> {
 }
 
 #[tokio::test]
-async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
+async fn a_full_connection_drops_exactly_what_does_not_fit_and_tells_raft_of_each_replica_once() {
     let (transport, losses) = transport();
     transport.send(messages(queue::MESSAGES_MAX - 1, 1, 2, 0));
     assert_eq!((transport.unsent(), taken(&losses)), (0, vec![]), "there is space for one more");
@@ -76,7 +76,7 @@ async fn a_full_line_drops_exactly_what_does_not_fit_and_tells_raft_of_each_repl
 }
 
 #[tokio::test]
-async fn a_line_is_full_by_bytes_too_and_has_space_again_for_what_is_taken_out() {
+async fn a_connection_is_full_by_bytes_too_and_has_space_again_for_what_is_taken_out() {
     let (transport, losses) = transport();
     let large = 1 << 20;
     let fit = queue::BYTES_MAX / large + 1;
@@ -118,7 +118,7 @@ fn a_batch_holds_so_many_messages_and_so_many_bytes_but_always_one() {
     assert_eq!(cut(messages(2, 1, 2, BATCH_BYTES_MAX + 1)), [1, 1]);
 }
 
-/// A region whose messages end the line on which they come.
+/// A region whose messages end the connection on which they come.
 const GOODBYE: u64 = 666;
 
 /// Plays the receiving store, and forwards its batches to the test.
@@ -126,13 +126,13 @@ fn listen(listener: TcpListener) -> mpsc::Receiver<BatchRaftMessage> {
     let (received, batches) = mpsc::channel(1_000);
     tokio::spawn(async move {
         loop {
-            let mut line = Receiver::accept(&listener, Answer::Ok).await;
+            let mut connection = Receiver::accept(&listener, Answer::Ok).await;
             loop {
-                let batch = line.batch().await;
+                let batch = connection.batch().await;
                 if batch.msgs.iter().any(|message| message.region_id == GOODBYE) {
                     break;
                 }
-                line.socket.write_all(b"ok\n").await.expect("it is open");
+                connection.socket.write_all(b"ok\n").await.expect("it is open");
                 if !batch.msgs.is_empty() {
                     received.send(batch).await.expect("the test listens");
                 }
@@ -196,7 +196,7 @@ async fn raft_is_told_of_a_store_that_is_away_and_reaches_it_soon_after_it_is_ba
     };
     let tries = tries_until_received().await;
     assert!(tries <= 12, "{tries}: it had been away for long");
-    assert!(tries_until_received().await <= 2, "the line is open");
+    assert!(tries_until_received().await <= 2, "the connection is open");
     transport.send(messages(1, GOODBYE, 2, 0));
     time.pass(Duration::from_millis(20)).await;
     let tries = tries_until_received().await;
@@ -239,7 +239,7 @@ async fn messages_wait_for_no_machine_that_is_gone() {
 
 /// Stores have changed their ports, and another one answers where this one was.
 #[tokio::test]
-async fn a_line_that_leads_to_the_wrong_store_is_led_to_the_right_one() {
+async fn a_connection_that_leads_to_the_wrong_store_is_led_to_the_right_one() {
     let scheduler = StandIn::default();
     let (transport, _) = transport_by(scheduler.client().await);
     let (listener, before) = port().await;

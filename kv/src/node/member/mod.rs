@@ -48,7 +48,7 @@ use super::report::PROCESS;
 use super::{VIEWS_TIMEOUT, shutdown_signal};
 use crate::config::StorageConfig;
 use crate::error::Result;
-use crate::net::inlet::divert_lines;
+use crate::net::receiver::divert_raft_connections;
 
 /// The pause between an empty process's rounds of discovery, and the number of rounds between two warnings.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(50);
@@ -177,9 +177,9 @@ impl Opened {
                 member.replica.get().into_iter().for_each(Replica::expect_shutdown);
             };
             let serving = async {
-                let inlet = || member.replica.get().map(|replica| replica.inlet.clone());
+                let receiver = || member.replica.get().map(|replica| replica.receiver.clone());
                 let incoming =
-                    divert_lines(member.security.accept(listener), RAFT_BYTES_MAX, inlet);
+                    divert_raft_connections(member.security.accept(listener), RAFT_BYTES_MAX, receiver);
                 let served = member.gateway.serve(incoming, routes, shutdown).await;
                 member.has_served.send_replace(true);
                 Ok(served?)

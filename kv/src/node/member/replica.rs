@@ -25,7 +25,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Member;
 use crate::error::Result;
-use crate::net::inlet::RaftInlet;
+use crate::net::receiver::RaftReceiver;
 use crate::net::resolver::Resolver;
 use crate::net::transport::RaftTransport;
 use crate::storage::DiskSpace;
@@ -36,7 +36,7 @@ const SLOW_FOR: Duration = Duration::from_secs(300);
 pub(super) struct Replica {
     pub(super) group: Group,
     pub(super) resolver: Arc<Resolver>,
-    pub(super) inlet: RaftInlet,
+    pub(super) receiver: RaftReceiver,
     transport: Arc<RaftTransport>,
     counters: Arc<Counters>,
     /// How often it has given up leadership because of its disk, and until when it counts as slow.
@@ -100,7 +100,7 @@ impl Replica {
         transport.serve(&running.handle());
         Ok(Replica {
             group: Group::new(identity.member_id, running.handle(), last),
-            inlet: RaftInlet::new(
+            receiver: RaftReceiver::new(
                 group_id,
                 id,
                 running.handle(),
@@ -164,7 +164,7 @@ impl Tikv for Member {
         &self,
         request: Request<Streaming<SnapshotChunk>>,
     ) -> tonic::Result<Response<Done>> {
-        self.replica.get().ok_or_else(no_member)?.inlet.snapshot(request).await
+        self.replica.get().ok_or_else(no_member)?.receiver.snapshot(request).await
     }
 }
 

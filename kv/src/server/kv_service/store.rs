@@ -27,7 +27,7 @@ use super::{Reply, txn_wire};
 use crate::error::Refusal;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
-use crate::net::inlet::RaftInlet;
+use crate::net::receiver::RaftReceiver;
 use crate::net::reporter::Reporter;
 use crate::raw::cut::Cuts;
 use crate::slow_score::slow_score;
@@ -54,7 +54,7 @@ pub struct StoreContext {
     pub engine: Arc<dyn Engine>,
     pub storage: Arc<dyn Storage>,
     /// Receives raft messages. `None` in tests without a network.
-    pub inlet: Option<RaftInlet>,
+    pub receiver: Option<RaftReceiver>,
     /// Gets split ids from the scheduler. `None` in tests without a network.
     pub reporter: Option<Arc<Reporter>>,
     /// Set to true at shutdown.
@@ -77,7 +77,7 @@ impl StoreContext {
             store_id,
             engine,
             storage,
-            inlet: None,
+            receiver: None,
             reporter: None,
             stopping: watch::channel(false).1,
             metrics: Metrics::new(None),
@@ -95,7 +95,7 @@ pub(super) struct StoreCalls {
     pub(super) storage: Arc<dyn Storage>,
     reporter: Option<Arc<Reporter>>,
     pub(super) txn: Arc<TxnStore>,
-    pub(super) inlet: Option<RaftInlet>,
+    pub(super) receiver: Option<RaftReceiver>,
     stopping: watch::Receiver<bool>,
     /// The sequence number of the last health feedback.
     feedbacks: AtomicU64,
@@ -117,7 +117,7 @@ impl StoreCalls {
             storage: context.storage,
             reporter: context.reporter,
             txn,
-            inlet: context.inlet,
+            receiver: context.receiver,
             stopping: context.stopping,
             feedbacks: AtomicU64::new(0),
             backup_worker: Default::default(),

@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_promised_without_a_detector_or_a_line_or_where_another_store_has_led() {
+    fn nothing_is_promised_without_a_detector_or_a_connection_or_where_another_store_has_led() {
         assert_eq!(found(|_| (None, conns(), cycle())), None);
         assert_eq!(found(|_| (HOST, vec![Some((1, 1)), None], cycle())), None);
         let elsewhere = |tenth| {

@@ -346,7 +346,7 @@ impl World {
         let now = self.now;
         if let Some(open) = self.conn(conn) {
             (open.to, open.is_dead, open.rests_until) = (None, false, now + PAUSE);
-            self.trace.count("txn: line to the detector broke");
+            self.trace.count("txn: connection to the detector broke");
         }
     }
 

@@ -11,13 +11,13 @@ use super::*;
 #[derive(Clone, Copy, Debug)]
 struct Door {
     address: SocketAddr,
-    /// A gRPC path, an HTTP method and path, or [`RAFT_LINE`].
+    /// A gRPC path, an HTTP method and path, or [`RAFT_CONNECTION`].
     request: &'static str,
     page: SocketAddr,
 }
 
-/// The handshake of a raft line, for another cluster.
-const RAFT_LINE: &str = "skerry raft messages v1\n1 1 a:1\n";
+/// The handshake of a raft connection, for another cluster.
+const RAFT_CONNECTION: &str = "skerry raft messages v1\n1 1 a:1\n";
 
 enum Peer {
     Dialing(Dialer),
@@ -29,11 +29,11 @@ impl Door {
     /// Whether a handler has answered.
     async fn lets_in(&self, peer: &Peer, certs: &Certs) -> bool {
         match peer {
-            Peer::Dialing(dialer) if self.request == RAFT_LINE => {
+            Peer::Dialing(dialer) if self.request == RAFT_CONNECTION => {
                 let mut answer = Vec::new();
                 if let Ok(mut line) = dialer.raft(&self.address.to_string()).await {
                     // A refused handshake fails either call.
-                    let _ = line.write_all(RAFT_LINE.as_bytes()).await.and(line.flush().await);
+                    let _ = line.write_all(RAFT_CONNECTION.as_bytes()).await.and(line.flush().await);
                     let _ = line.read_to_end(&mut answer).await;
                 }
                 let answer = String::from_utf8_lossy(&answer);
@@ -116,8 +116,8 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_doors() {
         (store, "/tikvpb.Tikv/UnsafeDestroyRange", status),
         (store, "/tikvpb.Tikv/CheckLeader", status),
         (store, "/tikvpb.Tikv/Snapshot", status),
-        (store, RAFT_LINE, status),
-        (scheduler, RAFT_LINE, scheduler),
+        (store, RAFT_CONNECTION, status),
+        (scheduler, RAFT_CONNECTION, scheduler),
         (scheduler, "/pdpb.PD/PutStore", scheduler),
         (scheduler, "POST /pd/api/v1/config", scheduler),
         (status, "GET /status", status),

@@ -23,17 +23,17 @@ use crate::storage::Storage;
 type Frames = mpsc::Sender<Result<BatchCommandsRequest, Status>>;
 
 /// The client's side of a stream.
-struct Line {
+struct TestStream {
     frames: Frames,
     answers: BoxStream<'static, Result<BatchCommandsResponse, Status>>,
 }
 
-impl Line {
-    fn open(service: &KvService) -> Line {
-        Line::of("a", service, &Admission::new(1 << 20, 64 << 20, "a setting"))
+impl TestStream {
+    fn open(service: &KvService) -> TestStream {
+        TestStream::of("a", service, &Admission::new(1 << 20, 64 << 20, "a setting"))
     }
 
-    fn of(tenant: &str, service: &KvService, admission: &Arc<Admission>) -> Line {
+    fn of(tenant: &str, service: &KvService, admission: &Arc<Admission>) -> TestStream {
         let (frames, inbound): (Frames, _) = mpsc::channel(100);
         let encoding = Encoding::of(crate::config::AnswerCompression::Gzip, &Default::default());
         let inbound =
@@ -46,7 +46,7 @@ impl Line {
         let requests = Box::pin(Requests::new(&call, shape, &Default::default(), body).all());
         let answers =
             Box::pin(batch::serve(service.clone(), call, requests).map(|frame| Ok(frame?.0)));
-        Line { frames, answers }
+        TestStream { frames, answers }
     }
 
     async fn send(&self, commands: impl IntoIterator<Item = (u64, Option<Command>)>) {
@@ -106,10 +106,10 @@ fn lock(start_version: u64) -> Option<Command> {
 async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
     let mut world = World::new();
     world.put("k", "v").await;
-    let mut line = Line::open(&world.service);
+    let mut stream = TestStream::open(&world.service);
     // The writer is not driven, so the put waits.
-    line.send([(7, raw_put("slow", "w")), (8, raw_get("k")), (9, nothing(5)), (10, None)]).await;
-    let mut answers = line.next().await;
+    stream.send([(7, raw_put("slow", "w")), (8, raw_get("k")), (9, nothing(5)), (10, None)]).await;
+    let mut answers = stream.next().await;
     answers.sort_by_key(|(id, _)| *id);
     let [(8, Some(Answer::RawGet(got))), (9, Some(empty)), (10, None)] = &answers[..] else {
         panic!("{answers:?}")
@@ -117,31 +117,31 @@ async fn what_is_ready_leaves_together_and_waits_for_nothing_else() {
     assert_eq!(got.value, "v");
     assert_eq!(*empty, Answer::Empty(BatchCommandsEmptyResponse { test_id: 5 }));
     assert!(world.writer.flush());
-    let answers = line.next().await;
+    let answers = stream.next().await;
     assert_eq!(answers, [(7, Some(Answer::RawPut(RawPutResponse::default())))]);
-    drop(line.frames);
-    assert!(line.answers.next().await.is_none(), "all is answered, and no more will be sent");
+    drop(stream.frames);
+    assert!(stream.answers.next().await.is_none(), "all is answered, and no more will be sent");
 }
 
 #[tokio::test]
 async fn a_client_that_has_said_all_is_still_answered() {
     let mut world = World::new();
-    let mut line = Line::open(&world.service);
-    line.send([(1, raw_put("k", "v"))]).await;
-    line.frames = mpsc::channel(1).0;
+    let mut stream = TestStream::open(&world.service);
+    stream.send([(1, raw_put("k", "v"))]).await;
+    stream.frames = mpsc::channel(1).0;
     settle().await;
     assert!(world.writer.flush());
-    assert_eq!(line.next().await.len(), 1);
-    assert!(line.answers.next().await.is_none());
+    assert_eq!(stream.next().await.len(), 1);
+    assert!(stream.answers.next().await.is_none());
 }
 
 #[tokio::test]
 async fn a_region_error_stands_in_its_own_answer() {
     let world = World::new();
-    let mut line = Line::open(&world.service);
+    let mut stream = TestStream::open(&world.service);
     let lost = RawGetRequest { context: stranger(), key: "k".into(), ..Default::default() };
-    line.send([(1, Some(Command::RawGet(Box::new(lost)))), (2, raw_get("k"))]).await;
-    let mut answers = line.next().await;
+    stream.send([(1, Some(Command::RawGet(Box::new(lost)))), (2, raw_get("k"))]).await;
+    let mut answers = stream.next().await;
     answers.sort_by_key(|(id, _)| *id);
     let [(1, Some(Answer::RawGet(lost))), (2, Some(Answer::RawGet(got)))] = &answers[..] else {
         panic!("{answers:?}")
@@ -153,7 +153,7 @@ async fn a_region_error_stands_in_its_own_answer() {
 #[tokio::test]
 async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
     let world = World::new();
-    let (mut broken, mut other) = (Line::open(&world.service), Line::open(&world.service));
+    let (mut broken, mut other) = (TestStream::open(&world.service), TestStream::open(&world.service));
     let frame = BatchCommandsRequest { request_ids: vec![1], ..Default::default() };
     broken.frames.send(Ok(frame)).await.expect("open");
     let end = broken.end().await.expect("an error");
@@ -161,7 +161,7 @@ async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
     assert!(end.message().contains("0 commands names 1"), "{end}");
     assert!(broken.answers.next().await.is_none());
 
-    let mut unreadable = Line::open(&world.service);
+    let mut unreadable = TestStream::open(&world.service);
     unreadable.frames.send(Err(Status::internal("no protobuf"))).await.expect("open");
     assert_eq!(unreadable.end().await.expect("an error").code(), Code::Internal);
     other.send([(3, nothing(1))]).await;
@@ -173,7 +173,7 @@ async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
 #[tokio::test]
 async fn a_client_that_does_not_read_blocks_no_other_client() {
     let mut world = World::new();
-    let mut silent = Line::open(&world.service);
+    let mut silent = TestStream::open(&world.service);
     silent.send((0..1_000).map(|id| (id, raw_put("k", "v")))).await;
     settle().await;
     let service = world.service.clone();
@@ -203,12 +203,12 @@ async fn a_client_that_does_not_read_blocks_no_other_client() {
 #[tokio::test]
 async fn a_client_that_goes_away_waits_no_longer() {
     let mut world = World::new();
-    let mut line = Line::open(&world.service);
-    line.send([(1, lock(10))]).await;
+    let mut stream = TestStream::open(&world.service);
+    stream.send([(1, lock(10))]).await;
     settle().await;
     assert!(world.writer.flush());
-    assert!(matches!(&line.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
-    line.send([(2, lock(11)), (3, lock(12))]).await;
+    assert!(matches!(&stream.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
+    stream.send([(2, lock(11)), (3, lock(12))]).await;
     settle().await;
     assert_eq!(world.service.home.get_lock_wait_info().expect("edges").get_ref().entries.len(), 2);
     let waiting = world.service.home.get_lock_wait_info().expect("edges").into_inner().entries;
@@ -218,7 +218,7 @@ async fn a_client_that_goes_away_waits_no_longer() {
         waits.iter().map(|wait| (wait.txn, wait.wait_for_txn)).collect::<Vec<_>>()
     };
     assert!(history(&world.service).is_empty(), "they still wait");
-    drop(line.answers);
+    drop(stream.answers);
     settle().await;
     assert!(world.service.home.get_lock_wait_info().expect("edges").get_ref().entries.is_empty());
     let mut ended = history(&world.service);
@@ -230,7 +230,7 @@ async fn a_client_that_goes_away_waits_no_longer() {
 async fn frames_wait_for_the_capacity_of_their_own_tenant_and_for_no_more_than_that() {
     let (world, admission) = (World::new(), Admission::new(1 << 20, 1 << 20, "a setting"));
     let [first, mut second, mut other] =
-        ["a", "a", "b"].map(|it| Line::of(it, &world.service, &admission));
+        ["a", "a", "b"].map(|it| TestStream::of(it, &world.service, &admission));
     first.send((0..99).map(|id| (id, raw_put("k", "v")))).await;
     settle().await;
     second.send((0..80).map(|id| (id, nothing(id)))).await;
@@ -248,7 +248,7 @@ async fn frames_wait_for_the_capacity_of_their_own_tenant_and_for_no_more_than_t
 #[tokio::test]
 async fn a_stream_that_has_all_its_answers_holds_no_capacity() {
     let (world, admission) = (World::new(), Admission::new(1 << 20, 1 << 20, "a setting"));
-    let [mut idle, mut second] = ["a"; 2].map(|it| Line::of(it, &world.service, &admission));
+    let [mut idle, mut second] = ["a"; 2].map(|it| TestStream::of(it, &world.service, &admission));
     idle.send((0..99).map(|id| (id, nothing(id)))).await;
     let mut answered = 0;
     while answered < 99 {
@@ -263,21 +263,21 @@ async fn a_stream_that_has_all_its_answers_holds_no_capacity() {
 #[tokio::test]
 async fn the_health_of_the_store_is_told_when_it_changes_or_is_asked_for() {
     let world = World::new();
-    let mut line = Line::open(&world.service);
-    let feedback = async |line: &mut Line, id| {
-        line.send([(id, nothing(id))]).await;
-        line.answers.next().await.expect("a frame").expect("answers").health_feedback
+    let mut stream = TestStream::open(&world.service);
+    let feedback = async |stream: &mut TestStream, id| {
+        stream.send([(id, nothing(id))]).await;
+        stream.answers.next().await.expect("a frame").expect("answers").health_feedback
     };
-    let first = feedback(&mut line, 1).await.expect("nothing was told before");
+    let first = feedback(&mut stream, 1).await.expect("nothing was told before");
     assert_eq!((first.store_id, first.slow_score), (1, 1));
-    assert!(feedback(&mut line, 2).await.is_none(), "nothing has changed");
+    assert!(feedback(&mut stream, 2).await.is_none(), "nothing has changed");
     // One has the only permit, another waits.
-    line.send([(3, raw_put("a", "v")), (4, raw_put("b", "v"))]).await;
+    stream.send([(3, raw_put("a", "v")), (4, raw_put("b", "v"))]).await;
     settle().await;
-    let slow = feedback(&mut line, 5).await.expect("it has become slow");
+    let slow = feedback(&mut stream, 5).await.expect("it has become slow");
     assert!(slow.slow_score == 100 && slow.feedback_seq_no > first.feedback_seq_no, "{slow:?}");
-    line.send([(6, Some(Command::GetHealthFeedback(Box::default())))]).await;
-    let asked = line.answers.next().await.expect("a frame").expect("answers").health_feedback;
+    stream.send([(6, Some(Command::GetHealthFeedback(Box::default())))]).await;
+    let asked = stream.answers.next().await.expect("a frame").expect("answers").health_feedback;
     assert_eq!(asked.expect("it was asked for").slow_score, 100);
 }
 
@@ -286,15 +286,15 @@ async fn a_store_that_stops_answers_what_is_under_way_and_says_so() {
     let mut world = World::new();
     let (stop, stopping) = tokio::sync::watch::channel(false);
     world.service = world.service_in(|store| store.stopping = stopping);
-    let mut line = Line::open(&world.service);
-    line.send([(1, raw_put("k", "v"))]).await;
+    let mut stream = TestStream::open(&world.service);
+    stream.send([(1, raw_put("k", "v"))]).await;
     settle().await;
     stop.send_replace(true);
     settle().await;
-    assert!(line.frames.is_closed(), "nothing more is read");
+    assert!(stream.frames.is_closed(), "nothing more is read");
     assert!(world.writer.flush());
-    assert!(matches!(&line.next().await[..], [(1, Some(Answer::RawPut(_)))]));
-    assert_eq!(line.end().await.expect("an error").code(), Code::Unavailable);
+    assert!(matches!(&stream.next().await[..], [(1, Some(Answer::RawPut(_)))]));
+    assert_eq!(stream.end().await.expect("an error").code(), Code::Unavailable);
 }
 
 /// A write with a 1 ms deadline. The writer is not driven, so the outcome is unknown.
@@ -310,27 +310,27 @@ fn late_put() -> Option<Command> {
 async fn a_write_whose_outcome_is_unknown_ends_its_stream_after_the_other_answers() {
     let mut world = World::new();
     world.put("k", "v").await;
-    let mut line = Line::open(&world.service);
-    line.send([(1, late_put()), (2, raw_get("k"))]).await;
-    let answers = line.next().await;
+    let mut stream = TestStream::open(&world.service);
+    stream.send([(1, late_put()), (2, raw_get("k"))]).await;
+    let answers = stream.next().await;
     assert!(matches!(&answers[..], [(2, Some(Answer::RawGet(_)))]), "{answers:?}");
-    let end = line.end().await.expect("an error");
+    let end = stream.end().await.expect("an error");
     assert_eq!(end.code(), Code::Unavailable);
     assert!(end.message().contains("outcome of a write is unknown"), "{end}");
-    assert!(line.answers.next().await.is_none());
+    assert!(stream.answers.next().await.is_none());
 }
 
 /// Other commands may wait long for a lock, and meanwhile the stream is not read.
 #[tokio::test(start_paused = true)]
 async fn a_stream_that_must_end_does_not_wait_for_long() {
     let mut world = World::new();
-    let mut line = Line::open(&world.service);
-    line.send([(1, lock(10))]).await;
+    let mut stream = TestStream::open(&world.service);
+    stream.send([(1, lock(10))]).await;
     settle().await;
     assert!(world.writer.flush());
-    assert!(matches!(&line.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
-    line.send([(2, lock(11)), (3, late_put())]).await;
-    let end = tokio::time::timeout(Duration::from_millis(500), line.end()).await;
+    assert!(matches!(&stream.next().await[..], [(1, Some(Answer::PessimisticLock(_)))]));
+    stream.send([(2, lock(11)), (3, late_put())]).await;
+    let end = tokio::time::timeout(Duration::from_millis(500), stream.end()).await;
     let end = end.expect("the lock is waited for for a minute").expect("an error");
     assert_eq!(end.code(), Code::Unavailable);
 }
@@ -339,17 +339,17 @@ async fn a_stream_that_must_end_does_not_wait_for_long() {
 #[tokio::test]
 async fn a_client_with_very_many_commands_under_way_is_not_read_from() {
     let mut world = World::new();
-    let mut line = Line::open(&world.service);
+    let mut stream = TestStream::open(&world.service);
     let many = batch::COMMANDS_MAX as u64;
-    line.send((1..=many).map(|id| (id, raw_put("k", "v")))).await;
-    line.send([(0, nothing(1))]).await;
+    stream.send((1..=many).map(|id| (id, raw_put("k", "v")))).await;
+    stream.send([(0, nothing(1))]).await;
     settle().await;
-    let soon = tokio::time::timeout(Duration::ZERO, line.next()).await;
+    let soon = tokio::time::timeout(Duration::ZERO, stream.next()).await;
     assert!(soon.is_err(), "all wait, and nothing else has begun");
     assert!(world.writer.flush());
     let mut ids = Vec::new();
     while ids.len() < 2 {
-        ids.extend(line.next().await.into_iter().map(|(id, _)| id));
+        ids.extend(stream.next().await.into_iter().map(|(id, _)| id));
     }
     assert!(ids.contains(&0), "one is done, and there is capacity for the next");
 }

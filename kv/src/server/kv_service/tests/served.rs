@@ -16,8 +16,8 @@ use tonic::codec::CompressionEncoding;
 use super::*;
 use crate::config::{AnswerCompression, ServerConfig};
 use crate::metrics::Metrics;
-use crate::net::inlet::RaftInlet;
-use crate::net::line::{self, Answer};
+use crate::net::receiver::RaftReceiver;
+use crate::net::framing::{self, Answer};
 use crate::net::resolver::Resolver;
 use crate::net::stage::{
     CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
@@ -67,8 +67,8 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let (own, resolver) = (StoreId::new(1), Arc::new(Resolver::new(unreachable_scheduler())));
     let (_end, stopping) = watch::channel(false);
     let handle = store.handle();
-    let inlet = RaftInlet::new(CLUSTER, own, handle, resolver, DiskSpace::new(own), stopping, silence());
-    let service = world.service_in(|store| store.inlet = Some(inlet));
+    let receiver = RaftReceiver::new(CLUSTER, own, handle, resolver, DiskSpace::new(own), stopping, silence());
+    let service = world.service_in(|store| store.receiver = Some(receiver));
     let config = ServerConfig { request_size_max: ByteSize(1 << 10), ..ServerConfig::default() };
     let Served { address, mut client, stop: _stop, serving: _serving } =
         serve(service, config).await;
@@ -88,12 +88,12 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let msgs =
         vec![RaftMessage { to_peer, message: vec![0; 5 << 20].into(), ..Default::default() }];
     let (dialer, mut frame) = (Dialer::default(), Vec::new());
-    line::encode(&BatchRaftMessage { msgs, ..Default::default() }, &mut frame);
-    let (mut line, _) = line::open(&dialer, &address, CLUSTER, "").await.expect("it listens");
-    line.write_all(&frame).await.and(line.flush().await).expect("it reads");
+    framing::encode(&BatchRaftMessage { msgs, ..Default::default() }, &mut frame);
+    let (mut connection, _) = framing::open(&dialer, &address, CLUSTER, "").await.expect("it listens");
+    connection.write_all(&frame).await.and(connection.flush().await).expect("it reads");
     let mut answer = Some(Answer::Ok);
     while answer == Some(Answer::Ok) {
-        answer = Answer::read(&mut line).await;
+        answer = Answer::read(&mut connection).await;
     }
     assert_eq!(answer, Some(Answer::Refused("this is s1".to_string())), "it is looked at");
     store.stop();

@@ -1,6 +1,6 @@
-//! The format of a *raft line*: a connection that carries raft messages from one store to another, without gRPC.
+//! The format of a *raft connection*: a connection that carries raft messages from one store to another, without gRPC.
 //!
-//! A line uses the store's usual port, and TLS if that is on. The port tells it from HTTP by its first byte, or by the
+//! A connection uses the store's usual port, and TLS if that is on. The port tells it from HTTP by its first byte, or by the
 //! protocol named in the TLS handshake ([`skerry_security::Protocol`]).
 //!
 //! ```text
@@ -30,7 +30,7 @@ use tokio::io::{
 pub(super) const PREFACE: &str = "skerry raft messages v1";
 /// The least time between two [`Answer::Ok`].
 pub(super) const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
-/// After this long without an answer a sender sends an empty batch. After twice as long it gives up the line.
+/// After this long without an answer a sender sends an empty batch. After twice as long it gives up the connection.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 const HEADER_BYTES: usize = 8;
@@ -66,18 +66,18 @@ impl Answer {
     }
 }
 
-/// Connects to `address` and sends the handshake. Returns the line, and the answer if the other end has understood.
+/// Connects to `address` and sends the handshake. Returns the connection, and the answer if the other end has understood.
 pub(crate) async fn open(
     dialer: &Dialer,
     address: &str,
     cluster_id: u64,
     sender: &str,
 ) -> std::io::Result<(BufReader<Connection>, Option<Answer>)> {
-    let mut line = BufReader::new(dialer.raft(address).await?);
-    line.write_all(format!("{PREFACE}\n{cluster_id} {sender}\n").as_bytes()).await?;
-    line.flush().await?;
-    let answer = Answer::read(&mut line).await;
-    Ok((line, answer))
+    let mut connection = BufReader::new(dialer.raft(address).await?);
+    connection.write_all(format!("{PREFACE}\n{cluster_id} {sender}\n").as_bytes()).await?;
+    connection.flush().await?;
+    let answer = Answer::read(&mut connection).await;
+    Ok((connection, answer))
 }
 
 /// Reads a line of text, and returns it without its end.

@@ -18,12 +18,12 @@ use super::super::stage::{CLUSTER, empty_store, port, silence, unreachable_sched
 use super::*;
 use crate::error::Error;
 use crate::net::claim::is_running;
-use crate::net::line::{self, PREFACE};
+use crate::net::framing::{self, PREFACE};
 
 const OWN: StoreId = StoreId::new(1);
 const OTHER: StoreId = StoreId::new(8);
 
-struct Door(RaftInlet);
+struct Door(RaftReceiver);
 
 #[tonic::async_trait]
 impl Tikv for Door {
@@ -53,11 +53,11 @@ impl World {
         let (resolver, space) = (Arc::new(Resolver::new(unreachable_scheduler())), DiskSpace::new(OWN));
         let (stop, stopping) = watch::channel(false);
         let (ways, shared_space) = (Arc::clone(&resolver), Arc::clone(&space));
-        let inlet = RaftInlet::new(CLUSTER, OWN, store.handle(), ways, shared_space, stopping, silence());
+        let receiver = RaftReceiver::new(CLUSTER, OWN, store.handle(), ways, shared_space, stopping, silence());
         let (listener, address) = port().await;
-        let service = Server::builder().add_service(TikvServer::new(Door(inlet.clone())));
+        let service = Server::builder().add_service(TikvServer::new(Door(receiver.clone())));
         let incoming = Security::default().accept(listener);
-        let incoming = divert_lines(incoming, 1_000, move || Some(inlet.clone()));
+        let incoming = divert_raft_connections(incoming, 1_000, move || Some(receiver.clone()));
         tokio::spawn(service.serve_with_incoming(incoming));
         let client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
         World { store, resolver, space, stop, client, address, _home: home }
@@ -111,7 +111,7 @@ async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is
     let world = World::new().await;
     world.resolver.learn(OTHER, "127.0.0.1:1");
     for (space, is_enough) in [(DiskUsage::Full, false), (DiskUsage::Enough, true)] {
-        world.answers_to(&line_with(CLUSTER, &batch(space))).await;
+        world.answers_to(&connection_with(CLUSTER, &batch(space))).await;
         assert_eq!(world.has_space(), is_enough, "{space:?}");
     }
     let address = world.resolver.address(OTHER).await.expect("it has said so itself");
@@ -163,17 +163,17 @@ async fn a_store_is_found_running_only_by_its_own_id_and_cluster() {
     world.store.stop();
 }
 
-/// The bytes of a raft line from the other store's new address, with one batch.
-fn line_with(cluster_id: u64, batch: &BatchRaftMessage) -> Vec<u8> {
+/// The bytes of a raft connection from the other store's new address, with one batch.
+fn connection_with(cluster_id: u64, batch: &BatchRaftMessage) -> Vec<u8> {
     let mut frame = Vec::new();
-    line::encode(batch, &mut frame);
+    framing::encode(batch, &mut frame);
     [format!("{PREFACE}\n{cluster_id} 8 127.0.0.1:88\n").into_bytes(), frame].concat()
 }
 
 #[tokio::test]
-async fn a_line_brings_the_address_and_the_disk_of_its_sender_and_ends_with_the_store() {
+async fn a_connection_brings_the_address_and_the_disk_of_its_sender_and_ends_with_the_store() {
     let world = World::new().await;
-    let mut socket = world.send(&line_with(CLUSTER, &batch(DiskUsage::Full))).await;
+    let mut socket = world.send(&connection_with(CLUSTER, &batch(DiskUsage::Full))).await;
     until("the batch has arrived", || !world.has_space()).await;
     assert_eq!(world.resolver.address(OTHER).await.expect("it has said so"), "127.0.0.1:88");
     world.stop.send_replace(true);
@@ -184,18 +184,18 @@ async fn a_line_brings_the_address_and_the_disk_of_its_sender_and_ends_with_the_
 }
 
 #[tokio::test]
-async fn a_bad_line_is_told_why_and_delivers_nothing() {
+async fn a_bad_connection_is_told_why_and_delivers_nothing() {
     let world = World::new().await;
     let (good, mut misdirected, mut large) =
         (batch(DiskUsage::Full), batch(DiskUsage::Full), batch(DiskUsage::Full));
     misdirected.msgs[0].to_peer = misdirected.msgs[0].from_peer;
     large.msgs[0].message = vec![0; 1_000].into();
-    let mut flipped = line_with(CLUSTER, &good);
+    let mut flipped = connection_with(CLUSTER, &good);
     *flipped.iter_mut().nth_back(3).expect("it has bytes") ^= 1;
     for (bytes, reason) in [
-        (line_with(CLUSTER + 1, &good), "belongs to cluster 7, not 8"),
-        (line_with(CLUSTER, &misdirected), "this is s1"),
-        (line_with(CLUSTER, &large), "the limit is 1000"),
+        (connection_with(CLUSTER + 1, &good), "belongs to cluster 7, not 8"),
+        (connection_with(CLUSTER, &misdirected), "this is s1"),
+        (connection_with(CLUSTER, &large), "the limit is 1000"),
         (flipped, "checksum"),
         (b"skerry raft messages v2\n7 8 a:1\n".to_vec(), "begins with"),
         (vec![b's'; 100_000], "begins with"),

@@ -16,18 +16,18 @@ const CONNECTED: (Moment, Moment) = (200 * MILLISECOND, 5 * SECOND);
 const RECONNECTING: (Moment, Moment) = (MILLISECOND, 300 * MILLISECOND);
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Line {
+pub(super) struct Connection {
     bytes_per_second: u64,
     /// When the last message that was sent is through.
     free_at: Moment,
     breaks_at: Moment,
 }
 
-impl Line {
-    pub(super) fn new(now: Moment, chance: &mut Chance) -> Line {
+impl Connection {
+    pub(super) fn new(now: Moment, chance: &mut Chance) -> Connection {
         let bytes_per_second = chance.between(WIDTHS.0, WIDTHS.1);
         let breaks_at = now + chance.between(CONNECTED.0, CONNECTED.1);
-        Line { bytes_per_second, free_at: now, breaks_at }
+        Connection { bytes_per_second, free_at: now, breaks_at }
     }
 
     /// Returns the delay of a message of this size, or `None` if it is lost.
@@ -51,21 +51,21 @@ mod tests {
 
     #[test]
     fn a_short_message_waits_for_a_long_one_and_a_full_queue_takes_nothing() {
-        let chance = &mut Chance::new(1, "line");
-        let mut line = Line { bytes_per_second: 1_000, free_at: 0, breaks_at: 10 * SECOND };
-        assert_eq!(line.carry(500, 0, chance), Some(SECOND / 2));
-        assert_eq!(line.carry(1, SECOND / 4, chance), Some(SECOND / 4 + MILLISECOND));
-        assert_eq!(line.carry(2_000, SECOND / 2, chance), Some(2 * SECOND + MILLISECOND));
-        assert_eq!(line.carry(1, SECOND, chance), None, "the queue is full");
-        assert!(line.carry(1, 2 * SECOND, chance).is_some());
+        let chance = &mut Chance::new(1, "connection");
+        let mut connection = Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: 10 * SECOND };
+        assert_eq!(connection.carry(500, 0, chance), Some(SECOND / 2));
+        assert_eq!(connection.carry(1, SECOND / 4, chance), Some(SECOND / 4 + MILLISECOND));
+        assert_eq!(connection.carry(2_000, SECOND / 2, chance), Some(2 * SECOND + MILLISECOND));
+        assert_eq!(connection.carry(1, SECOND, chance), None, "the queue is full");
+        assert!(connection.carry(1, 2 * SECOND, chance).is_some());
     }
 
     #[test]
     fn what_is_on_its_way_when_the_connection_breaks_is_lost_and_the_next_one_carries_again() {
-        let chance = &mut Chance::new(1, "line");
-        let mut line = Line { bytes_per_second: 1_000, free_at: 0, breaks_at: SECOND };
-        assert_eq!(line.carry(1_000, 0, chance), None);
-        let way = line.carry(1, 2 * SECOND, chance).expect("there is a new connection");
+        let chance = &mut Chance::new(1, "connection");
+        let mut connection = Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: SECOND };
+        assert_eq!(connection.carry(1_000, 0, chance), None);
+        let way = connection.carry(1, 2 * SECOND, chance).expect("there is a new connection");
         assert!((RECONNECTING.0..=RECONNECTING.1 + MILLISECOND).contains(&way));
     }
 }

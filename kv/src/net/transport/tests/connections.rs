@@ -1,10 +1,10 @@
-//! The sending end of raft lines, against a receiver that the test plays by hand.
+//! The sending end of raft connections, against a receiver that the test plays by hand.
 
 use bytes::BytesMut;
 use tokio::io::{AsyncReadExt as _, BufReader};
 
 use super::*;
-use crate::net::line::{self, PREFACE, read_text};
+use crate::net::framing::{self, PREFACE, read_text};
 
 pub(super) struct Receiver {
     pub(super) socket: BufReader<TcpStream>,
@@ -12,7 +12,7 @@ pub(super) struct Receiver {
 }
 
 impl Receiver {
-    /// Accepts a line, checks its handshake, and answers it.
+    /// Accepts a connection, checks its handshake, and answers it.
     pub(super) async fn accept(listener: &TcpListener, answer: Answer) -> Receiver {
         let mut socket = BufReader::new(listener.accept().await.expect("it comes").0);
         assert_eq!(read_text(&mut socket).await.as_deref(), Some(PREFACE));
@@ -23,7 +23,7 @@ impl Receiver {
 
     pub(super) async fn batch(&mut self) -> BatchRaftMessage {
         loop {
-            if let Some(batch) = line::decode(&mut self.received, usize::MAX).expect("it is valid")
+            if let Some(batch) = framing::decode(&mut self.received, usize::MAX).expect("it is valid")
             {
                 return batch;
             }
@@ -32,7 +32,7 @@ impl Receiver {
     }
 }
 
-/// Returns a transport with an open line that has carried one message.
+/// Returns a transport with an open connection that has carried one message.
 async fn open() -> (Arc<RaftTransport>, TcpListener, Receiver) {
     let ((transport, _), (listener, address)) = (transport(), port().await);
     transport.shared.resolver.learn(OTHER, &address);
@@ -53,7 +53,7 @@ async fn a_message_is_on_the_wire_when_send_returns() {
     transport.send(messages(2, 4, 2, 10));
     let mut bytes = [0; 1_000];
     let count = std::io::Read::read(&mut socket, &mut bytes).expect("it has been written");
-    let batch = line::decode(&mut bytes[..count].into(), 1_000).expect("valid").expect("whole");
+    let batch = framing::decode(&mut bytes[..count].into(), 1_000).expect("valid").expect("whole");
     assert_eq!((batch.disk_usage(), batch.msgs), (DiskUsage::Full, messages(2, 4, 2, 10)));
 }
 
@@ -86,7 +86,7 @@ async fn a_silent_receiver_is_pinged_and_then_given_up() {
 }
 
 #[tokio::test]
-async fn a_refusal_loses_the_messages_and_the_line_is_opened_again() {
+async fn a_refusal_loses_the_messages_and_the_connection_is_opened_again() {
     let ((transport, losses), (listener, address)) = (transport(), port().await);
     transport.shared.resolver.learn(OTHER, &address);
     transport.send(messages(3, 1, 2, 0));

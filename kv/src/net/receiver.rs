@@ -1,6 +1,6 @@
 //! Receives raft messages and snapshots from other stores.
 //!
-//! Messages arrive on a raft line (`lines`), snapshots on gRPC streams. Each connection names its sender's store id and
+//! Messages arrive on a raft connection (`connections`), snapshots on gRPC streams. Each connection names its sender's store id and
 //! address, so the sender can be reached while the scheduler is down.
 //!
 //! A connection from another cluster is rejected. A message for another store closes its connection and is counted. All
@@ -21,18 +21,18 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-pub use self::lines::divert_lines;
+pub use self::connections::divert_raft_connections;
 use super::resolver::Resolver;
 use super::snapshots;
 use super::transport::{CLUSTER_HEADER, SENDER_HEADER};
 use crate::config::address::is_address;
 use crate::storage::DiskSpace;
 
-mod lines;
+mod connections;
 
 /// The receiving side of the raft transport. Cheap to clone.
 #[derive(Clone)]
-pub struct RaftInlet {
+pub struct RaftReceiver {
     cluster_id: u64,
     store_id: StoreId,
     store: StoreHandle,
@@ -45,7 +45,7 @@ pub struct RaftInlet {
     misdirected: Arc<AtomicU64>,
 }
 
-impl RaftInlet {
+impl RaftReceiver {
     /// Accepts messages for a running store until `stopping` is true.
     pub fn new(
         cluster_id: u64,
@@ -55,9 +55,9 @@ impl RaftInlet {
         space: Arc<DiskSpace>,
         stopping: watch::Receiver<bool>,
         logger: Logger,
-    ) -> RaftInlet {
+    ) -> RaftReceiver {
         let misdirected = Arc::default();
-        RaftInlet { cluster_id, store_id, store, resolver, space, stopping, logger, misdirected }
+        RaftReceiver { cluster_id, store_id, store, resolver, space, stopping, logger, misdirected }
     }
 
     /// How many messages were for another store.
