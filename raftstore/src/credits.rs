@@ -5,7 +5,7 @@
 //! apply limit is reached, the worker takes no entries from raft ([`Credits::suffice`]); its replicas wait for a result
 //! or the next tick. So a slow disk ties up no more memory than the limits plus one Ready. Raft bounds its own backlog,
 //! since those entries are not reported as durable. While the third limit is reached, nothing more is read from the log
-//! for followers ([`Credits::may_feed`]), however many are lagging.
+//! for followers ([`Credits::may_catch_up`]), however many are lagging.
 //!
 //! Released credit also shows that the disk is making progress: see [`crate::disk`].
 //!
@@ -28,8 +28,8 @@ pub struct Credits {
     log_max: usize,
     apply: Arc<Account>,
     apply_max: usize,
-    feed: Arc<Account>,
-    feed_max: usize,
+    catch_up: Arc<Account>,
+    catch_up_max: usize,
 }
 
 /// The usage of one limit.
@@ -54,8 +54,8 @@ impl Credits {
             log_max: config.log_waiting_size_max.length(),
             apply: Arc::default(),
             apply_max: config.apply_waiting_size_max.length(),
-            feed: Arc::default(),
-            feed_max: config.feed_size_max.length(),
+            catch_up: Arc::default(),
+            catch_up_max: config.catch_up_size_max.length(),
         }
     }
 
@@ -66,8 +66,8 @@ impl Credits {
     }
 
     /// Whether more may be read from the log for followers. That read may overshoot the limit.
-    pub fn may_feed(&self) -> bool {
-        self.feed.bytes.load(Ordering::Relaxed) < self.feed_max
+    pub fn may_catch_up(&self) -> bool {
+        self.catch_up.bytes.load(Ordering::Relaxed) < self.catch_up_max
     }
 
     /// Charges for a log task.
@@ -81,8 +81,8 @@ impl Credits {
     }
 
     /// Charges for entries read from the log for a follower.
-    pub fn for_feeding(&self, entries: &[raft::eraftpb::Entry]) -> Credit {
-        Credit::take(&self.feed, entries)
+    pub fn for_catch_up(&self, entries: &[raft::eraftpb::Entry]) -> Credit {
+        Credit::take(&self.catch_up, entries)
     }
 
     /// Returns, for the log writer and for the apply workers, whether they have work and how many tasks they completed.

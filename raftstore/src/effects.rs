@@ -42,7 +42,7 @@ pub struct Effects {
     /// To the scheduler: requests for the ids that splits need.
     pub split_asks: Vec<SplitAsk>,
     /// To the scheduler: membership checks for replicas that hear from no peer.
-    pub lonely: Vec<OrphanedPeer>,
+    pub orphaned: Vec<OrphanedPeer>,
 }
 
 /// A leaderless replica that has asked all its known peers whether it is still a member, with no response. Their stores

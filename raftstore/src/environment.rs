@@ -87,7 +87,7 @@ pub struct Counters {
     /// How often another store was found to use a different election timeout.
     pub unlike_neighbours: AtomicU64,
     /// Leader transfers started because the disk hangs or is slow.
-    pub fled: AtomicU64,
+    pub evicted: AtomicU64,
     /// Failed leader transfers, which leave the leader without a lease.
     pub transfers_failed: AtomicU64,
     /// How often a replica here became leader.

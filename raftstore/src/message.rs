@@ -51,7 +51,7 @@ pub enum WorkerMessage {
     Alive {
         store_id: StoreId,
         /// The state that the store reports about itself.
-        beacon: ExtraMessage,
+        liveness: ExtraMessage,
     },
     /// Wakes a replica whose range blocks another, so that it checks its membership.
     Rouse { region_id: RegionId },

@@ -24,7 +24,7 @@ pub trait ReportSink: Send + Sync {
 
     /// Looks up whether orphaned replicas are still members of their regions ([`OrphanedPeer::verdict`]). The default
     /// does nothing, so they are kept.
-    fn ask_members(&self, _lonely: Vec<OrphanedPeer>) {}
+    fn ask_members(&self, _orphaned: Vec<OrphanedPeer>) {}
 }
 
 /// Tracks the timestamps at which this store's transactions may still commit.

@@ -114,7 +114,7 @@ pub enum Planted {
     /// Entries stay in memory as long as they are in the log.
     CacheKept,
     /// A result that no replica awaits is dropped instead of being kept for the next visit.
-    NoteForgotten,
+    DeferredResultLost,
     /// The target absorbs a source of which only a majority is frozen (tikv#12663, tikv#15649).
     AbsorbBeforeAll,
     /// The target absorbs a source although it has changed since the freeze.

@@ -226,7 +226,7 @@ pub fn snapshot_sender(
     is_its_turn(view, record, Slot::Sender(store))?;
     let sending = view.stores.get(store).and_then(|record| record.heartbeat.as_ref());
     let sending = sending.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
-    let count = sending.max(counted(view.operators.effect_on(store).feeding));
+    let count = sending.max(counted(view.operators.effect_on(store).sending_snapshots));
     if count >= u64::from(view.settings.max_snapshot_count) {
         return Err(Reason::Snapshots(count));
     }

@@ -170,9 +170,9 @@ impl Reporter {
 
     /// Asks the scheduler whether each isolated replica is still a member of its region. Stops if a call fails; the
     /// remaining replicas ask again in a few minutes.
-    async fn find_members(&self, lonely: Vec<OrphanedPeer>) {
+    async fn find_members(&self, orphaned: Vec<OrphanedPeer>) {
         let Ok(stores) = self.scheduler.stores().await else { return };
-        for replica in lonely {
+        for replica in orphaned {
             let Ok(verdict) = self.judge(&replica, &stores).await else { return };
             if let (Some(store), Some(verdict)) = (self.store(), verdict) {
                 info!(self.logger, "the scheduler does not count a replica any more";
@@ -235,9 +235,9 @@ impl outside::ReportSink for ReportTo {
         asks.into_iter().for_each(|ask| self.0.ask(ask));
     }
 
-    fn ask_members(&self, lonely: Vec<OrphanedPeer>) {
+    fn ask_members(&self, orphaned: Vec<OrphanedPeer>) {
         let reporter = self.0.clone();
-        self.0.runtime.spawn(async move { reporter.find_members(lonely).await });
+        self.0.runtime.spawn(async move { reporter.find_members(orphaned).await });
     }
 }
 

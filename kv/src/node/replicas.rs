@@ -187,7 +187,7 @@ fn of_log(counters: &Counters) -> Vec<Reading> {
         Reading::new("skerry_raft_sleeping_replicas", ASLEEP, read(&counters.replicas_asleep)),
         Reading::new("skerry_raft_elections_won_total", ELECTIONS, read(&counters.elections_won)),
         Reading::new("skerry_raft_cached_bytes", CACHED, read(&counters.cached_bytes)),
-        Reading::new("skerry_raft_leaders_fled_total", FLED, read(&counters.fled)),
+        Reading::new("skerry_raft_leaders_evicted_total", EVICTED, read(&counters.evicted)),
         Reading::new(
             "skerry_raft_failed_transfers_total",
             FAILED_TRANSFERS,
@@ -212,7 +212,7 @@ const DROPPED: &str = "Raft messages that found no space here; their senders rep
 const ASLEEP: &str = "Replicas that hibernate, because nothing happens in their regions.";
 const ELECTIONS: &str = "How often a replica here became leader, also by a split or a transfer.";
 const CACHED: &str = "Log entries in memory, of all replicas.";
-const FLED: &str = "Leaderships that were handed over because the disk here hung or was slow.";
+const EVICTED: &str = "Leaderships that were handed over because the disk here hung or was slow.";
 const FAILED_TRANSFERS: &str = "Leader transfers that did not complete; reads on those leaders are slower until \
     their next transfer.";
 const UNLIKE: &str = "How often another store was found to use a different election timeout. Any value but 0 is a \

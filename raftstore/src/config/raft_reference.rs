@@ -26,7 +26,7 @@ impl RaftConfig {
             size("message-size-max", default.message_size_max, MESSAGE),
             knob("inflight-messages-max", &default.inflight_messages_max, INFLIGHT),
             size("apply-size-max", default.apply_size_max, APPLY),
-            size("feed-size-max", default.feed_size_max, FEED),
+            size("catch-up-size-max", default.catch_up_size_max, CATCH_UP),
             size("entry-cache-size", default.entry_cache_size, CACHE),
             size("entry-caches-size-max", default.entry_caches_size_max, CACHES),
             knob("log-gc-ticks", &default.log_gc_ticks, LOG_GC_TICKS),
@@ -78,7 +78,7 @@ const APPLY_WAITING: &str = "The same for committed entries on their way to the 
 const MESSAGE: &str = "Bytes of log entries in one raft message; a longer entry goes alone.";
 const INFLIGHT: &str = "Unacknowledged append messages that may be in flight to one replica.";
 const APPLY: &str = "Bytes of committed entries of one region that are applied at a time.";
-const FEED: &str = "Bytes of old log entries that each raft worker may have in flight to lagging replicas, over all \
+const CATCH_UP: &str = "Bytes of old log entries that each raft worker may have in flight to lagging replicas, over all \
     regions. Larger values speed up catch-up at the expense of other traffic.";
 const CACHE: &str =
     "Bytes of the newest log entries of one region that its leader keeps in memory.";

@@ -42,7 +42,7 @@ pub struct RaftConfig {
     /// Entries that are handed to apply at a time, in bytes.
     pub apply_size_max: ByteSize,
     /// Old entries of a raft worker on their way to followers that lack them, in bytes.
-    pub feed_size_max: ByteSize,
+    pub catch_up_size_max: ByteSize,
     /// Entries of one region kept in memory, in bytes.
     pub entry_cache_size: ByteSize,
     /// Entries of all regions kept in memory, in bytes.
@@ -120,7 +120,7 @@ impl Default for RaftConfig {
             message_size_max: ByteSize::mib(1),
             inflight_messages_max: 256,
             apply_size_max: ByteSize::mib(16),
-            feed_size_max: ByteSize::mib(8),
+            catch_up_size_max: ByteSize::mib(8),
             entry_cache_size: ByteSize::mib(4),
             entry_caches_size_max: ByteSize::mib(64),
             log_gc_ticks: 30,
@@ -214,8 +214,8 @@ impl RaftConfig {
         check.within("entry-size-max", self.entry_size_max, ByteSize::kib(1)..=ByteSize::mib(512));
         check.within("message-size-max", self.message_size_max, ByteSize(1)..=ByteSize::mib(32));
         check.within("inflight-messages-max", self.inflight_messages_max, 1..=16_384);
-        let feed = ByteSize::kib(1)..=ByteSize::gib(64);
-        check.within("feed-size-max", self.feed_size_max, feed);
+        let catch_up = ByteSize::kib(1)..=ByteSize::gib(64);
+        check.within("catch-up-size-max", self.catch_up_size_max, catch_up);
         let caches = ByteSize(0)..=ByteSize::gib(1_024);
         check.within("entry-caches-size-max", self.entry_caches_size_max, caches);
         let log = ByteSize::kib(1)..=ByteSize::gib(64);

@@ -206,7 +206,7 @@ impl Peer {
             self.send_extra(other, ExtraMessageType::MsgCheckStalePeer, None, effects);
         }
         if self.orphaned_ticks.is_multiple_of(PEER_CHECKS_MAX * patience) {
-            effects.lonely.push(OrphanedPeer { region_id: self.region_id(), peer: self.peer });
+            effects.orphaned.push(OrphanedPeer { region_id: self.region_id(), peer: self.peer });
         }
     }
 }

@@ -30,7 +30,7 @@ impl Peer {
         }
         let better = self.region().peers.iter().filter(|peer| is_better(peer.store())).copied();
         if self.hand_over(&better.collect::<Vec<_>>(), "the disk of this store is slow or hangs") {
-            Counters::add(&self.environment.counters.fled, 1);
+            Counters::add(&self.environment.counters.evicted, 1);
         }
     }
 

@@ -9,7 +9,7 @@
 //! 3. [`Peer::persisted`] runs after the log writer is done. It notifies raft and sends any held messages.
 //! 4. [`Peer::applied`] runs after the apply worker has replied to the clients. It adopts any region changes.
 //!
-//! Lagging followers catch up in bounded batches (`feeding`). An overloaded disk delays neither heartbeats nor votes
+//! Lagging followers catch up in bounded batches (`catch_up`). An overloaded disk delays neither heartbeats nor votes
 //! (`urgent`).
 //!
 //! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`sleep`).
@@ -58,7 +58,7 @@ use crate::time::splitmix64;
 
 mod cache;
 mod destroy;
-mod feeding;
+mod catch_up;
 mod hand_over;
 mod lease;
 mod log;
@@ -114,7 +114,7 @@ pub struct Peer {
     /// The last index at the previous log GC check.
     last_seen: u64,
     /// Batches of old entries in flight to lagging followers.
-    feeding: Vec<feeding::CatchUpBatch>,
+    catch_up: Vec<catch_up::CatchUpBatch>,
     /// A leader transfer (`MsgTimeoutNow`) deferred until this replica is idle, and the tick when it arrived.
     deferred_transfer: Option<(u64, Message)>,
     /// An accepted snapshot that is not in the data engine yet.
@@ -224,7 +224,7 @@ impl Peer {
             tasks: 0,
             unpersisted: VecDeque::new(),
             last_seen: 0,
-            feeding: Vec::new(),
+            catch_up: Vec::new(),
             deferred_transfer: None,
             installing: None,
             life: Lifecycle::Alive,
@@ -463,7 +463,7 @@ impl Peer {
         self.drop_delegate();
         self.writes_lost_leadership();
         self.reads_lost_leadership();
-        self.stop_feeding();
+        self.stop_catch_up();
         planted!(AnswersAtStepDown if role != StateRole::Leader, planted::refuse_proposals(self));
         if role == StateRole::Leader {
             self.led_since = self.ticks;

@@ -68,7 +68,7 @@ impl Peer {
         self.note_role(effects);
         self.choose_commit_broadcast();
         // Credit may have been released since the last round, so retry reads for lagging followers.
-        self.feed();
+        self.continue_catch_up();
         // Completing one Ready can produce another.
         while self.is_active() && self.raft_group.has_ready() && self.may_take_ready() {
             // The messages may raise a follower's commit index. LeaderLease reads here must not lag behind follower reads.
@@ -301,7 +301,7 @@ impl Peer {
         let Some(to_peer) = self.find_peer(PeerId::new(message.to)) else { return };
         match message.get_msg_type() {
             // Catch-up entries hold their credit until the follower acknowledges them.
-            MessageType::MsgAppend => self.note_fed(&message),
+            MessageType::MsgAppend => self.note_catch_up(&message),
             // The target may win an election at any moment from now on, so the lease is no longer safe.
             MessageType::MsgTimeoutNow => self.hand_over_lease(),
             // A heartbeat wakes the followers that had agreed to sleep.

@@ -7,7 +7,7 @@
 //!    and the leader tries again later.
 //! 4. A command, a message, or a result from another actor wakes a replica. A woken leader's first message
 //!    wakes its followers; a follower that was woken alone asks its leader to wake.
-//! 5. Stores exchange beacons on behalf of all their regions ([`crate::store`]). When a store goes silent or
+//! 5. Stores exchange liveness heartbeats on behalf of all their regions ([`crate::store`]). When a store goes silent or
 //!    restarts, a follower wakes if its leader is on that store, and a leader if one of its followers is.
 //!
 //! A sleeping replica's tick counters are paused. Only leases expire by the clock.
@@ -15,7 +15,7 @@
 //! **Invariants.**
 //!
 //! 1. A leader sleeps only after all members have the same log, committed and applied.
-//! 2. A woken follower's election timer counts from the last beacon of its leader's *store*. The leader's own last
+//! 2. A woken follower's election timer counts from the last liveness heartbeat of its leader's *store*. The leader's own last
 //!    message is no later than that, so its lease expires before the follower can vote.
 //! 3. No replica sleeps through the silence of a store that it depends on, and none sleeps forever.
 //!

@@ -48,8 +48,8 @@ pub(super) enum Urgency {
     /// Wakes the owner only if no expected message will.
     Deferrable,
     /// Stays in the queue until another message wakes the owner. Deferrable while the owner [wants
-    /// notes](Inbox::want_notes).
-    Note,
+    /// deferred results](Inbox::want_deferred_results).
+    DeferredResult,
 }
 
 /// The right to run a queue's actor. Dropping it wakes another thread if there is work.
@@ -88,9 +88,9 @@ struct State<T> {
     bytes: usize,
     is_closed: bool,
     owner: Owner,
-    /// Whether anything but notes was added since the queue was last empty.
+    /// Whether anything but deferred results was added since the queue was last empty.
     has_news: bool,
-    wants_notes: bool,
+    wants_deferred_results: bool,
     /// Messages that are certain to be pushed.
     expected: usize,
 }
@@ -98,7 +98,7 @@ struct State<T> {
 impl<T> State<T> {
     /// Whether the owner has reason to take the messages.
     fn is_due(&self) -> bool {
-        !self.messages.is_empty() && (self.has_news || self.wants_notes)
+        !self.messages.is_empty() && (self.has_news || self.wants_deferred_results)
     }
 
     fn try_push(&mut self, message: T, bytes: usize, capacity: Capacity) -> Result<(), T> {
@@ -132,7 +132,7 @@ impl<T> Inbox<T> {
             is_closed: false,
             owner: Owner::Awake,
             has_news: false,
-            wants_notes: false,
+            wants_deferred_results: false,
             expected: 0,
         };
         Inbox { state: Mutex::new(state), wakeup: Condvar::new(), capacity }
@@ -154,13 +154,13 @@ impl<T> Inbox<T> {
     pub(super) fn push_as(&self, message: T, urgency: Urgency) {
         let mut state = self.lock();
         state.messages.push_back((message, 0));
-        state.has_news |= urgency != Urgency::Note;
+        state.has_news |= urgency != Urgency::DeferredResult;
         self.wake_for(state, urgency);
     }
 
-    /// Sets whether notes wake the owner. Called during its turn.
-    pub(super) fn want_notes(&self, wants: bool) {
-        self.lock().wants_notes = wants;
+    /// Sets whether deferred results wake the owner. Called during its turn.
+    pub(super) fn want_deferred_results(&self, wants: bool) {
+        self.lock().wants_deferred_results = wants;
     }
 
     /// Promises that `count` more results will arrive through [`Inbox::push_expected`].
@@ -168,7 +168,7 @@ impl<T> Inbox<T> {
         self.lock().expected += count;
     }
 
-    /// Adds a note that carries `count` of the expected results. Deferred messages wake the owner now.
+    /// Adds a deferred result that carries `count` of the expected results. Deferred messages wake the owner now.
     pub(super) fn push_expected(&self, message: T, count: usize) {
         let mut state = self.lock();
         state.expected = state.expected.checked_sub(count).expect("what was expected comes once");
@@ -396,19 +396,19 @@ mod tests {
     }
 
     #[test]
-    fn a_note_wakes_the_owner_only_if_it_wants_notes() {
+    fn a_result_wakes_the_owner_only_if_it_wants_deferred_results() {
         let inbox = Inbox::new(Capacity::INTERNAL);
         inbox.rest();
         inbox.expect(1);
         inbox.push_expected(1, 1);
-        inbox.push_as(2, Urgency::Note);
+        inbox.push_as(2, Urgency::DeferredResult);
         assert!(!inbox.has_work());
         inbox.push([3]);
         assert!(inbox.has_work());
         assert_eq!(inbox.take_now(9), [1, 2, 3]);
-        inbox.want_notes(true);
+        inbox.want_deferred_results(true);
         inbox.rest();
-        inbox.push_as(4, Urgency::Note);
+        inbox.push_as(4, Urgency::DeferredResult);
         assert!(inbox.has_work());
     }
 

@@ -52,7 +52,7 @@ mod handle;
 mod inbox;
 mod log_writer;
 mod neighbours;
-mod notes;
+mod deferred_results;
 mod offered;
 mod outbox;
 #[cfg(feature = "planted-bugs")]
@@ -189,7 +189,7 @@ impl Store {
                 let messages = router.workers[number].take_now(batch);
                 router.taken_by_worker(number, &messages);
                 self.workers[number].round(messages, &mut effects)?;
-                router.workers[number].want_notes(self.workers[number].awaits_results());
+                router.workers[number].want_deferred_results(self.workers[number].awaits_results());
             }
             Actor::LogWriter => {
                 let tasks = router.log.take_now(usize::MAX);
@@ -291,8 +291,8 @@ impl Store {
     }
 
     /// Replicas that have lost contact with all their peers.
-    pub fn take_lonely(&mut self) -> Vec<OrphanedPeer> {
-        std::mem::take(&mut self.outbox.open().lonely)
+    pub fn take_orphaned(&mut self) -> Vec<OrphanedPeer> {
+        std::mem::take(&mut self.outbox.open().orphaned)
     }
 
     /// Returns each replica's status in region order, for invariant checks, status pages and tests.

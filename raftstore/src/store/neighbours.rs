@@ -1,15 +1,15 @@
-//! Tracks the liveness of other stores through store-level heartbeats (*beacons*). Sleeping replicas rely on these
+//! Tracks the liveness of other stores through store-level liveness heartbeats. Sleeping replicas rely on these
 //! instead of raft heartbeats ([`crate::peer`], module `sleep`).
 //!
-//! 1. Every few ticks, a raft worker sends a beacon to each store it shares a region with.
-//! 2. A store that sends no beacon for an election timeout is *silent*, even if other messages arrive from it. A beacon
+//! 1. Every few ticks, a raft worker sends a liveness heartbeat to each store it shares a region with.
+//! 2. A store that sends no liveness heartbeat for an election timeout is *silent*, even if other messages arrive from it. A liveness heartbeat
 //!    with a higher incarnation means that the store has restarted.
-//! 3. A beacon also carries the sender's election timeout, which should be the same on all stores, and its disk latency
+//! 3. A liveness heartbeat also carries the sender's election timeout, which should be the same on all stores, and its disk latency
 //!    ([`crate::disk`]).
 //! 4. A waking replica is given the time since *any* message came from a store. A leader on that store has been quiet
 //!    for at least that long.
 //!
-//! **Invariant.** A store sends beacons only while all its raft workers are ticking. Otherwise a hung worker would keep
+//! **Invariant.** A store sends liveness heartbeats only while all its raft workers are ticking. Otherwise a hung worker would keep
 //! sleeping followers from electing new leaders.
 //!
 //! Each worker measures time in its own ticks, as its replicas do.
@@ -30,7 +30,7 @@ use crate::planted::planted;
 struct Neighbour {
     /// The tick of its last message of any kind.
     at: u64,
-    /// The tick of its last beacon.
+    /// The tick of its last liveness heartbeat.
     alive_at: u64,
     /// The highest incarnation it has reported, or 0.
     incarnation: u64,
@@ -69,7 +69,7 @@ impl Neighbours {
         }
     }
 
-    /// Called when a replica falls asleep. It has just heard from the stores it depends on, so their beacon timeouts
+    /// Called when a replica falls asleep. It has just heard from the stores it depends on, so their liveness heartbeat timeouts
     /// restart now.
     pub(super) fn rely_on(
         &mut self,
@@ -96,15 +96,15 @@ impl Neighbours {
         self.stores.entry(store).and_modify(|neighbour| neighbour.at = ticks);
     }
 
-    /// Records a beacon. Returns whether the store has restarted.
-    pub(super) fn alive(&mut self, store: StoreId, beacon: &ExtraMessage) -> bool {
+    /// Records a liveness heartbeat. Returns whether the store has restarted.
+    pub(super) fn alive(&mut self, store: StoreId, liveness: &ExtraMessage) -> bool {
         self.note_message(store);
-        self.compare_election_time(store, beacon.election_ms);
+        self.compare_election_time(store, liveness.election_ms);
         let Some(neighbour) = self.stores.get_mut(&store) else { return false };
-        neighbour.sync_us = beacon.sync_us;
-        let incarnation = beacon.incarnation;
+        neighbour.sync_us = liveness.sync_us;
+        let incarnation = liveness.incarnation;
         neighbour.alive_at = self.ticks;
-        // Beacons from an earlier incarnation may arrive late.
+        // Liveness heartbeats from an earlier incarnation may arrive late.
         let before = neighbour.incarnation;
         neighbour.incarnation = before.max(incarnation);
         before != 0 && incarnation > before
@@ -154,8 +154,8 @@ impl Neighbours {
         self.stores.iter().filter_map(is_silent).collect()
     }
 
-    /// Returns the beacons to send at this tick, if any.
-    pub(super) fn beacons(&self) -> Vec<RaftMessage> {
+    /// Returns the liveness heartbeats to send at this tick, if any.
+    pub(super) fn liveness_heartbeats(&self) -> Vec<RaftMessage> {
         let Environment { config, clock, worker_ticks, disk, store_id, incarnation, .. } =
             &self.environment;
         let half = Duration::from_millis(config.tick_ms) * config.election_ticks as u32 / 2;
@@ -165,7 +165,7 @@ impl Neighbours {
         }
         let of_store =
             |store: StoreId| metapb::Peer { store_id: store.get(), ..Default::default() };
-        let beacon = |to: &StoreId| RaftMessage {
+        let liveness = |to: &StoreId| RaftMessage {
             from_peer: Some(of_store(*store_id)),
             to_peer: Some(of_store(*to)),
             extra_msg: Some(ExtraMessage {
@@ -180,13 +180,13 @@ impl Neighbours {
             }),
             ..RaftMessage::default()
         };
-        self.stores.keys().map(beacon).collect()
+        self.stores.keys().map(liveness).collect()
     }
 }
 
-/// If `message` is a beacon, returns its sender and payload.
-pub(super) fn beacon_of(message: &RaftMessage) -> Option<(StoreId, ExtraMessage)> {
+/// If `message` is a liveness heartbeat, returns its sender and payload.
+pub(super) fn liveness_of(message: &RaftMessage) -> Option<(StoreId, ExtraMessage)> {
     let extra = message.extra_msg.as_ref()?;
-    let is_beacon = message.region_id == 0 && extra.r#type() == ExtraMessageType::MsgStoreAlive;
-    is_beacon.then_some((message.from_peer?.store(), extra.clone()))
+    let is_liveness = message.region_id == 0 && extra.r#type() == ExtraMessageType::MsgStoreAlive;
+    is_liveness.then_some((message.from_peer?.store(), extra.clone()))
 }

@@ -15,7 +15,7 @@ pub(super) struct Output {
     pub(super) sent: Vec<RaftMessage>,
     pub(super) reports: Vec<RegionReport>,
     pub(super) split_asks: Vec<SplitAsk>,
-    pub(super) lonely: Vec<OrphanedPeer>,
+    pub(super) orphaned: Vec<OrphanedPeer>,
 }
 
 impl Outbox {
@@ -39,7 +39,7 @@ impl ReportSink for Outbox {
         self.open().split_asks.extend(asks);
     }
 
-    fn ask_members(&self, lonely: Vec<OrphanedPeer>) {
-        self.open().lonely.extend(lonely);
+    fn ask_members(&self, orphaned: Vec<OrphanedPeer>) {
+        self.open().orphaned.extend(orphaned);
     }
 }

@@ -3,7 +3,7 @@
 //! A round has two phases:
 //!
 //! 1. Deliver a batch of messages. Each goes to its replica, which steps raft, proposes, replies or refuses, and is
-//!    marked dirty. Results of other actors may instead wait for the replica's next visit ([`super::notes`]).
+//!    marked dirty. Results of other actors may instead wait for the replica's next visit ([`super::deferred_results`]).
 //! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::credits`]). Replicas
 //!    that got no credit stay dirty, and the next round starts with the first of them.
 //!
@@ -25,8 +25,8 @@ use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::{info, warn};
 
-use super::neighbours::{Neighbours, beacon_of};
-use super::notes::{Note, Notes};
+use super::neighbours::{Neighbours, liveness_of};
+use super::deferred_results::{DeferredResult, DeferredResults};
 use crate::Result;
 use crate::credits::Credits;
 use crate::disk::{ProgressWatch, is_slow};
@@ -54,7 +54,7 @@ pub(super) struct RaftWorker {
     visits_due: usize,
     /// Replicas that may have a `Ready`: touched in this round, or left over from a round that ran out of credit.
     dirty: BTreeSet<RegionId>,
-    notes: Notes,
+    deferred_results: DeferredResults,
     /// Where phase 2 starts. It rotates, so that regions with small ids cannot starve the others of credit.
     round_start: RegionId,
     /// Tracks the disk's progress on this worker's tasks. The flag is whether the disk hung at the last tick.
@@ -77,7 +77,7 @@ impl RaftWorker {
             sweep_cursor: RegionId::default(),
             visits_due: 0,
             dirty: BTreeSet::new(),
-            notes: Notes::default(),
+            deferred_results: DeferredResults::default(),
             round_start: RegionId::default(),
             watch: (ProgressWatch::default(), false),
             next_serial: number as u64 + 1,
@@ -105,16 +105,16 @@ impl RaftWorker {
             let had_credit = self.environment.credits.suffice();
             // Call it even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
-            self.notes.set_awaiting(region_id, peer.awaits_results());
-            let awaits_feed_credit = peer.awaits_feed_credit();
-            if awaits_feed_credit || !self.environment.credits.suffice() {
+            self.deferred_results.set_awaiting(region_id, peer.awaits_results());
+            let awaits_catch_up_credit = peer.awaits_catch_up_credit();
+            if awaits_catch_up_credit || !self.environment.credits.suffice() {
                 // It may have entries left to persist, apply or send to a lagging follower. Retry in the next round,
                 // even if no message arrives for it.
                 self.dirty.insert(region_id);
-                let was_denied = awaits_feed_credit || !had_credit;
+                let was_denied = awaits_catch_up_credit || !had_credit;
                 first_denied = first_denied.or(was_denied.then_some(region_id));
             }
-            // It just fell asleep and exchanges no more raft heartbeats, so store beacons must now detect failures.
+            // It just fell asleep and exchanges no more raft heartbeats, so store liveness heartbeats must now detect failures.
             if peer.is_asleep() && self.awake.remove(&region_id) {
                 self.neighbours.track(peer.region());
                 self.neighbours.rely_on(peer.region(), |store| peer.depends_on(store));
@@ -135,7 +135,7 @@ impl RaftWorker {
     /// Whether a result of the log writer or an apply worker must wake this worker.
     pub(super) fn awaits_results(&self) -> bool {
         // Replicas stay dirty for lack of credit, which comes back with results.
-        self.notes.is_any_awaited() || !self.dirty.is_empty()
+        self.deferred_results.is_any_awaited() || !self.dirty.is_empty()
     }
 
     fn handle(&mut self, message: WorkerMessage, effects: &mut Effects) -> Result<()> {
@@ -145,10 +145,10 @@ impl RaftWorker {
             WorkerMessage::Command(command) => self.command(*command, effects),
             WorkerMessage::Persisted(all) => {
                 all.into_iter()
-                    .for_each(|it| self.note(it.region_id, Note::Persisted(it), effects));
+                    .for_each(|it| self.defer(it.region_id, DeferredResult::Persisted(it), effects));
             }
             WorkerMessage::Applied(all) => {
-                all.into_iter().for_each(|it| self.note(it.region_id, Note::Applied(it), effects));
+                all.into_iter().for_each(|it| self.defer(it.region_id, DeferredResult::Applied(it), effects));
             }
             WorkerMessage::Create(new) => self.create(*new, effects)?,
             WorkerMessage::Replace(order) => {
@@ -196,8 +196,8 @@ impl RaftWorker {
                     self.peer(region_id, effects).into_iter().for_each(Peer::cut_log);
                 }
             }
-            WorkerMessage::Alive { store_id, beacon } => {
-                if self.neighbours.alive(store_id, &beacon) {
+            WorkerMessage::Alive { store_id, liveness } => {
+                if self.neighbours.alive(store_id, &liveness) {
                     self.wake_dependents(store_id, effects);
                 }
             }
@@ -221,9 +221,9 @@ impl RaftWorker {
         }
     }
 
-    /// Visits a region's replica and returns it: marks it dirty, wakes it if it is asleep, and delivers its notes.
+    /// Visits a region's replica and returns it: marks it dirty, wakes it if it is asleep, and delivers its deferred results.
     fn peer(&mut self, region_id: RegionId, effects: &mut Effects) -> Option<&mut Peer> {
-        let notes = self.notes.take(region_id);
+        let deferred_results = self.deferred_results.take(region_id);
         let peer = self.peers.get_mut(&region_id)?;
         self.dirty.insert(region_id);
         if peer.is_asleep() {
@@ -232,21 +232,21 @@ impl RaftWorker {
                 self.environment.counters.replicas_asleep.fetch_sub(1, Ordering::Relaxed);
             }
         }
-        for note in notes {
-            match note {
-                Note::Persisted(it) if it.serial == peer.serial() => {
+        for result in deferred_results {
+            match result {
+                DeferredResult::Persisted(it) if it.serial == peer.serial() => {
                     peer.persisted(it.number, effects)
                 }
-                Note::Applied(it) if it.serial == peer.serial() => {
+                DeferredResult::Applied(it) if it.serial == peer.serial() => {
                     let has_changes = !it.changes.is_empty();
                     peer.applied(it, effects);
-                    // A membership change may have added stores to exchange beacons with.
+                    // A membership change may have added stores to exchange liveness heartbeats with.
                     if has_changes {
                         self.neighbours.track(peer.region());
                     }
                 }
                 // A late result for an earlier replica of the same region.
-                Note::Persisted(_) | Note::Applied(_) => {}
+                DeferredResult::Persisted(_) | DeferredResult::Applied(_) => {}
             }
         }
         Some(peer)
@@ -258,12 +258,12 @@ impl RaftWorker {
     }
 
     fn tick(&mut self, effects: &mut Effects) {
-        self.notes.regions().into_iter().for_each(|region_id| self.rouse(region_id, effects));
+        self.deferred_results.regions().into_iter().for_each(|region_id| self.rouse(region_id, effects));
         // Sleeping replicas run no election timer, so they must be woken when a store goes silent.
         for store in self.neighbours.tick() {
             self.wake_dependents(store, effects);
         }
-        effects.send.extend(self.neighbours.beacons());
+        effects.send.extend(self.neighbours.liveness_heartbeats());
         self.watch_disk(effects);
         for region_id in &self.awake {
             let peer = self.peers.get_mut(region_id).expect("an awake replica is on this worker");
@@ -364,8 +364,8 @@ impl RaftWorker {
         }
     }
 
-    fn note(&mut self, region_id: RegionId, note: Note, effects: &mut Effects) {
-        if self.notes.keep(region_id, note) || self.dirty.contains(&region_id) {
+    fn defer(&mut self, region_id: RegionId, result: DeferredResult, effects: &mut Effects) {
+        if self.deferred_results.keep(region_id, result) || self.dirty.contains(&region_id) {
             self.rouse(region_id, effects);
         }
     }
@@ -452,10 +452,10 @@ impl RaftWorker {
     }
 }
 
-/// If `message` is another store's beacon, returns a function that makes each raft worker's copy of it.
+/// If `message` is another store's liveness heartbeat, returns a function that makes each raft worker's copy of it.
 pub(super) fn alive(message: &RaftMessage) -> Option<impl Fn() -> WorkerMessage> {
-    let (store_id, beacon) = beacon_of(message)?;
-    Some(move || WorkerMessage::Alive { store_id, beacon: beacon.clone() })
+    let (store_id, liveness) = liveness_of(message)?;
+    Some(move || WorkerMessage::Alive { store_id, liveness: liveness.clone() })
 }
 
 /// Refuses a command of any kind.

@@ -110,7 +110,7 @@ impl Router {
             |owner, part| {
                 // Not urgent: clients already have their replies, and reads are delayed by at most one log write.
                 let is_news = part.iter().any(Applied::is_news);
-                let urgency = if is_news { Urgency::Deferrable } else { Urgency::Note };
+                let urgency = if is_news { Urgency::Deferrable } else { Urgency::DeferredResult };
                 owner.push_as(WorkerMessage::Applied(part), urgency);
             },
         );
@@ -124,8 +124,8 @@ impl Router {
         if !effects.split_asks.is_empty() {
             self.scheduler.ask_splits(effects.split_asks);
         }
-        if !effects.lonely.is_empty() {
-            self.scheduler.ask_members(effects.lonely);
+        if !effects.orphaned.is_empty() {
+            self.scheduler.ask_members(effects.orphaned);
         }
     }
 

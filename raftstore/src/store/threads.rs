@@ -4,7 +4,7 @@
 //! and the scheduler. Nothing else in this crate starts a thread.
 //!
 //! Waking a thread costs more than a small round. So a raft worker's thread that has nothing else to do runs an
-//! *errand*: it takes the turn of the idle log writer or apply worker to which it has just given work. An errand may
+//! *inline turn*: it takes the turn of the idle log writer or apply worker to which it has just given work. An inline turn may
 //! hang on the disk, so the worker has a second thread that takes its messages meanwhile.
 //!
 //! Stopping closes the queues, joins the threads and replies to all pending requests. Those not yet proposed are
@@ -15,7 +15,7 @@
 //! 1. An actor's error terminates the process. Errors below raft cannot be repaired in place, and a restart recovers
 //!    everything that was acknowledged.
 //! 2. Only the thread that has the `Hold` of an actor's queue runs that actor and dispatches its effects.
-//! 3. At most one thread of a raft worker is on an errand.
+//! 3. At most one thread of a raft worker is in an inline turn.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -51,13 +51,13 @@ pub struct RunningStore {
 struct Actors {
     router: Arc<Router>,
     workers: Vec<Mutex<RaftWorker>>,
-    /// For each raft worker, locked by its thread that is on an errand.
-    errands: Vec<Mutex<()>>,
+    /// For each raft worker, locked by its thread that is in an inline turn.
+    inline_turns: Vec<Mutex<()>>,
     appliers: Vec<Mutex<ApplyWorker>>,
 }
 
 /// The turn of an idle actor, taken by a raft worker's thread.
-enum Errand<'a> {
+enum InlineTurn<'a> {
     Log(Hold<'a, LogTask>),
     Apply(usize, Hold<'a, ApplyMessage>),
 }
@@ -73,7 +73,7 @@ impl Store {
         let router = Arc::into_inner(handle.router).expect("a store is used after it runs");
         let actors = Arc::new(Actors {
             router: Arc::new(Router { transport, scheduler, ..router }),
-            errands: workers.iter().map(|_| Mutex::default()).collect(),
+            inline_turns: workers.iter().map(|_| Mutex::default()).collect(),
             workers: workers.into_iter().map(Mutex::new).collect(),
             appliers: appliers.into_iter().map(Mutex::new).collect(),
         });
@@ -129,40 +129,40 @@ impl Actors {
             let effects = router.perform(|effects| {
                 let mut worker = locked(&self.workers[number]);
                 worker.round(messages, effects)?;
-                inbox.want_notes(worker.awaits_results());
+                inbox.want_deferred_results(worker.awaits_results());
                 Ok(())
             });
             // Take the other actor's hold before it gets its work, or its own thread would be woken.
-            let away = self.errands[number].try_lock().ok().filter(|_| !inbox.is_due());
-            let errand = away.and_then(|away| Some((self.find_errand(&effects)?, away)));
+            let away = self.inline_turns[number].try_lock().ok().filter(|_| !inbox.is_due());
+            let inline_turn = away.and_then(|away| Some((self.find_inline_turn(&effects)?, away)));
             router.dispatch(effects);
-            if let Some((errand, _away)) = errand {
+            if let Some((inline_turn, _away)) = inline_turn {
                 drop(hold);
-                hold = self.run_errand(errand, inbox);
+                hold = self.run_inline(inline_turn, inbox);
             }
         }
     }
 
     /// Returns the turn of an idle actor for which `effects` has work. The log comes first: a commit waits for it.
-    fn find_errand(&self, effects: &Effects) -> Option<Errand<'_>> {
+    fn find_inline_turn(&self, effects: &Effects) -> Option<InlineTurn<'_>> {
         if !effects.log.is_empty() {
-            return self.router.log.try_hold().map(Errand::Log);
+            return self.router.log.try_hold().map(InlineTurn::Log);
         }
         let region_id = apply::region_of(effects.apply.first()?);
         let number = self.router.environment.apply_worker_of(region_id);
-        self.router.appliers[number].try_hold().map(|hold| Errand::Apply(number, hold))
+        self.router.appliers[number].try_hold().map(|hold| InlineTurn::Apply(number, hold))
     }
 
     /// Runs one round of another actor. Returns the hold of the raft worker's `inbox`, unless its other thread has it.
-    fn run_errand<'a>(
+    fn run_inline<'a>(
         &self,
-        errand: Errand<'_>,
+        inline_turn: InlineTurn<'_>,
         inbox: &'a Inbox<WorkerMessage>,
     ) -> Option<Hold<'a, WorkerMessage>> {
         let batch = self.router.environment.config.batch_messages_max;
-        let effects = match &errand {
-            Errand::Log(hold) => self.write_log(hold.take(usize::MAX)),
-            Errand::Apply(number, hold) => self.apply(*number, hold.take(batch)),
+        let effects = match &inline_turn {
+            InlineTurn::Log(hold) => self.write_log(hold.take(usize::MAX)),
+            InlineTurn::Apply(number, hold) => self.apply(*number, hold.take(batch)),
         };
         // Before the results arrive, so that they do not wake the other thread.
         let hold = inbox.try_hold();

@@ -42,11 +42,11 @@ pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
         return remove_voter(view, record);
     }
     let leaving = || record.voters().find(|peer| view.must_leave(record, peer));
-    let is_fed = |peer: &Peer| {
+    let is_catching_up = |peer: &Peer| {
         peer.is_learner() && !record.is_well(peer) && !view.is_starved(record, peer)
     };
     let is_needed = voters < wanted || leaving().is_some();
-    if is_needed && record.region.peers.iter().any(is_fed) {
+    if is_needed && record.region.peers.iter().any(is_catching_up) {
         // A learner is catching up, and will become the missing voter.
         return Verdict::Well;
     }

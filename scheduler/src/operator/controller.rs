@@ -274,7 +274,7 @@ impl Operators {
             sum.rate += one * effect.rate;
             sum.write_rate += one * effect.write_rate;
             sum.arriving += one * effect.arriving;
-            sum.feeding += one * effect.feeding;
+            sum.sending_snapshots += one * effect.sending_snapshots;
             if *sum == Effect::default() {
                 self.effects.remove(store);
             }

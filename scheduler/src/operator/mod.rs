@@ -161,7 +161,7 @@ pub struct Effect {
     /// Replicas that are on their way here and have no data yet.
     pub arriving: i64,
     /// New replicas that get their snapshot from this store.
-    pub feeding: i64,
+    pub sending_snapshots: i64,
 }
 
 /// A running change to one region.
@@ -361,7 +361,7 @@ impl Operator {
             if let Step::AddLearner(learner) = step {
                 add(learner.store(), &|effect| effect.arriving += 1);
                 if let Some(leader) = record.leader {
-                    add(leader.store(), &|effect| effect.feeding += 1);
+                    add(leader.store(), &|effect| effect.sending_snapshots += 1);
                 }
             }
         }

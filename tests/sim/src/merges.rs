@@ -46,7 +46,7 @@ impl World {
         let Some(store) = self.nodes[node].store.as_mut().filter(|_| self.settings.merges) else {
             return;
         };
-        let orphans = store.take_lonely();
+        let orphans = store.take_orphaned();
         for orphan in orphans.iter().filter(|_| self.network.reaches_scheduler(node)) {
             let own = self.invariants.shown(node).find(|status| status.peer.id == orphan.peer.id);
             if let Some(verdict) =

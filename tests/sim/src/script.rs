@@ -99,11 +99,11 @@ impl World {
     }
 
     /// Sends a request.
-    pub fn ask_store(&mut self, errand: ScriptRequest) -> Ticket {
+    pub fn ask_store(&mut self, scripted: ScriptRequest) -> Ticket {
         self.desk.sent += 1;
         let ticket = Ticket(self.desk.sent);
         let arrives = self.now + self.chance.between(100, MILLISECOND);
-        self.queue.plan(arrives, Event::ScriptRequest(Box::new(errand), ticket));
+        self.queue.plan(arrives, Event::ScriptRequest(Box::new(scripted), ticket));
         ticket
     }
 
@@ -235,11 +235,11 @@ impl World {
     /// Delivers a request to its store.
     pub(super) fn run_script_request(
         &mut self,
-        errand: ScriptRequest,
+        scripted: ScriptRequest,
         ticket: Ticket,
     ) -> Result<(), Broken> {
-        let Some(number) = self.node_of(errand.store.get()) else { return Ok(()) };
-        let ScriptRequest { context, wish, .. } = errand;
+        let Some(number) = self.node_of(scripted.store.get()) else { return Ok(()) };
+        let ScriptRequest { context, wish, .. } = scripted;
         let region = context.region_id.get();
         self.nodes[number].move_clock(self.now);
         let node = &mut self.nodes[number];

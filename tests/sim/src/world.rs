@@ -262,7 +262,7 @@ impl World {
             }
             Event::Request(request) => self.request(*request),
             Event::Step(step) => self.take_step(*step),
-            Event::ScriptRequest(errand, ticket) => self.run_script_request(*errand, ticket),
+            Event::ScriptRequest(scripted, ticket) => self.run_script_request(*scripted, ticket),
             Event::Start { node } => self.start(node),
             Event::Answer { client, attempt, region, answer } => {
                 self.answer(client, attempt, region, &answer);

@@ -39,7 +39,7 @@ fn a_message_that_can_wait_does_not_wait_for_what_has_come_already() {
                 inbox.offer("a proposal", 1, Urgency::Deferrable).expect("there is capacity")
             });
             let mut taken = 0;
-            // The first may stay behind as a note, but never keeps the others waiting.
+            // The first may stay behind as a deferred result, but never keeps the others waiting.
             while taken < 2 {
                 let batch = inbox.take(&mut None, 9).expect("it is open");
                 taken += batch.iter().filter(|it| **it != "entries are written").count();
@@ -68,21 +68,21 @@ fn what_a_stopped_store_has_accepted_is_taken_by_the_owner_or_left_for_an_answer
 }
 
 #[test]
-fn a_note_that_arrives_during_the_turn_in_which_it_becomes_wanted_is_taken() {
+fn a_result_that_arrives_during_the_turn_in_which_it_becomes_wanted_is_taken() {
     in_any_order(|| {
         let (inbox, mut hold) = (&inbox(), None);
         inbox.push(["a read"]);
         inbox.take(&mut hold, 9).expect("it is open");
         thread::scope(|scope| {
-            scope.spawn(|| inbox.push_as("entries are applied", Urgency::Note));
-            inbox.want_notes(true);
+            scope.spawn(|| inbox.push_as("entries are applied", Urgency::DeferredResult));
+            inbox.want_deferred_results(true);
             assert_eq!(inbox.take(&mut hold, 9), Some(vec!["entries are applied"]));
         });
     });
 }
 
 #[test]
-fn two_threads_of_one_actor_take_turns_and_an_errand_leaves_no_message_behind() {
+fn two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind() {
     in_any_order(|| {
         let (inbox, actor) = (inbox(), Mutex::new(Vec::new()));
         let run = || {
@@ -94,7 +94,7 @@ fn two_threads_of_one_actor_take_turns_and_an_errand_leaves_no_message_behind() 
                     inbox.close();
                 }
                 drop(seen);
-                // As around an errand.
+                // As around an inline turn.
                 drop(hold);
                 hold = inbox.try_hold();
             }

@@ -83,7 +83,7 @@ fn bugs_planted_in_stores_are_found() {
         (Store(SilenceOverheard), RAFT.settings, 1),
         (Store(CommitForgotten), RAFT.settings, 1),
         (Store(HangOverlooked), RAFT.settings, 13),
-        (Store(NoteForgotten), RAFT.settings, 1),
+        (Store(DeferredResultLost), RAFT.settings, 1),
         (Store(PutInEmptyRange), TRANSACTIONAL.settings, 16),
         (Store(EmptyRangeAtAnyTime), TRANSACTIONAL.settings, 1),
         (Store(RangeDeletionNotLogged), BACKUP.settings, 1),

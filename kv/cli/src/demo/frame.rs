@@ -108,7 +108,7 @@ fn heading(scene: &Scene) -> Paragraph<'static> {
 
 fn legend() -> Line<'static> {
     let dim = Style::new().fg(Color::DarkGray);
-    Line::styled(" █ leads  ▒ follows  ░ is being fed  × is lost      q ends", dim)
+    Line::styled(" █ leads  ▒ follows  ░ is catching up  × is lost      q ends", dim)
 }
 
 fn clock(passed: Duration) -> String {

@@ -40,7 +40,7 @@ pub(super) struct Replica {
     transport: Arc<RaftTransport>,
     counters: Arc<Counters>,
     /// How often it has given up leadership because of its disk, and until when it counts as slow.
-    fled: Mutex<(u64, Duration)>,
+    evicted: Mutex<(u64, Duration)>,
     running: Mutex<Option<RunningStore>>,
 }
 
@@ -112,18 +112,18 @@ impl Replica {
             resolver,
             transport,
             counters: running.handle().counters(),
-            fled: Mutex::default(),
+            evicted: Mutex::default(),
             running: Mutex::new(Some(running)),
         })
     }
 
     pub(super) fn is_slow(&self) -> bool {
-        let (count, now) = (self.counters.fled.load(Ordering::Relaxed), SystemClock.monotonic());
-        let mut fled = self.fled.lock().expect("no holder panics");
-        if count > fled.0 {
-            *fled = (count, now + SLOW_FOR);
+        let (count, now) = (self.counters.evicted.load(Ordering::Relaxed), SystemClock.monotonic());
+        let mut evicted = self.evicted.lock().expect("no holder panics");
+        if count > evicted.0 {
+            *evicted = (count, now + SLOW_FOR);
         }
-        now < fled.1
+        now < evicted.1
     }
 
     pub(super) fn expect_shutdown(&self) {

@@ -1,5 +1,5 @@
 //! Limits the old entries that raft reads from disk for lagging followers. Each batch holds *credit* from the worker's
-//! byte budget, and `feeding.rs` releases it. Raft reads through a shared reference, hence the cells.
+//! byte budget, and `catch_up.rs` releases it. Raft reads through a shared reference, hence the cells.
 
 use std::cell::RefCell;
 use std::ops::RangeInclusive;
@@ -29,7 +29,7 @@ impl CatchUpReads {
 
     /// Returns whether there is credit for a read. If not, the read is remembered for later.
     pub(super) fn admit(&self, context: GetEntriesContext) -> bool {
-        let (has_credit, mut wanted) = (self.credits.may_feed(), self.wanted.borrow_mut());
+        let (has_credit, mut wanted) = (self.credits.may_catch_up(), self.wanted.borrow_mut());
         if !has_credit && wanted.len() < WANTED_MAX {
             wanted.push(context);
         }
@@ -38,7 +38,7 @@ impl CatchUpReads {
 
     pub(super) fn charge(&self, entries: &[Entry]) {
         if let Some(last) = entries.last() {
-            self.read.borrow_mut().push((last.index, self.credits.for_feeding(entries)));
+            self.read.borrow_mut().push((last.index, self.credits.for_catch_up(entries)));
         }
     }
 

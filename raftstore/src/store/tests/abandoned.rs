@@ -55,14 +55,14 @@ fn a_replica_that_knows_only_stores_that_are_gone_hears_it_from_the_scheduler() 
     cluster.exchange(peer(12, 2), peer(16, 6));
     cluster.machine(1).is_cut_off = true;
     cluster.machine(2).is_cut_off = true;
-    cluster.machine(3).store.take_lonely();
+    cluster.machine(3).store.take_orphaned();
     cluster.machine(3).is_cut_off = false;
     // Three times the interval at which it queries its peers.
     cluster.run(120);
     assert_eq!(cluster.replicas(3).len(), 1, "no peer has replied");
     let region = cluster.leader(1).1.region;
-    let lonely = cluster.machine(3).store.take_lonely();
-    let [replica] = lonely[..] else { panic!("{lonely:?}") };
+    let orphaned = cluster.machine(3).store.take_orphaned();
+    let [replica] = orphaned[..] else { panic!("{orphaned:?}") };
     let former = metapb::Region { peers: vec![peer(13, 3)], ..metapb::Region::clone(&region) };
     assert_eq!(replica.verdict(&former), None, "it is a member");
     let verdict = replica.verdict(&region).expect("it is none");

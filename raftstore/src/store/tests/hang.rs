@@ -128,7 +128,7 @@ fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
     assert!(!cluster.machines[&4].store.inspect()[0].is_installing);
 }
 
-/// Found by simulator seed 22: stores that joined a region while it was awake exchanged no beacons, so their disks
+/// Found by simulator seed 22: stores that joined a region while it was awake exchanged no liveness heartbeats, so their disks
 /// counted as no better than a hung one.
 #[test]
 fn a_leader_whose_disk_hangs_hands_over_to_replicas_that_came_lately() {
@@ -140,7 +140,7 @@ fn a_leader_whose_disk_hangs_hands_over_to_replicas_that_came_lately() {
         cluster.change(1, &[(AddLearnerNode, peer(10 + store, store))]);
         cluster.run(5);
         cluster.change(1, &[(AddNode, peer(10 + store, store))]);
-        // Keep the region awake, since falling asleep would start the beacons anyway.
+        // Keep the region awake, since falling asleep would start the liveness heartbeats anyway.
         done(cluster.put(1, "a", "1"));
     }
     for old in status.region.peers.iter().filter(|old| old.store_id != leader) {
@@ -211,8 +211,8 @@ impl Cluster {
     }
 
     /// How often a store has handed a leadership over because of its disk.
-    fn fled(&self, store: u64) -> u64 {
-        self.machines[&store].store.handle().counters().fled.load(Ordering::Relaxed)
+    fn evicted(&self, store: u64) -> u64 {
+        self.machines[&store].store.handle().counters().evicted.load(Ordering::Relaxed)
     }
 
     /// The leader of region 1 and both followers.
@@ -234,7 +234,7 @@ fn a_leader_whose_disk_is_slow_hands_over_to_the_store_whose_disk_is_not() {
         drop(cluster.begin_put(1, "k", "v"));
         cluster.run(1);
     }
-    assert_eq!((cluster.leader(1).0, cluster.fled(leader)), (fast, 1));
+    assert_eq!((cluster.leader(1).0, cluster.evicted(leader)), (fast, 1));
 }
 
 #[test]
@@ -248,5 +248,5 @@ fn a_leader_on_a_slow_disk_stays_there_rather_than_on_one_that_hangs() {
         [leader, slow].into_iter().for_each(|store| cluster.was_slow(store));
         cluster.run(1);
     }
-    assert_eq!((cluster.leader(1).0, cluster.fled(leader)), (leader, 0));
+    assert_eq!((cluster.leader(1).0, cluster.evicted(leader)), (leader, 0));
 }

@@ -50,8 +50,8 @@ fn what_a_follower_lacks_comes_in_messages_of_the_usual_length() {
 #[test]
 fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
     let mut cluster = Cluster::led(3, 3);
-    let feed_size_max = ByteSize(2 * MESSAGE.0);
-    cluster.reopen_all(&RaftConfig { feed_size_max, ..with_short_messages() });
+    let catch_up_size_max = ByteSize(2 * MESSAGE.0);
+    cluster.reopen_all(&RaftConfig { catch_up_size_max, ..with_short_messages() });
     cluster.split(1, "m", 2);
     let leader = cluster.leader(1).0;
     if cluster.leader(2).0 != leader {
@@ -67,6 +67,6 @@ fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
     for last in ["x99", "a99"] {
         assert!(cluster.value_on(away, last).is_some(), "{last}");
     }
-    let most = feed_size_max.length() + 2 * MESSAGE.length();
+    let most = catch_up_size_max.length() + 2 * MESSAGE.length();
     assert!(cluster.longest_burst < most, "{} bytes at once", cluster.longest_burst);
 }

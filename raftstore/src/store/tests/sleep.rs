@@ -30,7 +30,7 @@ impl Cluster {
         counters.map(|counters| counters.replicas_asleep.load(Ordering::Relaxed)).collect()
     }
 
-    /// Counts the region messages and the store beacons sent during `ticks`.
+    /// Counts the region messages and the store liveness heartbeats sent during `ticks`.
     fn sent_in(&mut self, ticks: usize) -> (usize, usize) {
         self.overheard.clear();
         self.run(ticks);
@@ -183,7 +183,7 @@ fn a_replica_that_was_removed_in_its_sleep_does_not_stay() {
     let removed = 1 + leader % 3;
     cluster.split(1, "m", 50);
     cluster.run(30);
-    // It gets no messages for region 1, while region 50 keeps beacons flowing between the stores.
+    // It gets no messages for region 1, while region 50 keeps liveness heartbeats flowing between the stores.
     cluster.muted_to = Some((1, removed));
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + removed, removed))]);
     cluster.run(100);
@@ -243,7 +243,7 @@ fn a_store_is_silent_while_one_of_its_workers_hangs() {
     let two_workers = || RaftConfig { workers: 2, ..config() };
     (1..=3).for_each(|store| cluster.reopen(store, two_workers()));
     cluster.run(40);
-    // The other worker shares this region with the same stores, and could keep sending them beacons.
+    // The other worker shares this region with the same stores, and could keep sending them liveness heartbeats.
     let former = cluster.leader(1).0;
     let worker_of = |cluster: &Cluster, region_id: u64| {
         cluster.machines[&former].store.environment().worker_of(RegionId::new(region_id))
@@ -302,7 +302,7 @@ fn a_log_that_shall_be_cut_wakes_no_follower() {
     assert!(!order(leader).contains(&leader), "it has heard of it");
 }
 
-/// A replica that falls asleep while only raft messages get through must notice that beacons are missing.
+/// A replica that falls asleep while only raft messages get through must notice that liveness heartbeats are missing.
 #[test]
 fn no_replica_sleeps_through_the_death_of_a_store_that_had_not_said_that_it_lives() {
     let mut cluster = Cluster::led(3, 3);

@@ -46,13 +46,13 @@ fn a_client_that_waits_for_a_replica_is_answered_when_the_store_stops() {
 
 /// A reply that blocks stands for a disk that hangs: it runs in the apply worker's round.
 #[test]
-fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_errand() {
+fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn() {
     let mut cluster = Cluster::led(1, 1);
     let context = cluster.context(1);
     let store = cluster.machines.remove(&1).expect("it is there").store;
     let running = store.run(Arc::new(Alone), Arc::new(Alone));
     let patience = Duration::from_secs(10);
-    // Whether a round is an errand depends on whether the apply worker is idle yet.
+    // Whether a round is an inline turn depends on whether the apply worker is idle yet.
     let release = (0..1_000).find_map(|_| {
         let ((began, begun), (release, released)) = (sync_channel(1), sync_channel::<()>(0));
         let reply = cluster.replies.reply(move |_: Outcome<Written>| {
@@ -66,7 +66,7 @@ fn a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_errand() {
         let thread: String = begun.recv_timeout(patience).expect("it is applied");
         thread.starts_with("raft-").then_some(release)
     });
-    let release = release.expect("an idle store runs errands");
+    let release = release.expect("an idle store runs inline turns");
     let (reply, answers) = cluster.reply::<RegionView>();
     let context = RequestContext { peer_id: PeerId::new(99), ..context };
     let kind = CommandKind::Read { consistency: Consistency::Leader, reply };

@@ -142,7 +142,7 @@ fn what_an_actor_wants_reaches_all_that_shall_do_it() {
         send: vec![RaftMessage::default()],
         reports: vec![report],
         split_asks: vec![SplitAsk { region: Arc::default(), peer, keys: Vec::new() }],
-        lonely: vec![OrphanedPeer { region_id: regions[0], peer }],
+        orphaned: vec![OrphanedPeer { region_id: regions[0], peer }],
         store: vec![StoreMessage::Unpark(regions[0])],
         background: vec![BackgroundTask::CleanRange { range: KeyRange::default() }],
         workers: regions.iter().map(rouse).collect(),
@@ -246,26 +246,26 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
         handle.unreachable(region_id, to);
     }
     handle.report(true);
-    let beacon = ExtraMessage {
+    let liveness = ExtraMessage {
         r#type: ExtraMessageType::MsgStoreAlive.into(),
         incarnation: 3,
         ..ExtraMessage::default()
     };
     let from_peer = Some(metapb::Peer { store_id: 2, ..metapb::Peer::default() });
-    handle.receive([RaftMessage { from_peer, extra_msg: Some(beacon), ..RaftMessage::default() }]);
+    handle.receive([RaftMessage { from_peer, extra_msg: Some(liveness), ..RaftMessage::default() }]);
     for (queue, region) in router.workers.iter().zip(regions) {
         let told = queue.drain();
         let [
             WorkerMessage::SnapshotSent { region_id: sent, to_peer, arrived: false },
             WorkerMessage::Unreachable { region_id: lost, .. },
             WorkerMessage::Report { sleepers: true },
-            WorkerMessage::Alive { store_id, beacon },
+            WorkerMessage::Alive { store_id, liveness },
         ] = &told[..]
         else {
             panic!("{told:?}")
         };
         assert_eq!((*sent, *lost, *to_peer), (region, region, to));
-        assert_eq!((store_id.get(), beacon.incarnation), (2, 3));
+        assert_eq!((store_id.get(), liveness.incarnation), (2, 3));
     }
     handle.halve(Arc::default());
     let asked = router.background.drain();
@@ -310,8 +310,8 @@ fn a_store_that_stops_answers_what_still_waits_for_its_actors() {
     let (name, outcome) = answers.try_recv().expect("a full queue refuses at once");
     assert!(matches!((name, outcome), ("too late", Outcome::Refused(Refusal::Busy(_)))));
 
-    let (workers, errands, appliers) = Default::default();
-    let actors = Arc::new(Actors { router, workers, errands, appliers });
+    let (workers, inline_turns, appliers) = Default::default();
+    let actors = Arc::new(Actors { router, workers, inline_turns, appliers });
     RunningStore { actors, stop_ticking: bounded(1).0, threads: Vec::new() }.stop();
     let (name, outcome) = answers.try_recv().expect("it is answered");
     assert!(matches!((name, outcome), ("waiting", Outcome::Refused(Refusal::Busy(_)))));

@@ -101,8 +101,8 @@ impl World {
     pub(super) fn bytes_on(&self, store: u64) -> u64 {
         let size = |truth: &Truth| {
             let peers = truth.report.region.iter().flat_map(|region| &region.peers);
-            let mut fed = peers.filter(|peer| !truth.empty.contains(&peer.id));
-            let is_here = fed.any(|peer| peer.store_id == store);
+            let mut catching_up = peers.filter(|peer| !truth.empty.contains(&peer.id));
+            let is_here = catching_up.any(|peer| peer.store_id == store);
             if is_here { truth.report.approximate_size } else { 0 }
         };
         self.regions.values().map(size).sum()
@@ -227,9 +227,9 @@ impl World {
             return;
         }
         told.into_iter().for_each(|instruction| self.carry_out(instruction));
-        let fed: Vec<RegionId> =
+        let catching_up: Vec<RegionId> =
             self.regions.iter().filter(|(_, it)| !it.empty.is_empty()).map(|(id, _)| *id).collect();
-        for id in fed {
+        for id in catching_up {
             let truth = self.regions.get_mut(&id).expect("listed above");
             let takes_nothing = |peer: &&Peer| {
                 self.silent.contains(&peer.store_id) || self.refusing.contains(&peer.store_id)

@@ -143,8 +143,8 @@ impl Lab {
     }
 
     /// Sends one request. Returns `None` on a timeout.
-    pub async fn ask(&self, errand: ScriptRequest) -> Option<ScriptResponse> {
-        let ticket = self.world.borrow_mut().ask_store(errand);
+    pub async fn ask(&self, scripted: ScriptRequest) -> Option<ScriptResponse> {
+        let ticket = self.world.borrow_mut().ask_store(scripted);
         let end = self.now() + PATIENCE;
         loop {
             let told = self.world.borrow_mut().take_answer(ticket);

@@ -92,7 +92,7 @@ fn a_follower_that_answers_nothing_does_not_starve_another_one() {
         workers: 1,
         apply_workers: 1,
         message_size_max,
-        feed_size_max: ByteSize(6 * message_size_max.0),
+        catch_up_size_max: ByteSize(6 * message_size_max.0),
         entry_cache_size: ByteSize(0),
         log_gc_size_max: ByteSize::mib(64),
         ..config()

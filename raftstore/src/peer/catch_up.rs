@@ -1,4 +1,4 @@
-//! Flow control for catching up (*feeding*) lagging followers from the log on disk.
+//! Flow control for catching up lagging followers from the log on disk.
 //!
 //! 1. Raft sends the entries that a follower lacks. Reading uncached ones costs credit ([`crate::credits`]), which all
 //!    regions of a raft worker share.
@@ -28,10 +28,10 @@ pub(super) struct CatchUpBatch {
 
 impl Peer {
     /// Releases the credit of acknowledged and timed-out batches, then retries deferred reads.
-    pub(super) fn feed(&mut self) {
+    pub(super) fn continue_catch_up(&mut self) {
         let raft = &self.raft_group.raft;
         let patience = self.environment.config.election_ticks as u64;
-        self.feeding.retain(|batch| {
+        self.catch_up.retain(|batch| {
             let progress = raft.prs().get(batch.to);
             let lacks = progress.is_some_and(|progress| progress.matched < batch.last);
             lacks && self.ticks - batch.sent_at < patience
@@ -40,7 +40,7 @@ impl Peer {
             // Any remaining reads were for messages that raft never created.
             self.raft_group.mut_store().catch_up.forget_read();
         }
-        if self.awaits_feed_credit() && self.environment.credits.may_feed() {
+        if self.awaits_catch_up_credit() && self.environment.credits.may_catch_up() {
             for context in self.raft_group.mut_store().catch_up.take_wanted() {
                 self.raft_group.on_entries_fetched(context);
             }
@@ -48,24 +48,24 @@ impl Peer {
     }
 
     /// Whether reads for lagging followers are waiting for credit.
-    pub fn awaits_feed_credit(&self) -> bool {
+    pub fn awaits_catch_up_credit(&self) -> bool {
         self.raft_group.store().catch_up.has_wanted()
     }
 
     /// Tracks an outgoing append if its entries were read from disk.
-    pub(super) fn note_fed(&mut self, message: &Message) {
+    pub(super) fn note_catch_up(&mut self, message: &Message) {
         let (Some(first), Some(last)) = (message.entries.first(), message.entries.last()) else {
             return;
         };
         let (to, last) = (message.to, last.index);
         if let Some(credit) = self.raft_group.mut_store().catch_up.take_read(first.index..=last) {
-            self.feeding.push(CatchUpBatch { to, last, sent_at: self.ticks, _credit: credit });
+            self.catch_up.push(CatchUpBatch { to, last, sent_at: self.ticks, _credit: credit });
         }
     }
 
     /// Releases all credit and deferred reads after a change of role or term.
-    pub(super) fn stop_feeding(&mut self) {
-        self.feeding.clear();
+    pub(super) fn stop_catch_up(&mut self) {
+        self.catch_up.clear();
         let storage = self.raft_group.mut_store();
         storage.catch_up.forget_read();
         drop(storage.catch_up.take_wanted());

@@ -4,11 +4,11 @@
 //! still waits for a follower, and the apply worker has replied to the clients. Visiting the replica for such a result
 //! would cost a wake-up and, with many regions, a series of cache misses.
 //!
-//! So a result becomes a *note*. The raft worker delivers it at once only if the replica [awaits
+//! So a result is *deferred*. The raft worker delivers it at once only if the replica [awaits
 //! results](crate::peer::Peer::awaits_results), or if it changes the region.
 //!
-//! **Invariant.** A replica gets its notes in order, before any other message, and at the next tick at the latest. To
-//! the replica, a note is therefore only the result of a slower disk.
+//! **Invariant.** A replica gets its deferred results in order, before any other message, and at the next tick at the latest. To
+//! the replica, a deferred result is therefore only the result of a slower disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,34 +17,34 @@ use skerry_proto::types::RegionId;
 use crate::message::{Applied, Persisted};
 use crate::planted::planted;
 
-pub(super) enum Note {
+pub(super) enum DeferredResult {
     Persisted(Persisted),
     Applied(Applied),
 }
 
-/// The notes of one raft worker's replicas.
+/// The deferred results of one raft worker's replicas.
 #[derive(Default)]
-pub(super) struct Notes {
-    kept: BTreeMap<RegionId, Vec<Note>>,
+pub(super) struct DeferredResults {
+    kept: BTreeMap<RegionId, Vec<DeferredResult>>,
     /// The replicas that awaited results after their last visit.
     awaiting: BTreeSet<RegionId>,
 }
 
-impl Notes {
-    /// Keeps a note. Returns whether its replica must be visited now.
-    pub(super) fn keep(&mut self, region_id: RegionId, note: Note) -> bool {
+impl DeferredResults {
+    /// Keeps a deferred result. Returns whether its replica must be visited now.
+    pub(super) fn keep(&mut self, region_id: RegionId, result: DeferredResult) -> bool {
         let is_due = self.awaiting.contains(&region_id)
-            || matches!(&note, Note::Applied(applied) if applied.is_news());
-        planted!(NoteForgotten if !is_due, return false);
-        self.kept.entry(region_id).or_default().push(note);
+            || matches!(&result, DeferredResult::Applied(applied) if applied.is_news());
+        planted!(DeferredResultLost if !is_due, return false);
+        self.kept.entry(region_id).or_default().push(result);
         is_due
     }
 
-    pub(super) fn take(&mut self, region_id: RegionId) -> Vec<Note> {
+    pub(super) fn take(&mut self, region_id: RegionId) -> Vec<DeferredResult> {
         self.kept.remove(&region_id).unwrap_or_default()
     }
 
-    /// Returns the regions that have notes.
+    /// Returns the regions that have deferred results.
     pub(super) fn regions(&self) -> Vec<RegionId> {
         self.kept.keys().copied().collect()
     }

@@ -5,7 +5,7 @@ use super::*;
 /// Regression: it waited one heartbeat to be created, another for its snapshot, and a tick to be reported. That was
 /// most of the second that a new three-store cluster took to start.
 #[test]
-fn a_new_replica_is_fed_and_reported_before_the_next_tick() {
+fn a_new_replica_is_caught_up_and_reported_before_the_next_tick() {
     let mut cluster = Cluster::new(2, 1);
     cluster.run(3);
     done(cluster.put(1, "a", "1"));
