@@ -46,7 +46,7 @@ use crate::metrics::requests::SlowLog;
 use crate::net::claim::{check_old_copy, claim};
 use crate::net::collector::{Collector, CollectorParts, Leads};
 use crate::net::deadlocks;
-use crate::net::heartbeats::{Heartbeats, Intervals, Vitals};
+use crate::net::heartbeats::{Heartbeats, Intervals, StatsSource};
 use crate::net::resolved::Advancer;
 use crate::net::scheduler_client::{Failure, SchedulerClient};
 use crate::net::scrub::Scrubber;
@@ -74,14 +74,14 @@ mod report;
 pub mod scheduler;
 pub mod together;
 mod usage;
-mod vitals;
+mod stats;
 
 use disk::{Clearable, DiskMonitor, Limits};
 use identity::StoreIdentity;
 use in_process::{InProcess, Stores};
 use opened::Opened;
 use replicas::Replicas;
-use vitals::StoreVitals;
+use stats::StoreStatsSource;
 
 /// The version that stores report to the scheduler: the TiKV release whose protocol they speak. Clients and the real PD
 /// use it to decide which features are available.
@@ -191,7 +191,7 @@ pub struct Node {
 struct HeartbeatTask {
     beats: JoinHandle<()>,
     /// For the final heartbeat, which announces the shutdown.
-    last: (Arc<SchedulerClient>, Arc<StoreVitals>),
+    last: (Arc<SchedulerClient>, Arc<StoreStatsSource>),
 }
 
 impl Node {
@@ -272,8 +272,8 @@ impl Node {
         let txn = transactions(&replicas, &identity, &config, Arc::clone(&timestamps), &raw);
         let txn = Arc::new(link.watch_deadlocks(txn, &scheduler, &logger));
         let owned = (Arc::clone(&engine), Arc::clone(&txn), Arc::clone(&metrics));
-        let vitals = StoreVitals::new(identity, owned, &replicas, &config, &directory);
-        vitals.export(&replicas);
+        let stats_source = StoreStatsSource::new(identity, owned, &replicas, &config, &directory);
+        stats_source.export(&replicas);
         let context = store_context(&replicas, &identity, &engine, &metrics, &stopping);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
         let mut node = Node {
@@ -295,13 +295,13 @@ impl Node {
         node.start_tasks(&config, &link, &txn);
         if let Link::Ports(listeners) = link {
             node.start_background(&config, listeners.security.scopes());
-            node.start_servers(&config, listeners, &vitals);
+            node.start_servers(&config, listeners, &stats_source);
             node.tasks.push(tokio::spawn(node.replicas.sources.generation.clone().run()));
         }
-        Ok(Some((node, Startup { config, scheduler, vitals, reports: Some(reports) })))
+        Ok(Some((node, Startup { config, scheduler, stats_source, reports: Some(reports) })))
     }
 
-    fn start_servers(&mut self, config: &Config, listeners: Listeners, vitals: &Arc<StoreVitals>) {
+    fn start_servers(&mut self, config: &Config, listeners: Listeners, stats_source: &Arc<StoreStatsSource>) {
         let deadlocks =
             DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe())
                 .with_scopes(listeners.security.scopes());
@@ -309,7 +309,7 @@ impl Node {
         let services = Services { store: self.service(), deadlocks, repair };
         let server = config.server.clone();
         let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
-        let pages = pages(config, vitals, &metrics, &listeners.security);
+        let pages = pages(config, stats_source, &metrics, &listeners.security);
         let Listeners { store, status, security } = listeners;
         let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
         self.servers = vec![
@@ -423,8 +423,8 @@ impl Node {
 
     /// Step 6. Does not wait for an unreachable scheduler: a later heartbeat registers the store.
     async fn start_heartbeats(&mut self, startup: &mut Startup) -> Result<()> {
-        let Startup { config, scheduler, vitals, reports } = startup;
-        match scheduler.put_store(vitals.registration()).await {
+        let Startup { config, scheduler, stats_source, reports } = startup;
+        match scheduler.put_store(stats_source.registration()).await {
             Ok(()) | Err(Failure::Unreachable(_)) => {}
             Err(failure) => {
                 check_old_copy(&failure)?;
@@ -436,21 +436,21 @@ impl Node {
             region: milliseconds(config.server.region_heartbeat_interval_ms),
         };
         let reports = reports.take().expect("a store begins to beat once");
-        let (scheduler, vitals) = (Arc::clone(scheduler), Arc::clone(vitals));
-        let last = (Arc::clone(&scheduler), Arc::clone(&vitals));
+        let (scheduler, stats_source) = (Arc::clone(scheduler), Arc::clone(stats_source));
+        let last = (Arc::clone(&scheduler), Arc::clone(&stats_source));
         let heartbeats =
-            Heartbeats::new(scheduler, vitals, intervals, reports, self.logger.clone());
+            Heartbeats::new(scheduler, stats_source, intervals, reports, self.logger.clone());
         self.heartbeat = Some(HeartbeatTask { beats: tokio::spawn(heartbeats.run()), last });
         Ok(())
     }
 
     /// Stops heartbeats, and sends a final one that announces the shutdown.
     async fn announce_shutdown(&mut self) {
-        let Some(HeartbeatTask { beats, last: (scheduler, vitals) }) = self.heartbeat.take() else {
+        let Some(HeartbeatTask { beats, last: (scheduler, stats_source) }) = self.heartbeat.take() else {
             return;
         };
         abort_and_join(beats).await;
-        let stats = StoreStats { is_stopping: true, ..vitals.store_stats() };
+        let stats = StoreStats { is_stopping: true, ..stats_source.store_stats() };
         // If this fails, the scheduler notices the missing heartbeats.
         let _ = tokio::time::timeout(FAREWELL_TIMEOUT, scheduler.store_heartbeat(stats)).await;
     }
@@ -513,7 +513,7 @@ async fn abort_and_join(task: JoinHandle<()>) {
 struct Startup {
     config: Config,
     scheduler: Arc<SchedulerClient>,
-    vitals: Arc<StoreVitals>,
+    stats_source: Arc<StoreStatsSource>,
     /// Taken by the heartbeats.
     reports: Option<mpsc::Receiver<RegionHeartbeatRequest>>,
 }
@@ -529,14 +529,14 @@ async fn join(
 ) -> Result<StoreIdentity> {
     let Opened { directory, engine, log, sources } = opened;
     let saved =
-        std::fs::read_to_string(directory.path().join(vitals::SCHEDULERS_FILE)).unwrap_or_default();
+        std::fs::read_to_string(directory.path().join(stats::SCHEDULERS_FILE)).unwrap_or_default();
     // The list begins with the configured addresses. If those have changed, it may lead to another copy of the cluster.
     let learned = saved.strip_prefix(&format!("{},", scheduler.addresses())).unwrap_or_default();
     for address in learned.split(',').filter(|address| is_address(address)) {
         scheduler.learn(address);
     }
     let identity = membership::establish(directory, scheduler, wanted, logger).await?;
-    let store = vitals::store_record(&identity, &config.server, directory.path());
+    let store = stats::store_record(&identity, &config.server, directory.path());
     membership::found(&identity, &**engine, &**log, scheduler, store.clone(), logger).await?;
     if let Link::Ports(_) = link {
         let store = metapb::Store { generation: sources.generation.get().0, ..store };
@@ -645,15 +645,15 @@ fn spawn_server(serving: impl Future<Output = Result<()>> + Send + 'static) -> J
 
 fn pages(
     config: &Config,
-    vitals: &Arc<StoreVitals>,
+    stats_source: &Arc<StoreStatsSource>,
     metrics: &Arc<Metrics>,
     security: &Security,
 ) -> status::Pages {
-    let vitals = Arc::clone(vitals);
+    let stats_source = Arc::clone(stats_source);
     status::Pages {
         metrics: Arc::clone(metrics),
         security: security.clone(),
-        status: Arc::new(move || vitals.status()),
+        status: Arc::new(move || stats_source.status()),
         config: Arc::new(status::config_page(config)),
         address: config.server.advertised_status(),
         allowed_hosts: config.scheduler.allowed_hosts.clone(),

@@ -4,7 +4,7 @@
 //! an *alarm*, which notes the error and starts the program anew (`kv/cli/src/heal.rs`).
 //!
 //! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
-//! too, and giving up the store's replicas would not mend those.
+//! too, and giving up the store's replicas would not repair those.
 
 use std::cell::Cell;
 use std::sync::OnceLock;

@@ -1,4 +1,4 @@
-//! A connection, plain or with TLS, as `door` and `dial` hand it out.
+//! A connection, plain or with TLS, as `acceptor` and `dial` hand it out.
 //!
 //! It fails when its peer is no longer trusted. An accepted one also fails if the peer does not begin to speak or stops
 //! reading; the HTTP server has time limits for all other kinds of silence.
@@ -18,7 +18,7 @@ use crate::admission::Backlog;
 use crate::config::SecurityConfig;
 use crate::counters::Reason;
 use crate::credentials::Standing;
-use crate::door::Place;
+use crate::acceptor::Place;
 use crate::gathering::Gathering;
 use crate::roles::Peer;
 use crate::table::Access;

@@ -1,4 +1,4 @@
-//! Keeps the [`Trust`] current, for `door` and `dial`.
+//! Keeps the [`Trust`] current, for `acceptor` and `dial`.
 //!
 //! 1. A task reads all files at an interval and compares their contents: file times mislead when links are swapped.
 //! 2. If they differ and can be used together, new handshakes use them. Otherwise the old ones stay in use.

@@ -69,7 +69,7 @@ where
         if !self.has_tls {
             return Either::Left(self.inner.call(request));
         }
-        let peer = request.extensions().get::<Peer>().expect("the door names every peer");
+        let peer = request.extensions().get::<Peer>().expect("the acceptor names every peer");
         let path = request.uri().path();
         let target = request.uri().path_and_query().map_or(path, |target| target.as_str());
         let access = table::of_request(request.method().as_str(), target);

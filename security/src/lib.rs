@@ -4,7 +4,7 @@
 //!
 //! 1. `credentials` reads the authorities, the own certificate and the revocation lists, and reads them again when they
 //!    change. `trust` turns them into the checks of both ends.
-//! 2. [`Security::accept`] (`door`) tells TLS from plain by the first byte, shakes hands beside the accepting loop, and
+//! 2. [`Security::accept`] (`acceptor`) tells TLS from plain by the first byte, shakes hands beside the accepting loop, and
 //!    limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
 //! 3. [`Security::guard`] (`guard`) looks every request up in the [`table`], and logs the changes that admins make.
 //! 4. [`admission`] bounds the memory of requests and responses, and shares it between tenants.
@@ -28,7 +28,7 @@ mod connection;
 mod counters;
 mod credentials;
 mod dial;
-mod door;
+mod acceptor;
 mod gathering;
 mod guard;
 mod roles;
@@ -46,7 +46,7 @@ pub use self::connection::{Connection, Protocol};
 use self::counters::{Counters, Reading, Reason};
 use self::credentials::Credentials;
 pub use self::dial::Dialer;
-use self::door::Places;
+use self::acceptor::Places;
 pub use self::guard::Guard;
 pub use self::roles::{Peer, Scope, Scopes};
 

@@ -71,7 +71,7 @@ impl Port {
         (client, server)
     }
 
-    /// Runs the door, which must let nothing in, until `work` is done.
+    /// Runs the acceptor, which must let nothing in, until `work` is done.
     async fn refusing<T>(&mut self, work: impl Future<Output = T>) -> T {
         tokio::select! {
             done = work => done,

@@ -4,7 +4,7 @@
 //! 2. [`Network::join`] creates a namespace with an address. A process started in it has no other network.
 //! 3. [`Network::cut`] blackholes the route from one member to another: all packets in this direction are silently
 //!    dropped. Clients and the scheduler still reach every member.
-//! 4. [`Network::mend`] restores all routes. TCP retransmits lost packets in its own time.
+//! 4. [`Network::repair`] restores all routes. TCP retransmits lost packets in its own time.
 //!
 //! Unlike the proxies of `proxy.rs`, this can lose acknowledgements and leave connections half open.
 //!
@@ -83,7 +83,7 @@ impl Network {
     }
 
     /// Restores all routes.
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         let cuts = std::mem::take(&mut *self.cuts.lock().unwrap_or_else(PoisonError::into_inner));
         cuts.into_iter().for_each(|(from, to)| self.route("del", from, to));
     }

@@ -34,7 +34,7 @@ impl Prometheus {
     /// Returns once it has scraped every target. Prints the reason and returns `None` if there is no Prometheus here.
     pub fn start(targets: &[SocketAddr], pace: Pace) -> Option<Prometheus> {
         if Command::new("prometheus").arg("--version").output().is_err() {
-            crate::not_tested("board and alerts", "prometheus is not installed");
+            crate::not_tested("dashboard and alerts", "prometheus is not installed");
             return None;
         }
         // Not a `Ground`: only a few exist at a time, and the caller holds one.

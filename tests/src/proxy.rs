@@ -83,7 +83,7 @@ impl ProxySet {
     }
 
     /// Heals all cuts.
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         self.cuts.send_modify(BTreeSet::clear);
     }
 }
@@ -106,7 +106,7 @@ async fn carry(
 ) -> io::Result<()> {
     let mut watched = cuts.clone();
     // A cut also blocks new connections.
-    until_mended(&mut watched, (from, to)).await;
+    until_repaired(&mut watched, (from, to)).await;
     let outgoing = TcpStream::connect(store).await?;
     incoming.set_nodelay(true)?;
     outgoing.set_nodelay(true)?;
@@ -130,12 +130,12 @@ async fn one_way(
         if count == 0 {
             return Ok(());
         }
-        until_mended(&mut cuts, direction).await;
+        until_repaired(&mut cuts, direction).await;
         target.write_all(&piece[..count]).await?;
     }
 }
 
-async fn until_mended(cuts: &mut Cuts, direction: (End, End)) {
+async fn until_repaired(cuts: &mut Cuts, direction: (End, End)) {
     // An error means that the proxies are shutting down.
     let _ = cuts.wait_for(|cuts| !cuts.contains(&direction)).await;
 }

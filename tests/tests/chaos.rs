@@ -86,7 +86,7 @@ async fn happen(cluster: &mut Cluster, load: &Load, mishap: Mishap, draw: u64) -
     if mishap == Mishap::LeaderFrozen {
         cluster.thaw(leader);
     }
-    cluster.mend();
+    cluster.repair();
     (0..stores).for_each(|number| cluster.revive(number));
     cluster.revive_scheduler();
     moment
@@ -183,7 +183,7 @@ async fn assert_succeeded(cluster: Cluster) {
     .await;
     ledger.write(&cluster, 10..30, 100).await;
     ledger.assert_kept(&cluster).await;
-    cluster.mend();
+    cluster.repair();
     until_async("it has what it missed", async || ledger.read_through(&cluster, former).await)
         .await;
     cluster.stop();

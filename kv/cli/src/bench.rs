@@ -49,7 +49,7 @@ mod run;
 mod scenario;
 mod servers;
 pub(super) mod target;
-mod vitals;
+mod resource_usage;
 mod workload;
 
 /// Default number of stores.

@@ -97,7 +97,7 @@ enum Command {
     Cert(cert::Arguments),
     /// Inspect and change a running cluster
     Ctl(ctl::Arguments),
-    /// Print a Grafana board and alert rules for Prometheus, or explain an alert
+    /// Print a Grafana dashboard and alert rules for Prometheus, or explain an alert
     #[command(subcommand)]
     Monitoring(monitoring::Command),
     /// Benchmark a running cluster, or one started for the purpose

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use super::say;
 use crate::error::{Error, Result};
 
-mod board;
+mod dashboard;
 
 const PROMETHEUS: &str = include_str!("monitoring/prometheus.yml");
 const ALERTS: &str = include_str!("monitoring/alerts.yml");
@@ -20,7 +20,7 @@ pub(super) enum Command {
     /// Print the alert rules for Prometheus
     Alerts,
     /// Print a Grafana dashboard, as JSON
-    Board,
+    Dashboard,
     /// Explain an alert, and what to do about it
     Explain {
         /// The alert's name, such as SkerryStoreDown; default: all
@@ -32,7 +32,7 @@ pub(super) fn run(command: Command) -> Result<()> {
     match command {
         Command::Prometheus => say(PROMETHEUS),
         Command::Alerts => say(ALERTS),
-        Command::Board => say(&format!("{:#}\n", board::board())),
+        Command::Dashboard => say(&format!("{:#}\n", dashboard::dashboard())),
         Command::Explain { alert: None } => say(RUNBOOK),
         Command::Explain { alert: Some(alert) } => say(&page_of(&alert)?),
     }

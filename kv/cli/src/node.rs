@@ -29,7 +29,7 @@ use super::{
 };
 use crate::error::{Error, Result};
 use crate::heal;
-use crate::security::{self, check_doors, scheme};
+use crate::security::{self, check_ports, scheme};
 
 /// The pause before a store with a new disk asks again for the place of the old one.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(2);
@@ -88,7 +88,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         // Bound for the check, which must precede the directory; each attempt to start the store binds them again.
         let Listeners { store, status, .. } =
             Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;
-        check_doors([&listener, &store, &status], &data.join("scheduler"), &config, &logger)?;
+        check_ports([&listener, &store, &status], &data.join("scheduler"), &config, &logger)?;
         drop((store, status));
         let opened = block_in_place(|| {
             member::Opened::open(

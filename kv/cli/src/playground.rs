@@ -25,7 +25,7 @@ use super::ready_file::{ReadyFile, ReadyInfo};
 use super::scheduler::Beside;
 use super::{Common, StopSignals, say, serve};
 use crate::error::{Error, Result};
-use crate::security::{self, check_doors};
+use crate::security::{self, check_ports};
 
 mod invitation;
 mod plan;
@@ -201,7 +201,7 @@ async fn bind(
         Link::InProcess(_) => Vec::new(),
     });
     let directory = data.join(plan::scheduler_directory(1));
-    check_doors(ports.iter().chain(of_stores), &directory, plan.first(), logger)?;
+    check_ports(ports.iter().chain(of_stores), &directory, plan.first(), logger)?;
     Ok((ports, members))
 }
 

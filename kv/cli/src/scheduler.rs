@@ -15,7 +15,7 @@ use super::ready_file::{ReadyFile, ReadyInfo};
 use super::{Common, StopSignals, checked, data_directory, recover, say, serve, set};
 use crate::backup::schedule;
 use crate::error::Result;
-use crate::security::{self, check_doors};
+use crate::security::{self, check_ports};
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -70,7 +70,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let mut signals = StopSignals::catch()?;
         let listener = bind(&mut config.scheduler, "--addr").await?;
         let security = security::open(&config, &[config.scheduler.advertised()], &logger)?;
-        check_doors([&listener], &directory, &config, &logger)?;
+        check_ports([&listener], &directory, &config, &logger)?;
         if !arguments.recover.is_empty() {
             let lost = arguments.lost.iter().copied().collect();
             let witnesses = recover::ask(&arguments.recover).await?;

@@ -1,4 +1,4 @@
-//! The flags for TLS, the refusal of open doors, and the dialer of this process.
+//! The flags for TLS, the refusal of unprotected ports, and the dialer of this process.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -83,7 +83,7 @@ pub(crate) fn open(config: &Config, advertised: &[&str], logger: &Logger) -> Res
 
 /// Refuses to serve a new `directory` to a network without TLS. An existing one gets a warning, so that an upgrade
 /// stops no cluster.
-pub(crate) fn check_doors<'a>(
+pub(crate) fn check_ports<'a>(
     listeners: impl IntoIterator<Item = &'a TcpListener>,
     directory: &Path,
     config: &Config,

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::error::Result;
 use crate::heal;
-use crate::security::{self, check_doors, scheme};
+use crate::security::{self, check_ports, scheme};
 
 /// The default offset from a store's port to its status port.
 const STATUS_PORT_ABOVE: u16 = 20;
@@ -68,7 +68,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let flags = PortFlags { store: "--addr", status: "--status-addr" };
         let security = security::open(&config, &[config.server.advertised()], &logger)?;
         let ports = Listeners::bind(&mut config, flags, &security).await?;
-        check_doors([&ports.store, &ports.status], &directory, &config, &logger)?;
+        check_ports([&ports.store, &ports.status], &directory, &config, &logger)?;
         let link = Link::Ports(ports);
         let (halt, halted) = watch::channel(false);
         let start = heal::start_store(&config, wanted, &directory, link, halted, &logger);

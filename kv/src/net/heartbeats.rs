@@ -33,7 +33,7 @@ const SHORT_STREAMS_MAX: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Supplies the contents of heartbeats.
-pub trait Vitals: Send + Sync {
+pub trait StatsSource: Send + Sync {
     /// Capacity, use and load of the store.
     fn store_stats(&self) -> pdpb::StoreStats;
     /// Prompts the leaders to report. Sleeping ones are needed only on a new stream, whose scheduler may not know them.
@@ -68,7 +68,7 @@ enum BeatResult {
 /// The heartbeat task.
 pub struct Heartbeats {
     scheduler: Arc<SchedulerClient>,
-    vitals: Arc<dyn Vitals>,
+    stats_source: Arc<dyn StatsSource>,
     intervals: Intervals,
     logger: Logger,
     /// Reports from replicas. May be closed.
@@ -87,7 +87,7 @@ pub struct Heartbeats {
 impl Heartbeats {
     pub fn new(
         scheduler: Arc<SchedulerClient>,
-        vitals: Arc<dyn Vitals>,
+        stats_source: Arc<dyn StatsSource>,
         intervals: Intervals,
         reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
         logger: Logger,
@@ -97,7 +97,7 @@ impl Heartbeats {
             saved_schedulers: String::new(),
             short_streams: 0,
             scheduler,
-            vitals,
+            stats_source,
             intervals,
             logger,
             reports,
@@ -153,7 +153,7 @@ impl Heartbeats {
         self.scheduler.follow_leader().await;
         let addresses = self.scheduler.addresses();
         if std::mem::replace(&mut self.saved_schedulers, addresses.clone()) != addresses {
-            self.vitals.save_schedulers(addresses);
+            self.stats_source.save_schedulers(addresses);
         }
         if self.stream.is_some() {
             self.short_streams = 0;
@@ -163,22 +163,22 @@ impl Heartbeats {
         };
         if self.stream.as_ref().is_none_or(is_useless) {
             self.stream = None;
-            let registration = self.vitals.registration();
+            let registration = self.stats_source.registration();
             let store_id = registration.id;
             self.scheduler.put_store(registration).await?;
-            let vitals = self.vitals.clone();
-            let instructed = move |answer| vitals.instructed(answer);
+            let stats_source = self.stats_source.clone();
+            let instructed = move |answer| stats_source.instructed(answer);
             self.stream = Some(RegionHeartbeats::open(&self.scheduler, store_id, instructed));
-            self.vitals.prompt_reports(true);
+            self.stats_source.prompt_reports(true);
             self.until_regions = self.intervals.region;
         } else if self.until_regions.is_zero() {
-            self.vitals.prompt_reports(false);
+            self.stats_source.prompt_reports(false);
             self.until_regions = self.intervals.region;
         }
         self.until_regions = self.until_regions.saturating_sub(self.intervals.store);
-        let (stats, sent) = (self.vitals.store_stats(), SystemClock.monotonic());
+        let (stats, sent) = (self.stats_source.store_stats(), SystemClock.monotonic());
         let response = self.scheduler.store_heartbeat(stats).await?;
-        self.vitals.accepted(response, SystemClock.monotonic() - sent);
+        self.stats_source.accepted(response, SystemClock.monotonic() - sent);
         Ok(())
     }
 

@@ -146,7 +146,7 @@ impl World {
         self.troubled_at = self.now;
         match fault {
             Fault::Partition(_) => self.network.heal(),
-            Fault::Spoil | Fault::Congestion => self.network.mend(),
+            Fault::Spoil | Fault::Congestion => self.network.repair(),
             Fault::SlowDisk(node) => self.nodes[node].disk_slowness = 1,
             Fault::FullDisk(node) => self.nodes[node].disk().set_full(false),
             _ => {}

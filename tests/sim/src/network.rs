@@ -232,7 +232,7 @@ impl Network {
     }
 
     /// Restores the quality of all links. Closed links stay closed.
-    pub fn mend(&mut self) {
+    pub fn repair(&mut self) {
         self.narrow.clear();
         self.quality.fill(CALM);
     }
@@ -330,7 +330,7 @@ mod tests {
             seen[arrivals.iter().flatten().count()] += 1;
         }
         assert!(seen.iter().all(|count| *count > 100), "{seen:?}");
-        network.mend();
+        network.repair();
         assert!((0..1_000).all(|_| matches!(network.send(0, 1, 100, 0), [Some(_), None])));
     }
 

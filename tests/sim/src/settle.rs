@@ -43,7 +43,7 @@ impl World {
         self.trace.tell(self.now, "!", || "everything heals".to_string());
         self.is_dangerous = false;
         self.network.heal();
-        self.network.mend();
+        self.network.repair();
         for number in 0..self.nodes.len() {
             let node = &mut self.nodes[number];
             node.set_right(self.now);

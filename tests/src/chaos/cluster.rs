@@ -220,11 +220,11 @@ impl Cluster {
     }
 
     /// Heals all partitions.
-    pub fn mend(&self) {
+    pub fn repair(&self) {
         match &self.between {
             Between::Nothing => {}
-            Between::Proxies(proxies) => proxies.mend(),
-            Between::Network(network) => network.mend(),
+            Between::Proxies(proxies) => proxies.repair(),
+            Between::Network(network) => network.repair(),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The board and the alerts under a real Prometheus: each alert fires when its cause is brought about, and none in
+//! The dashboard and the alerts under a real Prometheus: each alert fires when its cause is brought about, and none in
 //! peace. At full size the rules wait as long as they do in production.
 
 use std::collections::BTreeSet;
@@ -46,7 +46,7 @@ async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     let status = |store| SocketAddr::new(addresses.status.ip(), addresses.status.port() + store);
     let Some(prometheus) = watch((0..3).map(status).chain([addresses.scheduler])) else { return };
     let writers = Writers::start(addresses.scheduler, LOAD, 22);
-    let (queries, peace) = (board_queries(), Stopwatch::start());
+    let (queries, peace) = (dashboard_queries(), Stopwatch::start());
     for name in metric_names(&(queries.join(" ") + &printed("alerts"))) {
         assert!(!prometheus.query(&name).is_empty(), "no target has {name}");
     }
@@ -73,9 +73,9 @@ async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     playground.stop().assert_clean();
 }
 
-fn board_queries() -> Vec<String> {
-    let board: Value = serde_json::from_str(&printed("board")).expect("the board is JSON");
-    let panels = board["panels"].as_array().expect("it has panels");
+fn dashboard_queries() -> Vec<String> {
+    let dashboard: Value = serde_json::from_str(&printed("dashboard")).expect("the dashboard is JSON");
+    let panels = dashboard["panels"].as_array().expect("it has panels");
     let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
     targets.map(|target| target["expr"].as_str().expect("a query").to_string()).collect()
 }

@@ -99,7 +99,7 @@ fn three_nodes_need_nothing_but_their_command_line() {
             .for_each(|(from, to)| proxies.cut(Some(from), Some(to)));
         let_pass(outage);
         served("cut off for a while");
-        proxies.mend();
+        proxies.repair();
         report("connected again", &nodes);
 
         let wiped = victim(&nodes);

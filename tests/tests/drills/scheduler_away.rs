@@ -30,7 +30,7 @@ async fn stores_are_started_anew_and_lines_break_while_the_scheduler_is_dead() {
     let all = (0..3).flat_map(|from| (0..3).map(move |to| (from, to)));
     all.filter(|(from, to)| from != to).for_each(|(from, to)| cluster.cut(from, to));
     let_pass_async(SILENCE).await;
-    cluster.mend();
+    cluster.repair();
     client.mark();
     accept("a pause after the lines were back", client.pause().await, ACCEPTED);
     println!("drill: {} writes by one client, none lost", client.stop().await);

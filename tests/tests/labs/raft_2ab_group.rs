@@ -129,7 +129,7 @@ fn test_commit_with_heartbeat_2ab() {
     assert_logs(&network, &[1, 1, 1], &[b"first", b"second"], 3);
 }
 
-/// 1 is elected by 2, while 3, cut off from 1 only, campaigns in vain; then the link is mended.
+/// 1 is elected by 2, while 3, cut off from 1 only, campaigns in vain; then the link is repaired.
 fn duel(config: impl Fn(u64) -> raft::Config) -> Network {
     let mut network = Network::configured(3, config);
     network.cut(1, 3);

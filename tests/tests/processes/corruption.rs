@@ -81,7 +81,7 @@ impl Story {
     /// Checks that the repaired victim and the other stores serve all data.
     async fn end(mut self) {
         self.cluster.revive(VICTIM);
-        until_async("the mended store has everything", async || {
+        until_async("the repaired store has everything", async || {
             self.ledger.read_through(&self.cluster, VICTIM).await
         })
         .await;

@@ -130,7 +130,7 @@ async fn stores_find_each_other_again_while_the_scheduler_is_away() {
     let all = (0..3).flat_map(|from| (0..3).map(move |to| (from, to)));
     all.filter(|(from, to)| from != to).for_each(|(from, to)| cluster.cut(from, to));
     let_pass_async(Duration::from_secs(6)).await;
-    cluster.mend();
+    cluster.repair();
     until_written().await;
     cluster.revive_scheduler();
     cluster.until_whole(3).await;

@@ -6,7 +6,7 @@ mod clients;
 mod floods;
 mod isolation;
 mod leaks;
-mod open_doors;
+mod without_tls;
 #[cfg(target_os = "linux")]
 mod overload;
 mod quotas;

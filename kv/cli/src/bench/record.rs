@@ -11,7 +11,7 @@ use hdrhistogram::Histogram;
 use serde_json::{Value, json};
 
 use super::bank::Verdict;
-use super::vitals::ResourceUsage;
+use super::resource_usage::ResourceUsage;
 
 /// Longer operations count as this long.
 const LONGEST_US: u64 = 60_000_000;

@@ -18,7 +18,7 @@ use super::keys::{Rng, key_bytes, value_bytes};
 use super::record::{self, Outcome, Slot, Window};
 use super::servers::Servers;
 use super::target::Target;
-use super::vitals::{ResourceUsage, raft_log_bytes};
+use super::resource_usage::{ResourceUsage, raft_log_bytes};
 use super::workload::{Operation, Plan, Workload};
 use crate::error::{Error, Result};
 
@@ -305,7 +305,7 @@ impl Run {
 
 /// Returns the CPU seconds of this process and the resource usage of the servers.
 fn taken(servers: Option<&Servers>) -> (f64, Option<ResourceUsage>) {
-    (cpu_seconds(None), servers.map(Servers::vitals))
+    (cpu_seconds(None), servers.map(Servers::resource_usage))
 }
 
 /// Returns a key that sorts just after `key`.

@@ -23,7 +23,7 @@ use tempfile::TempDir;
 use tokio::net::TcpStream;
 
 use super::System;
-use super::vitals::ResourceUsage;
+use super::resource_usage::ResourceUsage;
 use crate::error::{Error, Result};
 use crate::security::{self, dialer};
 use crate::{guarded, peers};
@@ -125,12 +125,12 @@ impl Servers {
     }
 
     /// The total resource usage of the running servers.
-    pub(super) fn vitals(&self) -> ResourceUsage {
+    pub(super) fn resource_usage(&self) -> ResourceUsage {
         let running = self.servers.iter().filter_map(|server| server.child.as_ref());
         ResourceUsage::of(&running.map(Child::id).collect::<Vec<_>>())
     }
 
-    pub(super) fn vitals_of(&self, name: &str) -> Result<ResourceUsage> {
+    pub(super) fn resource_usage_of(&self, name: &str) -> Result<ResourceUsage> {
         let child = self.servers[self.place(name)?].child.as_ref();
         Ok(ResourceUsage::of(&child.map(Child::id).into_iter().collect::<Vec<_>>()))
     }

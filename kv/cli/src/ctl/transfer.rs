@@ -157,7 +157,7 @@ async fn copy(
         Ok(pairs)
     });
     match copied.await {
-        // Resuming would not mend a copy that differs.
+        // Resuming would not repair a copy that differs.
         ended @ (Ok(_) | Err(skerry_backup::Error::Refused(_))) => {
             run.end().await?;
             Ok(ended?)

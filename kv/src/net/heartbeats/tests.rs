@@ -17,7 +17,7 @@ fn region(id: u64) -> metapb::Region {
     metapb::Region { id, peers, ..Default::default() }
 }
 
-impl Vitals for Present {
+impl StatsSource for Present {
     fn store_stats(&self) -> pdpb::StoreStats {
         *self.beats.lock().expect("no holder panics") += 1;
         pdpb::StoreStats { store_id: 1, ..Default::default() }
@@ -40,9 +40,9 @@ async fn heartbeats() -> (Heartbeats, StandIn, Arc<Present>) {
     let (scheduler, present) = (StandIn::default(), Arc::new(Present::default()));
     let intervals = Intervals { store: Duration::from_secs(1), region: Duration::from_secs(3) };
     let (_, reports) = mpsc::channel(1);
-    let vitals = Arc::clone(&present) as Arc<dyn Vitals>;
+    let stats_source = Arc::clone(&present) as Arc<dyn StatsSource>;
     let client = scheduler.client().await;
-    (Heartbeats::new(client, vitals, intervals, reports, silence()), scheduler, present)
+    (Heartbeats::new(client, stats_source, intervals, reports, silence()), scheduler, present)
 }
 
 #[tokio::test]

@@ -23,10 +23,10 @@ use crate::net::framing::{self, PREFACE};
 const OWN: StoreId = StoreId::new(1);
 const OTHER: StoreId = StoreId::new(8);
 
-struct Door(RaftReceiver);
+struct Service(RaftReceiver);
 
 #[tonic::async_trait]
-impl Tikv for Door {
+impl Tikv for Service {
     async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,
@@ -55,7 +55,7 @@ impl World {
         let (ways, shared_space) = (Arc::clone(&resolver), Arc::clone(&space));
         let receiver = RaftReceiver::new(CLUSTER, OWN, store.handle(), ways, shared_space, stopping, silence());
         let (listener, address) = port().await;
-        let service = Server::builder().add_service(TikvServer::new(Door(receiver.clone())));
+        let service = Server::builder().add_service(TikvServer::new(Service(receiver.clone())));
         let incoming = Security::default().accept(listener);
         let incoming = divert_raft_connections(incoming, 1_000, move || Some(receiver.clone()));
         tokio::spawn(service.serve_with_incoming(incoming));

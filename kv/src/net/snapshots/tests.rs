@@ -237,10 +237,10 @@ async fn a_receiver_that_takes_nothing_is_left_within_minutes_and_a_slow_one_is_
 }
 
 /// A store that takes snapshots and nothing else.
-struct Door(StoreHandle);
+struct Service(StoreHandle);
 
 #[tonic::async_trait]
-impl Tikv for Door {
+impl Tikv for Service {
     async fn snapshot(
         &self,
         request: Request<Streaming<SnapshotChunk>>,
@@ -272,7 +272,7 @@ async fn a_sender_that_falls_silent_loses_its_place() {
     let data = build(from.path());
     let receiver = empty_store(to.path(), 0);
     let (listener, address) = port().await;
-    let service = Server::builder().add_service(TikvServer::new(Door(receiver.handle())));
+    let service = Server::builder().add_service(TikvServer::new(Service(receiver.handle())));
     tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
     let mut client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
 

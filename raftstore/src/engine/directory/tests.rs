@@ -321,7 +321,7 @@ fn a_part_of_another_stores_directory_is_refused() {
         fs::rename(own.join(part), other.join(part)).expect("moves back");
         fs::rename(root.path().join("aside"), own.join(part)).expect("moves back");
     }
-    // Any flipped bit is mended, also the one that turns store 4 into store 5.
+    // Any flipped bit is repaired, also the one that turns store 4 into store 5.
     let line = b"store 4 of cluster 71\n";
     for file in ["data/skerry-owner", "raft/skerry-owner-copy"].map(|name| own.join(name)) {
         for bit in 0..8 * line.len() {

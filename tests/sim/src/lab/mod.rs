@@ -182,7 +182,7 @@ impl Lab {
 
     /// From now on every message arrives.
     pub fn make_reliable(&self) {
-        self.world.borrow_mut().network().mend();
+        self.world.borrow_mut().network().repair();
     }
 
     /// Cuts a store's power. It may lose unsynced writes.

@@ -17,7 +17,7 @@ impl Members {
     pub(super) fn inject_fault(&mut self) {
         if (self.now..self.now + STEP).contains(&self.network_until) {
             self.network.heal();
-            self.network.mend();
+            self.network.repair();
         }
         if self.chance.below(BETWEEN) >= STEP {
             return;
@@ -111,7 +111,7 @@ impl Members {
 
     pub(super) fn heal(&mut self) {
         self.network.heal();
-        self.network.mend();
+        self.network.repair();
         for machine in &mut self.machines {
             (machine.node.paused_until, machine.tasks_stalled_until) = (0, 0);
             machine.node.stalled.fill(0);

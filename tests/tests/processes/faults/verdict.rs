@@ -43,7 +43,7 @@ async fn stores_that_reach_the_scheduler_but_not_each_other_are_not_healthy() {
         cluster.cut(from, to);
     }
     until_health(cluster.scheduler(), false, "no leader");
-    cluster.mend();
+    cluster.repair();
     until_health(cluster.scheduler(), true, "healthy");
 }
 

@@ -1,4 +1,4 @@
-//! Twelve bad peers at eight doors: each is refused and counted, while good clients work.
+//! Twelve bad peers at eight ports: each is refused and counted, while good clients work.
 
 use std::process::Command;
 
@@ -9,7 +9,7 @@ use super::*;
 
 /// A port, a request there that needs more than a client's role, and the page of the process that counts.
 #[derive(Clone, Copy, Debug)]
-struct Door {
+struct Port {
     address: SocketAddr,
     /// A gRPC path, an HTTP method and path, or [`RAFT_CONNECTION`].
     request: &'static str,
@@ -25,7 +25,7 @@ enum Peer {
     Sending(Vec<u8>),
 }
 
-impl Door {
+impl Port {
     /// Whether a handler has answered.
     async fn lets_in(&self, peer: &Peer, certs: &Certs) -> bool {
         match peer {
@@ -103,7 +103,7 @@ fn bad_peers(ground: &Ground, certs: &Certs) -> Vec<(&'static str, Peer)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twelve_bad_peers_are_refused_and_counted_at_eight_doors() {
+async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
     let ground = Ground::new();
     let certs = Certs::create(&ground, "certs");
     let peers = bad_peers(&ground, &certs);
@@ -112,7 +112,7 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_doors() {
     let processes =
         [certs.secure(ground.server(processes.addresses().scheduler), config).start(), processes];
     let skerry_tests::process::Addresses { scheduler, store, status } = processes[0].addresses();
-    let doors = [
+    let ports = [
         (store, "/tikvpb.Tikv/UnsafeDestroyRange", status),
         (store, "/tikvpb.Tikv/CheckLeader", status),
         (store, "/tikvpb.Tikv/Snapshot", status),
@@ -122,22 +122,22 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_doors() {
         (scheduler, "POST /pd/api/v1/config", scheduler),
         (status, "GET /status", status),
     ];
-    let doors = doors.map(|(address, request, page)| Door { address, request, page });
+    let ports = ports.map(|(address, request, page)| Port { address, request, page });
     let (mut load, watcher) =
         (Load::start(scheduler, certs.dialer("client")).await, certs.dialer("metrics"));
-    for door in doors {
-        assert!(door.lets_in(&Peer::Dialing(certs.dialer("node")), &certs).await, "{door:?}");
+    for port in ports {
+        assert!(port.lets_in(&Peer::Dialing(certs.dialer("node")), &certs).await, "{port:?}");
     }
     let mut cases = 0;
     for (reason, peer) in &peers {
         let count = async |page| refusals(&watcher, page, reason).await;
         let before = [count(status).await, count(scheduler).await];
-        let tried = doors.iter().map(async |door| {
-            assert!(!door.lets_in(peer, &certs).await, "{reason} at {door:?}");
+        let tried = ports.iter().map(async |port| {
+            assert!(!port.lets_in(peer, &certs).await, "{reason} at {port:?}");
         });
         cases += futures_util::future::join_all(tried).await.len();
         for (page, before) in [status, scheduler].into_iter().zip(before) {
-            let expected = doors.iter().filter(|door| door.page == page).count() as u64;
+            let expected = ports.iter().filter(|port| port.page == page).count() as u64;
             let counted = async || (count(page).await >= before + expected).then_some(());
             until_async(&format!("{reason} is counted at {page}"), counted).await;
         }

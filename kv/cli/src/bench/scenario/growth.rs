@@ -55,7 +55,7 @@ pub(super) async fn data(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
                 report.add(format!("{mib} MiB: {}, {what}", workload.name()), value, unit);
             }
         }
-        let resident = scene.servers.vitals().resident >> 20;
+        let resident = scene.servers.resource_usage().resident >> 20;
         report.add(format!("{mib} MiB: memory, all servers"), resident as f64, "MiB");
     }
     Ok(())

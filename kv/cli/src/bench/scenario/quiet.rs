@@ -23,9 +23,9 @@ const CONNECTIONS: usize = 4;
 pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let watched = scene.watched();
     for periods in 1..=SETTLE_MAX {
-        let before = scene.servers.vitals();
+        let before = scene.servers.resource_usage();
         tokio::time::sleep(SETTLE).await;
-        let written = scene.servers.vitals().since(&before).written;
+        let written = scene.servers.resource_usage().since(&before).written;
         if written <= SETTLED_BYTES {
             break;
         }
@@ -34,9 +34,9 @@ pub(super) async fn idle(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
             written >> 10
         );
     }
-    let before = scene.servers.vitals();
+    let before = scene.servers.resource_usage();
     tokio::time::sleep(watched).await;
-    let taken = scene.servers.vitals().since(&before);
+    let taken = scene.servers.resource_usage().since(&before);
     let cpu = 100.0 * taken.cpu / watched.as_secs_f64();
     report.add("processor, all servers", cpu, "% of a core");
     report.add("memory, all servers", taken.resident as f64 / f64::from(1 << 20), "MiB");
@@ -53,7 +53,7 @@ pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Re
     }
     let (is_over, given) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let mut clients = JoinSet::new();
-    let before = scene.servers.vitals();
+    let before = scene.servers.resource_usage();
     let began = clock.monotonic();
     for number in 0..usize::from(scene.arguments.clients) {
         let line = lines[number % CONNECTIONS].clone();
@@ -68,7 +68,7 @@ pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Re
     }
     tokio::time::sleep(watched).await;
     let (count, took) = (given.load(Ordering::Relaxed), clock.monotonic() - began);
-    let taken = scene.servers.vitals().since(&before);
+    let taken = scene.servers.resource_usage().since(&before);
     is_over.store(true, Ordering::Relaxed);
     while let Some(ended) = clients.join_next().await {
         ended.map_err(|error| crate::error::Error(format!("a client failed: {error}")))??;

@@ -30,7 +30,7 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
     }
     report.add_trials(&format!("until {places} regions took a write"), written, "s");
     report.add_trials("until it says that it is ready", ready, "s");
-    let taken = scene.servers.vitals_of(&scene.servers.stores()[0])?;
+    let taken = scene.servers.resource_usage_of(&scene.servers.stores()[0])?;
     report.add("memory", taken.resident as f64 / f64::from(1 << 20), "MiB");
     Ok(())
 }

@@ -46,12 +46,12 @@ impl Security {
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
         self.0.credentials.iter().for_each(Credentials::watch);
         let (tasks, waiting) = (JoinSet::new(), BTreeMap::new());
-        let door = Door { security: self.clone(), listener, tasks, waiting, count: 0 };
-        futures_util::stream::unfold(door, |mut door| async { Some((Ok(door.next().await), door)) })
+        let acceptor = Acceptor { security: self.clone(), listener, tasks, waiting, count: 0 };
+        futures_util::stream::unfold(acceptor, |mut acceptor| async { Some((Ok(acceptor.next().await), acceptor)) })
     }
 }
 
-struct Door {
+struct Acceptor {
     security: Security,
     listener: TcpListener,
     tasks: JoinSet<(IpAddr, Option<Connection>)>,
@@ -61,7 +61,7 @@ struct Door {
     count: usize,
 }
 
-impl Door {
+impl Acceptor {
     async fn next(&mut self) -> Connection {
         loop {
             tokio::select! {

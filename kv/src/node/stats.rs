@@ -23,7 +23,7 @@ use super::report::ReportSources;
 use crate::config::{Config, ServerConfig};
 use crate::logging::{Escaped, Redacted};
 use crate::metrics::{self, Metrics, Reading};
-use crate::net::heartbeats::Vitals;
+use crate::net::heartbeats::StatsSource;
 use crate::net::reporter::Reporter;
 use crate::slow_score::slow_score;
 use crate::storage::{ApiVersion, DiskSpace, Storage};
@@ -33,7 +33,7 @@ use crate::txn::TxnStore;
 pub(super) const SCHEDULERS_FILE: &str = "schedulers";
 
 /// Supplies the contents of heartbeats and of `/status`.
-pub(super) struct StoreVitals {
+pub(super) struct StoreStatsSource {
     identity: StoreIdentity,
     engine: Arc<RocksEngine>,
     txn: Arc<TxnStore>,
@@ -51,15 +51,15 @@ pub(super) struct StoreVitals {
     entry_size_max: u64,
 }
 
-impl StoreVitals {
+impl StoreStatsSource {
     pub(super) fn new(
         identity: StoreIdentity,
         (engine, txn, metrics): (Arc<RocksEngine>, Arc<TxnStore>, Arc<Metrics>),
         replicas: &Replicas,
         config: &Config,
         directory: &Arc<DataDirectory>,
-    ) -> Arc<StoreVitals> {
-        Arc::new(StoreVitals {
+    ) -> Arc<StoreStatsSource> {
+        Arc::new(StoreStatsSource {
             identity,
             engine,
             txn,
@@ -126,7 +126,7 @@ fn snapshots_status(store: &StoreHandle) -> Value {
     json!({ "active": list.collect::<Vec<_>>() })
 }
 
-impl StoreVitals {
+impl StoreStatsSource {
     /// The replicas, while they run.
     fn store(&self) -> Option<StoreHandle> {
         self.reporter.store()
@@ -212,7 +212,7 @@ impl StoreVitals {
     }
 }
 
-impl StoreVitals {
+impl StoreStatsSource {
     /// The format that the data directory is marked with.
     fn format(&self) -> u32 {
         self.opened.upgrade().map_or(0, |directory| directory.manifest().format)
@@ -251,7 +251,7 @@ impl StoreVitals {
     }
 }
 
-impl Vitals for StoreVitals {
+impl StatsSource for StoreStatsSource {
     fn store_stats(&self) -> pdpb::StoreStats {
         let activity = Some(self.metrics.requests.take_activity());
         let safe_point = self.txn.safe_points().enforced().get();
@@ -298,7 +298,7 @@ impl Vitals for StoreVitals {
     }
 }
 
-impl StoreVitals {
+impl StoreStatsSource {
     /// Adds the replicas, transactions, engine and disk to `/metrics`.
     pub(super) fn export(&self, replicas: &Replicas) {
         let latencies = &replicas.handle().counters().latencies;
@@ -453,7 +453,7 @@ mod tests {
         let txn =
             Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));
         let directory = Arc::new(opened.directory);
-        let vitals = StoreVitals::new(
+        let stats_source = StoreStatsSource::new(
             identity,
             (engine.clone(), txn, Metrics::new(None)),
             &replicas,
@@ -462,15 +462,15 @@ mod tests {
         );
 
         replicas.space.set_own(DiskUsage::Full);
-        let stats = vitals.store_stats();
+        let stats = stats_source.store_stats();
         assert_eq!((stats.store_id, stats.region_count, stats.slow_score), (1, 2, 1));
         assert_eq!(stats.disk_usage(), DiskUsage::Full);
         let disk = Disk::of(home.path()).expect("a disk");
         assert!(stats.capacity.abs_diff(disk.capacity) < disk.capacity / 10);
         assert!((1..stats.capacity).contains(&stats.available), "{stats:?}");
-        assert_eq!(vitals.registration().id, 1);
+        assert_eq!(stats_source.registration().id, 1);
 
-        drop(vitals);
+        drop(stats_source);
         raw.stop();
         replicas.stop();
         engine.close(VIEWS_TIMEOUT).expect("the engine is no longer in use");

@@ -83,7 +83,7 @@ const ROWS: [(&str, [Panel; 3]); 7] = [
     ]),
 ];
 
-pub(super) fn board() -> Value {
+pub(super) fn dashboard() -> Value {
     let mut grid = Grid::default();
     let color = |color: &str, from: Option<u32>| json!({ "color": color, "value": from });
     let alarming = ALARMING.map(|it| (it, json!([color("green", None), color("red", Some(1))])));
