@@ -36,7 +36,7 @@ nightly: setup ## Run what takes hours: planted bugs, new seeds, full drills, so
 	@.ci/setup --verify
 	@tests/run nightly $(PART)
 
-sim: setup ## Run seeds of the simulator (SEEDS=500 KIND=governed), or replay one with its story (SEED=7)
+sim: setup ## Run seeds of the simulator (SEEDS=500 KIND=governed), or replay one with its trace (SEED=7)
 	@tests/run sim $(SEED_TESTS)
 
 lint: setup ## Check formatting, clippy, scripts and workflows, without changing anything

@@ -35,7 +35,9 @@ use skerry_benches::profile::{Profile, Watch};
 use skerry_benches::{plain_rocks, value};
 use skerry_kv::mvcc::{Key, ReadRules};
 use skerry_kv::raw::{Ordering as PutOrdering, Put, RawLimits, RawStore};
-use skerry_kv::storage::{ApiVersion, Permits, ReplicatedStorage, RequestContext, DiskSpace, Storage};
+use skerry_kv::storage::{
+    ApiVersion, DiskSpace, Permits, ReplicatedStorage, RequestContext, Storage,
+};
 use skerry_kv::txn::commit::Commit;
 use skerry_kv::txn::get::{BatchGet, Get};
 use skerry_kv::txn::pessimistic_lock::PessimisticLock;

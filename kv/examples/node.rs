@@ -442,7 +442,7 @@ fn main() -> Result<()> {
     let Arguments { id, address, peers, data_dir } = Arguments::parse();
     let (Some(id), Some(address)) = (id, address) else {
         let directory = tempfile::tempdir()?;
-        return story(directory.path());
+        return scenario(directory.path());
     };
     let mut addresses: BTreeMap<u64, String> = peers.into_iter().collect();
     addresses.insert(id, address);
@@ -467,23 +467,23 @@ fn parse_line(line: &str) -> Option<Request> {
     }
 }
 
-// ---- 5. The story ----------------------------------------------------------------------------------------------
+// ---- 5. The scenario ----------------------------------------------------------------------------------------------
 
 /// Three nodes with their expected content.
-struct Story {
+struct Scenario {
     settings: BTreeMap<u64, Settings>,
     nodes: BTreeMap<u64, Node>,
     puts: u64,
 }
 
-impl Story {
-    fn new(directory: &Path) -> Story {
+impl Scenario {
+    fn new(directory: &Path) -> Scenario {
         let addresses: BTreeMap<u64, String> = (1..=3).zip(free_addresses()).collect();
         let settings = |id: u64| {
             let directory = directory.join(format!("node-{id}"));
             (id, Settings { id, addresses: addresses.clone(), directory })
         };
-        Story { settings: (1..=3).map(settings).collect(), nodes: BTreeMap::new(), puts: 0 }
+        Scenario { settings: (1..=3).map(settings).collect(), nodes: BTreeMap::new(), puts: 0 }
     }
 
     fn start(&mut self, id: u64) -> Result<()> {
@@ -548,44 +548,44 @@ fn free_addresses() -> impl Iterator<Item = String> {
     all.filter(|address| TcpListener::bind(address).is_ok())
 }
 
-fn story(directory: &Path) -> Result<()> {
-    let mut story = Story::new(directory);
-    story.start(1)?;
-    story.put(5);
-    story.start(2)?;
-    story.start(3)?;
-    story.wait_for_voters();
-    story.put(10);
-    story.check();
+fn scenario(directory: &Path) -> Result<()> {
+    let mut scenario = Scenario::new(directory);
+    scenario.start(1)?;
+    scenario.put(5);
+    scenario.start(2)?;
+    scenario.start(3)?;
+    scenario.wait_for_voters();
+    scenario.put(10);
+    scenario.check();
 
-    let leader = story.wait_for_leader();
-    let applied = story.nodes[&leader].apply_state().applied_index;
-    story.stop(leader)?;
+    let leader = scenario.wait_for_leader();
+    let applied = scenario.nodes[&leader].apply_state().applied_index;
+    scenario.stop(leader)?;
     println!("node {leader}, which led, is stopped");
-    let heir = story.wait_for_leader();
+    let heir = scenario.wait_for_leader();
     assert_ne!(heir, leader);
     println!("node {heir} leads");
-    story.put(100);
-    story.check();
+    scenario.put(100);
+    scenario.check();
     // Wait until all logs have dropped the entries that the stopped node lacks.
     let truncated = |node: &Node| node.apply_state().truncated_state.map_or(0, |end| end.index);
     wait_until("the logs are cut", || {
-        story.nodes.values().all(|node| truncated(node) > applied + 20)
+        scenario.nodes.values().all(|node| truncated(node) > applied + 20)
     });
 
-    story.start(leader)?;
-    story.check();
-    let received = story.nodes[&leader].wire.snapshots_received.load(Ordering::Relaxed);
+    scenario.start(leader)?;
+    scenario.check();
+    let received = scenario.nodes[&leader].wire.snapshots_received.load(Ordering::Relaxed);
     assert!(received > 0, "it could only catch up by a snapshot");
     println!("node {leader} is back and has caught up by a snapshot");
 
-    (1..=3).try_for_each(|id| story.stop(id))?;
+    (1..=3).try_for_each(|id| scenario.stop(id))?;
     println!("all nodes are stopped");
-    (1..=3).try_for_each(|id| story.start(id))?;
-    story.check();
-    story.put(5);
-    story.check();
-    (1..=3).try_for_each(|id| story.stop(id))?;
+    (1..=3).try_for_each(|id| scenario.start(id))?;
+    scenario.check();
+    scenario.put(5);
+    scenario.check();
+    (1..=3).try_for_each(|id| scenario.stop(id))?;
     println!("node: every step was checked");
     Ok(())
 }

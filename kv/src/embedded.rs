@@ -45,7 +45,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use skerry_client::blocking::{Client, block_on};
-use skerry_client::grpc::{SchedulerClient, GrpcOptions, scheduler};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient, scheduler};
 use slog::{Discard, Logger, o};
 
 use self::fleet::{Fleet, Plan};
@@ -111,8 +111,10 @@ impl Db {
     pub fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Db> {
         let addresses = scheduler::addresses(schedulers);
         let scheduler = Arc::new(block_on(SchedulerClient::connect_with(&addresses, dialer))?);
-        let client =
-            block_on(skerry_client::Client::over_grpc(Arc::clone(&scheduler), GrpcOptions::STREAM))?;
+        let client = block_on(skerry_client::Client::over_grpc(
+            Arc::clone(&scheduler),
+            GrpcOptions::STREAM,
+        ))?;
         Ok(Db { client: client.into(), scheduler, fleet: None, _logging: None })
     }
 

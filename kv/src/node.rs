@@ -72,9 +72,9 @@ pub mod opened;
 mod replicas;
 mod report;
 pub mod scheduler;
+mod stats;
 pub mod together;
 mod usage;
-mod stats;
 
 use disk::{Clearable, DiskMonitor, Limits};
 use identity::StoreIdentity;
@@ -301,7 +301,12 @@ impl Node {
         Ok(Some((node, Startup { config, scheduler, stats_source, reports: Some(reports) })))
     }
 
-    fn start_servers(&mut self, config: &Config, listeners: Listeners, stats_source: &Arc<StoreStatsSource>) {
+    fn start_servers(
+        &mut self,
+        config: &Config,
+        listeners: Listeners,
+        stats_source: &Arc<StoreStatsSource>,
+    ) {
         let deadlocks =
             DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe())
                 .with_scopes(listeners.security.scopes());
@@ -446,7 +451,8 @@ impl Node {
 
     /// Stops heartbeats, and sends a final one that announces the shutdown.
     async fn announce_shutdown(&mut self) {
-        let Some(HeartbeatTask { beats, last: (scheduler, stats_source) }) = self.heartbeat.take() else {
+        let Some(HeartbeatTask { beats, last: (scheduler, stats_source) }) = self.heartbeat.take()
+        else {
             return;
         };
         abort_and_join(beats).await;

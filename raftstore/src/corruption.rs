@@ -1,7 +1,7 @@
 //! Ends the process when its store meets corrupted data, and gives the program a chance to restart instead.
 //!
-//! Corruption cannot be repaired in place: an engine that has met it may refuse all writes. So a program that can heal sets
-//! an *alarm*, which notes the error and starts the program anew (`kv/cli/src/heal.rs`).
+//! Corruption cannot be repaired in place: an engine that has met it may refuse all writes. So a program that can heal
+//! sets an *alarm*, which notes the error and starts the program anew (`kv/cli/src/heal.rs`).
 //!
 //! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
 //! too, and giving up the store's replicas would not repair those.

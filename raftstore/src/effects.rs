@@ -10,11 +10,11 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::region::compare_ends;
 use skerry_proto::types::{PeerId, RegionId};
 
-use crate::region_size::{Estimate, RegionSize};
 use crate::message::{
     Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
     WorkerMessage,
 };
+use crate::region_size::{Estimate, RegionSize};
 
 /// The effects of one round, in the order they arose.
 #[derive(Debug, Default)]

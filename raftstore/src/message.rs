@@ -27,7 +27,7 @@ pub use crate::context::RequestContext;
 use crate::credits::Credit;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
-use crate::region_size::{Estimate, RegionSize, FlowTally};
+use crate::region_size::{Estimate, FlowTally, RegionSize};
 use crate::reply::{Refusal, Reply};
 use crate::snapshot::SnapshotId;
 

@@ -25,10 +25,10 @@ use skerry_proto::types::{PeerId, RegionId, Term};
 use crate::Result as EngineResult;
 use crate::changes::ChangeLog;
 use crate::engine::{ColumnFamily, Engine, View};
-use crate::region_size::FlowTally;
 use crate::keys;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted;
+use crate::region_size::FlowTally;
 use crate::reply::Refusal;
 use crate::time::Clock;
 

@@ -155,8 +155,8 @@ pub struct Cluster {
     unsaved: BTreeSet<RegionId>,
     /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
     timestamps_ms: u64,
-    /// The limit that stores are told, if it has a row, and the highest that an earlier leader state can have told them.
-    /// See [`old_copy`].
+    /// The limit that stores are told, if it has a row, and the highest that an earlier leader state can have told
+    /// them. See [`old_copy`].
     watermark_ms: Option<u64>,
     inherited_watermark_ms: u64,
     timestamp_lead: Option<[u64; 2]>,

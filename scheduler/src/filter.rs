@@ -15,9 +15,9 @@ use std::fmt;
 use skerry_proto::metapb::{DiskUsage, Peer};
 use skerry_proto::types::StoreId;
 
+use crate::cluster_view::ClusterView;
 use crate::location::{Crowding, broken_isolation};
 use crate::operator::limits::Way;
-use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 use crate::rules::{Claim, Fit};
 use crate::stores::{Liveness, SLOW, StoreRecord};
@@ -212,8 +212,7 @@ pub fn crowds(
     if let Some(fit) = view.fit(record) {
         return !fit.moved(from.id(), to).is_as_good_as(&fit);
     }
-    let (peer_stores, places) =
-        (view.peer_stores(record, Some(from.id())), view.settings.into());
+    let (peer_stores, places) = (view.peer_stores(record, Some(from.id())), view.settings.into());
     Crowding::of(to, &peer_stores, places) > Crowding::of(from, &peer_stores, places)
 }
 

@@ -482,7 +482,8 @@ mod tests {
             let mut batch = WriteBatch::new();
             batch.put(ColumnFamily::Raft, key.to_vec(), value.to_vec());
             engine.write(batch, Durability::Synced).expect("write");
-            let refused = Storage::new(engine).load().expect_err("this row is corrupted").to_string();
+            let refused =
+                Storage::new(engine).load().expect_err("this row is corrupted").to_string();
             assert!(refused.contains(&key.escape_ascii().to_string()), "{refused}");
         }
     }

@@ -47,7 +47,9 @@ impl Security {
         self.0.credentials.iter().for_each(Credentials::watch);
         let (tasks, waiting) = (JoinSet::new(), BTreeMap::new());
         let acceptor = Acceptor { security: self.clone(), listener, tasks, waiting, count: 0 };
-        futures_util::stream::unfold(acceptor, |mut acceptor| async { Some((Ok(acceptor.next().await), acceptor)) })
+        futures_util::stream::unfold(acceptor, |mut acceptor| async {
+            Some((Ok(acceptor.next().await), acceptor))
+        })
     }
 }
 

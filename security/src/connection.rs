@@ -14,11 +14,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tonic::transport::server::Connected;
 
+use crate::acceptor::Place;
 use crate::admission::Backlog;
 use crate::config::SecurityConfig;
 use crate::counters::Reason;
 use crate::credentials::Standing;
-use crate::acceptor::Place;
 use crate::gathering::Gathering;
 use crate::roles::Peer;
 use crate::table::Access;

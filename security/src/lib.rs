@@ -4,8 +4,8 @@
 //!
 //! 1. `credentials` reads the authorities, the own certificate and the revocation lists, and reads them again when they
 //!    change. `trust` turns them into the checks of both ends.
-//! 2. [`Security::accept`] (`acceptor`) tells TLS from plain by the first byte, shakes hands beside the accepting loop, and
-//!    limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
+//! 2. [`Security::accept`] (`acceptor`) tells TLS from plain by the first byte, shakes hands beside the accepting loop,
+//!    and limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
 //! 3. [`Security::guard`] (`guard`) looks every request up in the [`table`], and logs the changes that admins make.
 //! 4. [`admission`] bounds the memory of requests and responses, and shares it between tenants.
 //! 5. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`gathering`).
@@ -21,6 +21,7 @@
 //! What it does not do: passwords or tokens, which TiKV's clients cannot send; limits on rates; closing a connection
 //! because its certificate has expired since the handshake.
 
+mod acceptor;
 pub mod admission;
 pub mod authority;
 mod config;
@@ -28,7 +29,6 @@ mod connection;
 mod counters;
 mod credentials;
 mod dial;
-mod acceptor;
 mod gathering;
 mod guard;
 mod roles;
@@ -41,12 +41,12 @@ use std::sync::Arc;
 
 use slog::{Discard, Logger, o};
 
+use self::acceptor::Places;
 pub use self::config::{LimitedClient, Mode, SecurityConfig};
 pub use self::connection::{Connection, Protocol};
 use self::counters::{Counters, Reading, Reason};
 use self::credentials::Credentials;
 pub use self::dial::Dialer;
-use self::acceptor::Places;
 pub use self::guard::Guard;
 pub use self::roles::{Peer, Scope, Scopes};
 

@@ -1,6 +1,6 @@
-"""Stories of the raw API through the Python client, on a fresh cluster of API version 1.
+"""Scenarios of the raw API through the Python client, on a fresh cluster of API version 1.
 
-Usage: raw.py SCHEDULER_ADDRESS. Exits with 0 after the line "all stories hold", or with a traceback. The
+Usage: raw.py SCHEDULER_ADDRESS. Exits with 0 after the line "all scenarios hold", or with a traceback. The
 client has no call for TTLs and compare-and-swap.
 """
 
@@ -76,7 +76,7 @@ async def timestamps(address):
 
 async def main(address):
     client = await RawClient.connect([address])
-    for story in (
+    for scenario in (
         puts_and_gets,
         empty_and_large_values,
         batches,
@@ -85,13 +85,13 @@ async def main(address):
         refusals,
         many_at_once,
     ):
-        print(story.__name__.replace("_", " "), flush=True)
-        await asyncio.wait_for(story(client), timeout=60)
+        print(scenario.__name__.replace("_", " "), flush=True)
+        await asyncio.wait_for(scenario(client), timeout=60)
     await asyncio.wait_for(timestamps(address), timeout=60)
 
 
 if __name__ == "__main__":
     asyncio.run(main(sys.argv[1]))
-    print("all stories hold", flush=True)
+    print("all scenarios hold", flush=True)
     # Without taking the interpreter apart: threads of the client may still be in it, and then it aborts.
     os._exit(0)

@@ -1,6 +1,6 @@
-"""Stories of the transactional API through the Python client, on a fresh cluster of API version 1.
+"""Scenarios of the transactional API through the Python client, on a fresh cluster of API version 1.
 
-Usage: txn.py SCHEDULER_ADDRESS. Exits with 0 after the line "all stories hold", or with a traceback.
+Usage: txn.py SCHEDULER_ADDRESS. Exits with 0 after the line "all scenarios hold", or with a traceback.
 """
 
 import asyncio
@@ -93,7 +93,7 @@ async def a_thousand_keys_at_once(client):
 
 async def main(address):
     client = await TransactionClient.connect([address])
-    for story in (
+    for scenario in (
         a_commit_is_seen_by_later_transactions,
         what_is_rolled_back_was_never_there,
         batches_and_scans,
@@ -101,12 +101,12 @@ async def main(address):
         locked_keys_are_counted_one_after_the_other,
         a_thousand_keys_at_once,
     ):
-        print(story.__name__.replace("_", " "), flush=True)
-        await asyncio.wait_for(story(client), timeout=60)
+        print(scenario.__name__.replace("_", " "), flush=True)
+        await asyncio.wait_for(scenario(client), timeout=60)
 
 
 if __name__ == "__main__":
     asyncio.run(main(sys.argv[1]))
-    print("all stories hold", flush=True)
+    print("all scenarios hold", flush=True)
     # Without taking the interpreter apart: threads of the client may still be in it, and then it aborts.
     os._exit(0)

@@ -21,6 +21,8 @@ use skerry_tests::{number_from_environment, text_from_environment};
 
 #[path = "interleavings/concurrency.rs"]
 mod concurrency;
+#[path = "interleavings/disk_space.rs"]
+mod disk_space;
 #[path = "interleavings/horizon.rs"]
 mod horizon;
 #[path = "interleavings/inbox.rs"]
@@ -35,8 +37,6 @@ mod permits;
 mod read_pool;
 #[path = "interleavings/registry.rs"]
 mod registry;
-#[path = "interleavings/disk_space.rs"]
-mod disk_space;
 #[path = "interleavings/safe_points.rs"]
 mod safe_points;
 
@@ -131,20 +131,20 @@ mod kv {
 }
 
 /// Runs a test under many schedules, or under the one that `SCHEDULE` names.
-fn in_any_order(story: impl Fn() + Send + Sync + 'static) {
+fn in_any_order(scenario: impl Fn() + Send + Sync + 'static) {
     let mut config = Config::new();
     // Otherwise `shuttle` warns that it treats all memory orderings as `SeqCst`.
     config.silence_warnings = true;
     if let Some(schedule) = text_from_environment("SCHEDULE") {
-        Runner::new(ReplayScheduler::new_from_encoded(&schedule), config).run(story);
+        Runner::new(ReplayScheduler::new_from_encoded(&schedule), config).run(scenario);
         return;
     }
     let orders = number_from_environment("SCHEDULES").unwrap_or(ORDERS);
     let orders = usize::try_from(orders).expect("they are counted one by one");
-    let story = Arc::new(story);
-    let same = story.clone();
+    let scenario = Arc::new(scenario);
+    let same = scenario.clone();
     Runner::new(RandomScheduler::new_from_seed(SEED, orders), config.clone()).run(move || same());
-    Runner::new(PctScheduler::new_from_seed(SEED, DEPTH, orders), config).run(move || story());
+    Runner::new(PctScheduler::new_from_seed(SEED, DEPTH, orders), config).run(move || scenario());
 }
 
 /// Polls a future once and returns its output if it is ready. It is then dropped while other threads run.

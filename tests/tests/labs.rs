@@ -68,7 +68,7 @@ use skerry_kv::raw::value::StoredValue;
 use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext};
 use skerry_kv::storage::{
-    ApiVersion, Permits, RegionView, ReplicatedStorage, RequestContext, DiskSpace, Storage,
+    ApiVersion, DiskSpace, Permits, RegionView, ReplicatedStorage, RequestContext, Storage,
 };
 use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
 use skerry_proto::kvrpcpb::*;
@@ -197,14 +197,14 @@ impl Lab {
 }
 
 /// Runs a test once on each engine.
-async fn on_every_engine(story: impl AsyncFn(&Lab)) {
+async fn on_every_engine(scenario: impl AsyncFn(&Lab)) {
     let directory = tempfile::tempdir().expect("a temporary directory can be made");
     let rocks = RocksEngine::open(directory.path(), &RocksConfig::default(), None);
     let engines: [Arc<dyn Engine>; 2] =
         [Arc::new(MemoryEngine::new()), Arc::new(rocks.expect("an empty directory is opened"))];
     for engine in engines {
         let lab = Lab::over(engine, &directory.path().join("snapshots"));
-        story(&lab).await;
+        scenario(&lab).await;
         lab.running.stop();
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! `make test` runs three seeds of each kind, `make verify` the usual number, and `make nightly` many that never ran
 //! before. `make sim SEEDS=500 KIND=governed` runs that many of one kind, from `FIRST_SEED` or 1 on, and
-//! `make sim SEED=7 KIND=governed` replays one with its story.
+//! `make sim SEED=7 KIND=governed` replays one with its trace.
 
 use skerry_raftstore::time::splitmix64;
 use skerry_sim::trace::SECOND;

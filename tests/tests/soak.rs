@@ -20,8 +20,8 @@ use skerry_tests::client;
 use skerry_tests::number_from_environment;
 use skerry_tests::wait::{Stopwatch, let_pass_async};
 
-#[path = "soak/stories.rs"]
-mod stories;
+#[path = "soak/scenarios.rs"]
+mod scenarios;
 
 /// The default number of rounds, and the length of each.
 const ROUNDS: u64 = 10;
@@ -111,11 +111,11 @@ async fn clients_find_what_they_may_rely_on_in_a_storm() {
     for round in 1..=rounds {
         let mut cluster = Cluster::start_configured(3, CONFIGURATION).await;
         let scheduler = cluster.scheduler();
-        let stories = stories::Stories::begin(scheduler).await;
+        let scenarios = scenarios::Scenarios::begin(scheduler).await;
         let mut mishaps = Mishaps::default();
         storm(&mut cluster, Duration::from_secs(seconds), &mut draw, &mut mishaps).await;
-        stories.get_on().await;
-        let told = stories.end().await;
+        scenarios.get_on().await;
+        let told = scenarios.end().await;
         let regions = count(scheduler);
         cluster.until_whole(3).await;
         cluster.stop();

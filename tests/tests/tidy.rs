@@ -469,8 +469,8 @@ fn every_test_is_in_a_tier() {
 fn the_rules_themselves_can_fail() {
     let text = "\n#[cfg(test)]\nmod tests;\nfn checked() {}".to_string();
     assert!(Source { path: "kv/src/a.rs".to_string(), text }.code().contains("checked"));
-    let long = format!("fn story() {{\n{}}}\n", "    work();\n".repeat(FUNCTION_LINES_MAX));
-    assert_eq!(functions(&long), vec![(1, "story".to_string(), FUNCTION_LINES_MAX + 2)]);
+    let long = format!("fn scenario() {{\n{}}}\n", "    work();\n".repeat(FUNCTION_LINES_MAX));
+    assert_eq!(functions(&long), vec![(1, "scenario".to_string(), FUNCTION_LINES_MAX + 2)]);
     assert_eq!(function_name("    pub(crate) async fn go<T>("), Some("go"));
     assert_eq!(function_name("    // a comment about fn go("), None);
     assert!(looks_like_a_path("kv/src/nowhere.rs") && !looks_like_a_path("kv/src/{a,b}"));

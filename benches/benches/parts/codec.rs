@@ -6,7 +6,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, value};
-use skerry_kv::mvcc::{Lock, LockKind, WriteRecord, RecordKind, RecordRef};
+use skerry_kv::mvcc::{Lock, LockKind, RecordKind, RecordRef, WriteRecord};
 use skerry_proto::codec;
 use skerry_proto::types::Ts;
 

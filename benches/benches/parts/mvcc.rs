@@ -5,7 +5,7 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, key, value};
-use skerry_kv::mvcc::{Changes, Key, Mvcc, ReadRules, Reader, WriteRecord, RecordKind, Scanner};
+use skerry_kv::mvcc::{Changes, Key, Mvcc, ReadRules, Reader, RecordKind, Scanner, WriteRecord};
 use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;

@@ -291,7 +291,8 @@ impl Repository {
     /// Returns the content of a data file, once it has been compared with the checksum in its name.
     pub(crate) async fn checked(&self, file: &File) -> Result<Bytes> {
         let path = data_path(&file.name);
-        let content = self.get(&path).await?.ok_or_else(|| self.corrupted(&path, "it is missing"))?;
+        let content =
+            self.get(&path).await?.ok_or_else(|| self.corrupted(&path, "it is missing"))?;
         let name = file.name.clone();
         let check = move |it: &Repository| match it.is_whole(name, &content) {
             true => Ok(content),
@@ -426,7 +427,9 @@ impl Repository {
 
     fn decrypted<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
         let Some(key) = &self.key else { return Ok(content.into()) };
-        key.decrypt(content).map(Cow::Owned).map_err(|error| self.corrupted(path, &error.to_string()))
+        key.decrypt(content)
+            .map(Cow::Owned)
+            .map_err(|error| self.corrupted(path, &error.to_string()))
     }
 
     async fn list(&self, folder: &str) -> Result<Listing> {

@@ -111,7 +111,8 @@ impl<'a> Restore<'a> {
         keyspaces: Option<&'a [Keyspace]>,
         keys: &'a Keys,
     ) -> Restore<'a> {
-        let none = Restore { moment, keyspaces, keys, steps: Vec::new(), first_corrupted: u64::MAX };
+        let none =
+            Restore { moment, keyspaces, keys, steps: Vec::new(), first_corrupted: u64::MAX };
         let is_needed =
             |it: &&Piece| it.files().next().is_some() && none.touches(it.space, it.bounds());
         Restore { steps: steps_of(moment.pieces.iter().copied().filter(is_needed)), ..none }

@@ -144,7 +144,8 @@ fn any_flipped_byte_is_found_and_its_file_named() {
             let mut flipped = whole.to_vec();
             flipped[place] ^= 1;
             block_on(store.put(&path, flipped.into())).unwrap();
-            let corrupted = block_on(verify(&repository, None, &Meter::silent())).unwrap().corrupted;
+            let corrupted =
+                block_on(verify(&repository, None, &Meter::silent())).unwrap().corrupted;
             let expected = format!("memory/{name} is corrupted: its checksum is wrong");
             assert_eq!(Vec::from_iter(corrupted.iter().map(ToString::to_string)), [expected]);
         }

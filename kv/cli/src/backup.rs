@@ -12,7 +12,7 @@ use skerry_backup::create::Cluster;
 use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::About;
 use skerry_backup::target::WallClock;
-use skerry_client::grpc::{SchedulerClient, GrpcOptions};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;

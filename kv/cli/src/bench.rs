@@ -45,11 +45,11 @@ pub(super) mod keys;
 mod record;
 mod regions;
 mod removal;
+mod resource_usage;
 mod run;
 mod scenario;
 mod servers;
 pub(super) mod target;
-mod resource_usage;
 mod workload;
 
 /// Default number of stores.

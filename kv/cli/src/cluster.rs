@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
-use skerry_client::grpc::{SchedulerClient, GrpcOptions};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::regions::Route;
 use skerry_client::{Client, Options, Pair};
 

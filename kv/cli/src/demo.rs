@@ -4,9 +4,9 @@
 //! * *balance*: a store joins, another dies, and replicas are rebalanced;
 //! * *failover*: the store with the most leaders is killed while clients write, and no acknowledged write is lost.
 //!
-//! Each starts its own cluster in a scratch directory ([`stage`]), shows it as the scheduler reports it ([`cluster_view`],
-//! [`frame`]), prints a summary and cleans up. Output is full-screen on a terminal and plain text otherwise
-//! ([`screen`]). The [`director`] runs the steps in [`split`], [`balance`] and [`failover`].
+//! Each starts its own cluster in a scratch directory ([`stage`]), shows it as the scheduler reports it
+//! ([`cluster_view`], [`frame`]), prints a summary and cleans up. Output is full-screen on a terminal and plain text
+//! otherwise ([`screen`]). The [`director`] runs the steps in [`split`], [`balance`] and [`failover`].
 
 use clap::{Args, ValueEnum};
 
@@ -16,11 +16,11 @@ use super::say;
 use crate::error::{Error, Result};
 
 mod balance;
+mod cluster_view;
 mod crowd;
 mod director;
 mod failover;
 mod frame;
-mod cluster_view;
 mod scheduler_failover;
 pub(crate) mod screen;
 mod split;
@@ -37,7 +37,7 @@ const COMMON: &str =
 pub(super) struct Arguments {
     /// The demo to run
     #[arg(value_enum)]
-    demo: Story,
+    demo: Scenario,
     /// Initial number of stores
     #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(3..=8))]
     stores: u16,
@@ -62,7 +62,7 @@ pub(super) struct Arguments {
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
-enum Story {
+enum Scenario {
     /// One region splits into many under load
     Split,
     /// A store joins, another dies, and replicas are rebalanced
@@ -71,20 +71,20 @@ enum Story {
     Failover,
 }
 
-impl Story {
+impl Scenario {
     fn config(self) -> &'static str {
         match self {
-            Story::Split => split::CONFIG,
-            Story::Balance => balance::CONFIG,
-            Story::Failover => failover::CONFIG,
+            Scenario::Split => split::CONFIG,
+            Scenario::Balance => balance::CONFIG,
+            Scenario::Failover => failover::CONFIG,
         }
     }
 
     fn title(self) -> &'static str {
         match self {
-            Story::Split => "split",
-            Story::Balance => "balance",
-            Story::Failover => "failover",
+            Scenario::Split => "split",
+            Scenario::Balance => "balance",
+            Scenario::Failover => "failover",
         }
     }
 }
@@ -104,7 +104,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
 /// Runs the demo. Returns the text to print at the end.
 async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
     let Arguments { demo, stores, seed, scheduler, tls, .. } = *arguments;
-    if scheduler && !matches!(demo, Story::Failover) {
+    if scheduler && !matches!(demo, Scenario::Failover) {
         return Err(Error("--scheduler applies only to the failover demo".to_string()).into());
     }
     let schedulers = if scheduler { scheduler_failover::SCHEDULERS } else { 1 };
@@ -113,10 +113,10 @@ async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
     let mut director =
         Director::begin(demo.title(), seed, schedulers, stores, &config, tls, screen)?;
     let summary = match demo {
-        Story::Split => split::play(&mut director, stores).await?,
-        Story::Balance => balance::play(&mut director, stores).await?,
-        Story::Failover if scheduler => scheduler_failover::play(&mut director, stores).await?,
-        Story::Failover => failover::play(&mut director, stores).await?,
+        Scenario::Split => split::play(&mut director, stores).await?,
+        Scenario::Balance => balance::play(&mut director, stores).await?,
+        Scenario::Failover if scheduler => scheduler_failover::play(&mut director, stores).await?,
+        Scenario::Failover => failover::play(&mut director, stores).await?,
     };
     let words = match arguments.json {
         true => format!("{}\n", director.json()),

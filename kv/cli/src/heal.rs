@@ -5,8 +5,8 @@
 //! 3. The scheduler has the replicas concerned removed from their regions ([`skerry_scheduler::cluster::corruption`]).
 //! 4. Only then are they deleted. If that is all of them, the store joins as a new one at the same address.
 //!
-//! If the regions cannot do without the replicas, the program exits with the corruption as its reason, and deletes nothing.
-//! So it does if the *other* replicas have lost what this one has. It then raises an alarm at the scheduler.
+//! If the regions cannot do without the replicas, the program exits with the corruption as its reason, and deletes
+//! nothing. So it does if the *other* replicas have lost what this one has. It then raises an alarm at the scheduler.
 //!
 //! **Invariant.** The note outlives every step, so a process that is killed in the middle goes on where it was.
 
@@ -102,14 +102,15 @@ impl Healer<'_> {
         let _ = replace_file(&note, corruption.as_bytes());
         let healed = self.heal(opened, &corruption).await;
         // After a refusal the next start serves the intact replicas, until a checksum shows the corruption again.
-        if healed.is_ok() || matches!(healed, Err(Error::Startup(_))) && !is_invisible(&corruption) {
+        if healed.is_ok() || matches!(healed, Err(Error::Startup(_))) && !is_invisible(&corruption)
+        {
             let _ = fs::remove_file(note);
         }
         healed
     }
 
-    /// A part that is missing as a whole is more likely a volume that is not mounted than corruption. The exception is a
-    /// healing that was killed in step 4, which deletes `data/CURRENT` and then `raft/`.
+    /// A part that is missing as a whole is more likely a volume that is not mounted than corruption. The exception is
+    /// a healing that was killed in step 4, which deletes `data/CURRENT` and then `raft/`.
     fn lacks_volume(&self, has_note: bool) -> bool {
         let has_files =
             |part| fs::read_dir(self.directory.join(part)).is_ok_and(|mut it| it.next().is_some());
@@ -164,7 +165,8 @@ impl Healer<'_> {
 
     /// Returns the reason to exit with.
     async fn report_divergence(&self, store_id: u64, corruption: &str) -> Error {
-        let region = corruption.split_once(" is corrupted").map_or("a region", |(region, _)| region);
+        let region =
+            corruption.split_once(" is corrupted").map_or("a region", |(region, _)| region);
         let advice = format!(
             "To keep these writes, stop the region's other stores, delete {}, start store {store_id} and run `skerry \
              ctl recover --lost` with the others. To give them up, empty its data directory.",

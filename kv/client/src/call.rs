@@ -239,7 +239,8 @@ impl Client {
             if let Some(route) = self.regions().find(boundary) {
                 return Ok(route);
             }
-            let found = self.within(backoff.attempt_time(), self.transport().region(boundary)).await;
+            let found =
+                self.within(backoff.attempt_time(), self.transport().region(boundary)).await;
             match found.map_err(Error::without_effect) {
                 Ok((region, leader)) => {
                     let route = Route::new(region, leader);

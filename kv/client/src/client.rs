@@ -7,9 +7,9 @@ use std::time::Duration;
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::KeyspaceId;
 
-use crate::transport::{BoxFuture, Transport};
 use crate::keys::KeyForm;
 use crate::regions::RegionCache;
+use crate::transport::{BoxFuture, Transport};
 
 /// An async client of one cluster. Clones are cheap, and share connections and the region cache.
 #[derive(Clone)]

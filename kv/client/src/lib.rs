@@ -17,8 +17,8 @@
 //!
 //! # How it is built
 //!
-//! The client has no socket, clock or thread of its own: a [`Transport`] provides them. So the same code runs over gRPC,
-//! inside the process of an embedded store, and in the simulator.
+//! The client has no socket, clock or thread of its own: a [`Transport`] provides them. So the same code runs over
+//! gRPC, inside the process of an embedded store, and in the simulator.
 //!
 //! | file | what it does |
 //! | --- | --- |
@@ -41,7 +41,6 @@ mod batch;
 pub mod blocking;
 mod bulk;
 mod call;
-pub mod transport;
 mod client;
 mod commit;
 mod error;
@@ -55,14 +54,15 @@ mod scan;
 #[cfg(test)]
 mod tests;
 mod transaction;
+pub mod transport;
 
-pub use transport::Transport;
 pub use client::{Client, CommitMode, Options};
 pub use error::{Error, Result};
 pub use raw::Swapped;
 pub use scan::{Pair, Scan};
 pub use skerry_security::Dialer;
 pub use transaction::Transaction;
+pub use transport::Transport;
 
 /// Tells stores that a scan comes from this client, which needs none of their workarounds for other clients.
 pub const REQUEST_SOURCE: &str = "skerry-client";

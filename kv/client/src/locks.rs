@@ -17,9 +17,9 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
-use crate::transport::BoxFuture;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::transport::BoxFuture;
 
 /// Most locks are about to be committed. Waiting this long is cheaper than a status check, which is a raft write.
 const GRACE: Duration = Duration::from_millis(20);

@@ -14,11 +14,11 @@ use skerry_proto::metapb::{Peer, Region, RegionEpoch};
 use skerry_proto::types::{StoreId, Ts};
 
 use crate::backoff::Backoff;
-use crate::transport::BoxFuture;
 use crate::locks::{TxnStatus, txn_status};
 use crate::message::{Request, Response};
 use crate::regions::{RegionCache, Route};
-use crate::{Transport, Client, CommitMode, Error, Options, Result};
+use crate::transport::BoxFuture;
+use crate::{Client, CommitMode, Error, Options, Result, Transport};
 
 /// Gives the scripted responses in order, and then refuses. Its scheduler knows no regions.
 #[derive(Default)]

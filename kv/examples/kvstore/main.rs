@@ -16,7 +16,7 @@
 //! 3. [`Disk`] keeps raft's durable state: entries, term and vote, and the newest snapshot of the map.
 //! 4. [`Network`] is a table of queues. A [`Member`] runs a map and a raft node on two threads, which report fatal
 //!    errors on a channel.
-//! 5. [`main`] takes three members through a scripted scenario (`story.rs`).
+//! 5. [`main`] takes three members through a scripted scenario (`scenario.rs`).
 //!
 //! **Invariants.** An entry or a vote is synced before any message that depends on it is sent. The log is truncated
 //! only up to a synced snapshot.
@@ -41,7 +41,7 @@ use skerry_raftstore::time::{entropy, spawn};
 use slog::{Discard, Logger, o};
 
 mod disk;
-mod story;
+mod scenario;
 
 use disk::Disk;
 
@@ -381,5 +381,5 @@ fn report(ended: Result<()>, errors: &Sender<Failure>) {
 }
 
 fn main() -> Result<()> {
-    story::tell()
+    scenario::tell()
 }

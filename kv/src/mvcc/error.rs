@@ -16,7 +16,7 @@ use skerry_proto::types::Ts;
 
 pub use kvrpcpb::write_conflict::Reason;
 
-use super::{Key, Lock, LockKind, WriteRecord, State};
+use super::{Key, Lock, LockKind, State, WriteRecord};
 use crate::storage::account;
 
 /// The result of everything in [`crate::txn`] that can fail.

@@ -42,7 +42,8 @@ impl<'a> Fields<'a> {
     }
 
     pub(super) fn byte(&mut self) -> Result<u8> {
-        let (first, rest) = self.rest.split_first().ok_or_else(|| self.corrupted("it is cut off"))?;
+        let (first, rest) =
+            self.rest.split_first().ok_or_else(|| self.corrupted("it is cut off"))?;
         self.rest = rest;
         Ok(*first)
     }

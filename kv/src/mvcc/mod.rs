@@ -464,7 +464,11 @@ impl<'view> Mvcc<'view> {
             }
             // Another transaction's commit stays, and carries the rollback.
             Some((ts, commit)) if ts == start_ts => {
-                self.changes.put_record(key, ts, &WriteRecord { overlapped_rollback: true, ..commit });
+                self.changes.put_record(
+                    key,
+                    ts,
+                    &WriteRecord { overlapped_rollback: true, ..commit },
+                );
             }
             Some((ts, older)) if older.is_replaceable() => {
                 self.changes.delete_record(key, ts);

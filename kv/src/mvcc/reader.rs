@@ -12,7 +12,7 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
-use super::{Key, Lock, LockKind, WriteRecord, RecordKind, RecordRef};
+use super::{Key, Lock, LockKind, RecordKind, RecordRef, WriteRecord};
 use crate::error::Result;
 use crate::storage::account;
 

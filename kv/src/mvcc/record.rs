@@ -11,7 +11,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use super::fields::{self, Fields};
-use super::{WriteRecord, RecordKind};
+use super::{RecordKind, WriteRecord};
 use crate::error::Result;
 
 impl RecordKind {

@@ -22,7 +22,7 @@ use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View};
 use super::cursor::{STEPS_BEFORE_SEEK, Statistics, SteppingCursor};
 use super::key::split_version;
 use super::reader::{change_from, long_value, record_of, value_of_lock};
-use super::{Key, Lock, LockCheck, ReadRules, WriteRecord, RecordKind, Version};
+use super::{Key, Lock, LockCheck, ReadRules, RecordKind, Version, WriteRecord};
 use crate::error::Result;
 
 /// The most keys in a batch.
@@ -248,7 +248,11 @@ impl<'view> Scanner<'view> {
     }
 
     /// Returns the item for the newest visible record, or `None` if that is missing or a delete.
-    fn item_for_record(&mut self, key: Key, record: Option<(Ts, WriteRecord)>) -> Result<Option<Found>> {
+    fn item_for_record(
+        &mut self,
+        key: Key,
+        record: Option<(Ts, WriteRecord)>,
+    ) -> Result<Option<Found>> {
         let Some((commit_ts, write)) = record else { return Ok(None) };
         self.processed.processed_versions += 1;
         if write.kind == RecordKind::Delete {

@@ -1,7 +1,7 @@
 //! The format of a *raft connection*: a connection that carries raft messages from one store to another, without gRPC.
 //!
-//! A connection uses the store's usual port, and TLS if that is on. The port tells it from HTTP by its first byte, or by the
-//! protocol named in the TLS handshake ([`skerry_security::Protocol`]).
+//! A connection uses the store's usual port, and TLS if that is on. The port tells it from HTTP by its first byte, or
+//! by the protocol named in the TLS handshake ([`skerry_security::Protocol`]).
 //!
 //! ```text
 //! sender                                        receiver
@@ -66,7 +66,8 @@ impl Answer {
     }
 }
 
-/// Connects to `address` and sends the handshake. Returns the connection, and the answer if the other end has understood.
+/// Connects to `address` and sends the handshake. Returns the connection, and the answer if the other end has
+/// understood.
 pub(crate) async fn open(
     dialer: &Dialer,
     address: &str,

@@ -20,9 +20,9 @@
 pub mod claim;
 pub mod collector;
 pub mod deadlocks;
+pub mod framing;
 pub mod heartbeats;
 pub mod receiver;
-pub mod framing;
 pub mod reporter;
 pub mod resolved;
 pub mod resolver;

@@ -1,7 +1,7 @@
 //! Receives raft messages and snapshots from other stores.
 //!
-//! Messages arrive on a raft connection (`connections`), snapshots on gRPC streams. Each connection names its sender's store id and
-//! address, so the sender can be reached while the scheduler is down.
+//! Messages arrive on a raft connection (`connections`), snapshots on gRPC streams. Each connection names its sender's
+//! store id and address, so the sender can be reached while the scheduler is down.
 //!
 //! A connection from another cluster is rejected. A message for another store closes its connection and is counted. All
 //! other messages go to the region's worker, which validates them before raft sees them. An overloaded store drops

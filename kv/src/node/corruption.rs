@@ -1,8 +1,8 @@
-//! Finds out which replicas of a stopped store a piece of corruption concerns, and deletes them. `kv/cli/src/heal.rs` first
-//! has them removed from their regions.
+//! Finds out which replicas of a stopped store a piece of corruption concerns, and deletes them. `kv/cli/src/heal.rs`
+//! first has them removed from their regions.
 //!
-//! Two kinds of corruption have known limits: a table that can be dropped, and a replica that the others have outvoted. Any
-//! other may have cost any replica a vote or an entry, so it concerns the whole store.
+//! Two kinds of corruption have known limits: a table that can be dropped, and a replica that the others have outvoted.
+//! Any other may have cost any replica a vote or an entry, so it concerns the whole store.
 
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
@@ -30,7 +30,11 @@ impl Opened {
             .and_then(|rest| rest.split(' ').next()?.parse::<u64>().ok());
         if let Some(id) = outvoted {
             let regions = repair::concerned(&*self.engine, |region| region.id == id)?;
-            return Ok(Some(LocalCorruption { what: format!("{OUTVOTED}{id}"), regions, table: None }));
+            return Ok(Some(LocalCorruption {
+                what: format!("{OUTVOTED}{id}"),
+                regions,
+                table: None,
+            }));
         }
         let Some(table) = self.engine.corrupted_table(text)? else { return Ok(None) };
         let regions = repair::concerned(&*self.engine, |region| table.touches(region))?;

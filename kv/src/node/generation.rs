@@ -31,8 +31,10 @@ impl Generation {
         let numbers = serde_json::from_slice::<([u64; 4], u64)>(&content)
             .ok()
             .filter(|(numbers, sum)| checksum(numbers) == *sum);
-        let ([generation, incarnation, timestamp_limit_ms, id_bound], _) = numbers.unwrap_or_default();
-        let state = Mutex::new((generation, Watermark { incarnation, timestamp_limit_ms, id_bound }));
+        let ([generation, incarnation, timestamp_limit_ms, id_bound], _) =
+            numbers.unwrap_or_default();
+        let state =
+            Mutex::new((generation, Watermark { incarnation, timestamp_limit_ms, id_bound }));
         Arc::new(Generation { path, state, heard: Notify::new() })
     }
 

@@ -27,7 +27,7 @@ use crate::net::receiver::RaftReceiver;
 use crate::net::reporter::{ReportTo, Reporter, ReporterSettings};
 use crate::net::resolver::Resolver;
 use crate::net::transport::RaftTransport;
-use crate::storage::{ReplicatedStorage, DiskSpace};
+use crate::storage::{DiskSpace, ReplicatedStorage};
 
 /// A running raftstore and the components around it.
 pub(super) struct Replicas {
@@ -96,7 +96,8 @@ impl Replicas {
         let permits = config.storage.write_permits();
         let storage = ReplicatedStorage::new(store_id, handle.clone(), permits, space.clone());
         let (known, logger) = (space.clone(), logger.clone());
-        let receiver = RaftReceiver::new(cluster_id, store_id, handle, resolver, known, stopping, logger);
+        let receiver =
+            RaftReceiver::new(cluster_id, store_id, handle, resolver, known, stopping, logger);
         let replicas = Replicas {
             running,
             storage,

@@ -74,14 +74,17 @@ pub fn split(stored: &[u8]) -> Result<(&[u8], Option<u64>)> {
         reason,
     };
     let Some((user, suffix)) = stored.split_last_chunk::<SUFFIX_BYTES>() else {
-        return Err(corrupted(format!("it has {} bytes, fewer than its suffix", stored.len())).into());
+        return Err(
+            corrupted(format!("it has {} bytes, fewer than its suffix", stored.len())).into()
+        );
     };
     let [expiry @ .., flags] = *suffix;
     match (flags, u64::from_be_bytes(expiry)) {
         (0, 0) => Ok((user, None)),
         (HAS_EXPIRY, expiry) if expiry > 0 => Ok((user, Some(expiry))),
         (flags, expiry) => {
-            Err(corrupted(format!("flags {flags:#04x} are inconsistent with expiry {expiry}")).into())
+            Err(corrupted(format!("flags {flags:#04x} are inconsistent with expiry {expiry}"))
+                .into())
         }
     }
 }

@@ -3,8 +3,8 @@
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
 //! 2. [`serve`] runs the gRPC service on the port's `connections`. `dispatch` checks a call's role, has its memory
 //!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`Probe`] reports liveness and shutdown, and
-//!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections on the
-//!    same port go to [`crate::net::receiver`].
+//!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections
+//!    on the same port go to [`crate::net::receiver`].
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message
@@ -105,7 +105,9 @@ pub async fn serve(
     // A log entry is smaller than the request size limit.
     let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_BYTES_MORE;
     let receiver = service.receiver().ok().cloned();
-    let incoming = divert_raft_connections(security.accept(listener), between_stores, move || receiver.clone());
+    let incoming = divert_raft_connections(security.accept(listener), between_stores, move || {
+        receiver.clone()
+    });
     // Admission has the lower limit for clients: replication must work with any value of it.
     let mut store = TikvServer::new(service.clone())
         .max_decoding_message_size(between_stores)

@@ -48,6 +48,7 @@ use crate::error::{Error, Refusal, Result};
 pub mod account;
 pub mod answer;
 mod api_version;
+pub mod disk_space;
 pub mod fair_queue;
 pub mod latches;
 pub(crate) mod page;
@@ -55,19 +56,18 @@ pub mod permits;
 pub mod quotas;
 pub mod read_pool;
 pub mod replicated;
-pub mod disk_space;
 pub mod stages;
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use answer::Answer;
 pub use api_version::ApiVersion;
+pub use disk_space::DiskSpace;
 pub use latches::{Latch, Latches};
 pub use permits::{Permit, Permits};
 pub use quotas::Quotas;
 pub use read_pool::ReadPool;
 pub use replicated::ReplicatedStorage;
-pub use disk_space::DiskSpace;
 pub use skerry_raftstore::message::{RegionView, RequestContext};
 pub use stages::Submitted;
 

@@ -375,8 +375,9 @@ mod tests {
     fn a_holder_that_waits_for_something_else_releases_its_capacity_and_stays_watched() {
         let permits = Permits::new(1, 10);
         let submitted = Submitted::default();
-        let permit =
-            poll(pin!(permits.acquire(10))).expect("there is capacity").notify_on_submit(&submitted);
+        let permit = poll(pin!(permits.acquire(10)))
+            .expect("there is capacity")
+            .notify_on_submit(&submitted);
         let (permit, ()) = poll(pin!(permit.release_while(async {}))).expect("it has come already");
         assert!(poll(pin!(permits.acquire(1))).is_none(), "the capacity was not given up for that");
 

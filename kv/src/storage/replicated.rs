@@ -31,8 +31,8 @@ use skerry_raftstore::registry::{LocalReader, UnconfirmedView};
 use skerry_raftstore::reply::{Outcome, Replies};
 use skerry_raftstore::store::threads::StoreHandle;
 
-use super::permits::{Permit, Permits};
 use super::disk_space::DiskSpace;
+use super::permits::{Permit, Permits};
 use super::{Answer, RegionView, RequestContext, Storage, check_store};
 use crate::error::{Error, Result};
 

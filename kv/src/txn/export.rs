@@ -26,7 +26,7 @@ use crate::incremental::Incremental;
 use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{long_value, seek_data_from};
-use crate::mvcc::{Key, Lock, LockCheck, ReadRules, WriteRecord, RecordKind};
+use crate::mvcc::{Key, Lock, LockCheck, ReadRules, RecordKind, WriteRecord};
 use crate::storage::page::{Page, sum_of};
 use crate::storage::{RegionView, check_key};
 

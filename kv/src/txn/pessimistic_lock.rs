@@ -28,7 +28,7 @@ use super::error::{Error, Reason, Result, WriteConflict};
 use super::lock_waits::LockWaits;
 use super::timestamps::concurrency::Concurrency;
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, WriteRecord, RecordKind};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, WriteRecord};
 use crate::storage::{RegionView, account};
 
 /// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.

@@ -14,9 +14,9 @@ use super::{admin, merge};
 use crate::Result;
 use crate::engine::{ColumnFamily, KeyRange, WriteBatch};
 use crate::environment::Environment;
-use crate::region_size::RegionSize;
 use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
 use crate::planted::planted;
+use crate::region_size::RegionSize;
 use crate::reply::Refusal;
 
 /// What an entry did: changed the region, wrote data or nothing (`None`), or was refused on every replica.

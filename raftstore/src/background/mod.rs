@@ -26,10 +26,10 @@ use crate::effects::Effects;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
 use crate::environment::Environment;
-use crate::region_size::Estimate;
 use crate::keys::{self, DataSpace};
 use crate::message::{BackgroundTask, LogTask, WorkerMessage};
 use crate::planted::planted;
+use crate::region_size::Estimate;
 use crate::snapshot::{self, Activity, Side, SnapshotId};
 use crate::state::{normal, put_region_state, region_state};
 

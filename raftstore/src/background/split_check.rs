@@ -21,8 +21,8 @@ use crate::Result;
 use crate::config::RaftConfig;
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
 use crate::environment::Counters;
-use crate::region_size::{Estimate, RegionSize};
 use crate::keys::{self, DataSpace};
+use crate::region_size::{Estimate, RegionSize};
 
 mod outline;
 mod samples;
@@ -104,7 +104,9 @@ impl SplitCheck<'_> {
             return Ok((Vec::new(), size));
         }
         let by_number = total.bytes <= config.region_size_max.bytes() && !halve;
-        let weigh = |region_size: RegionSize| if by_number { region_size.records } else { region_size.bytes };
+        let weigh = |region_size: RegionSize| {
+            if by_number { region_size.records } else { region_size.bytes }
+        };
         let cut = outlines.into_iter().max_by_key(|(_, outline)| weigh(outline.total()));
         let Some((map, outline)) = cut else {
             return Ok((Vec::new(), size));
@@ -219,7 +221,11 @@ fn bound(occupied: u64, known: Estimate) -> RegionSize {
         return RegionSize { bytes, keys, records: keys };
     }
     let RegionSize { bytes: known_bytes, keys: known_keys, records } = known.region_size;
-    RegionSize { bytes: bytes.min(known_bytes), keys: keys.min(known_keys), records: keys.min(records) }
+    RegionSize {
+        bytes: bytes.min(known_bytes),
+        keys: keys.min(known_keys),
+        records: keys.min(records),
+    }
 }
 
 /// The size of the pair at the cursor.

@@ -171,7 +171,8 @@ impl RaftConfig {
 
     /// Whether a region of this size should be split.
     pub fn is_large(&self, region_size: RegionSize) -> bool {
-        region_size.bytes > self.region_size_max.bytes() || region_size.records > self.region_keys_max
+        region_size.bytes > self.region_size_max.bytes()
+            || region_size.records > self.region_keys_max
     }
 
     /// Fills in unset worker counts from the number of cores. Below four cores, a second worker of a kind only makes

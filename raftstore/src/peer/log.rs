@@ -49,8 +49,8 @@
 //! 5. Every entry of the log up to `durable` is on the disk, and every later one is in the cache. Only durable
 //!    entries are applied.
 //!
-//! Raft decides what to append and commit, and reads the log through [`super::peer_storage`]. At startup, [`recover`] opens
-//! the log, or refuses one that has lost entries.
+//! Raft decides what to append and commit, and reads the log through [`super::peer_storage`]. At startup, [`recover`]
+//! opens the log, or refuses one that has lost entries.
 //!
 //! [`append`]: ReplicaLog::append
 //! [`vote`]: ReplicaLog::vote

@@ -9,8 +9,8 @@ use skerry_proto::metapb;
 
 use super::Peer;
 use crate::effects::Effects;
-use crate::region_size::{Estimate, RegionSize};
 use crate::message::BackgroundTask;
+use crate::region_size::{Estimate, RegionSize};
 
 /// The age at which a measurement is repeated.
 const AGE_MAX: Duration = Duration::from_secs(3_600);

@@ -34,10 +34,10 @@ use slog::info;
 
 use super::{Peer, epoch_not_match};
 use crate::effects::Effects;
-use crate::region_size::Estimate;
 use crate::message::{AdminDone, Waiters, WorkerMessage};
 use crate::planted::planted;
 use crate::region::check_merge;
+use crate::region_size::Estimate;
 use crate::reply::{Refusal, Reply};
 use crate::state::region_state;
 
@@ -161,7 +161,8 @@ impl Peer {
         }
         // The target is not here: either not yet, or not any more.
         let state = region_state(&*self.environment.engine, target.region_id());
-        let state = state.unwrap_or_else(|error| crate::corruption::fail(&error)).unwrap_or_default();
+        let state =
+            state.unwrap_or_else(|error| crate::corruption::fail(&error)).unwrap_or_default();
         let peer_here =
             |region: &Region| region.peer_on_store(self.environment.store_id).map(|it| it.id);
         let has_left = state.region.as_ref().and_then(peer_here) >= peer_here(target);

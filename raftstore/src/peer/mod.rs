@@ -39,26 +39,26 @@ use self::cache::EntryCache;
 use self::destroy::Lifecycle;
 use self::lease::LeaderLease;
 use self::log::ReplicaLog;
+use self::peer_storage::PeerStorage;
 use self::propose::Writes;
 use self::read::ReadIndexQueue;
-use self::peer_storage::PeerStorage;
 use crate::Result;
 use crate::effects::Effects;
 use crate::environment::{Counters, Environment};
-use crate::region_size::{Estimate, RegionSize, FlowTally};
 use crate::message::{
     Applied, ApplyMessage, BackgroundTask, Change, Command, CommandKind, NewPeer, Origin,
     PeerSerial, Proposal, Registration, RequestContext,
 };
 use crate::planted::planted;
+use crate::region_size::{Estimate, FlowTally, RegionSize};
 use crate::registry::ReadDelegate;
 use crate::reply::Refusal;
 use crate::state::conf_state;
 use crate::time::splitmix64;
 
 mod cache;
-mod destroy;
 mod catch_up;
+mod destroy;
 mod hand_over;
 mod lease;
 mod log;
@@ -67,6 +67,7 @@ mod log_size;
 mod measure;
 mod membership;
 mod merge;
+mod peer_storage;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod propose;
@@ -78,7 +79,6 @@ mod sleep;
 mod snapshot;
 mod split;
 mod step;
-mod peer_storage;
 mod turns;
 mod urgent;
 

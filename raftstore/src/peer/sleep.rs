@@ -7,16 +7,16 @@
 //!    and the leader tries again later.
 //! 4. A command, a message, or a result from another actor wakes a replica. A woken leader's first message
 //!    wakes its followers; a follower that was woken alone asks its leader to wake.
-//! 5. Stores exchange liveness heartbeats on behalf of all their regions ([`crate::store`]). When a store goes silent or
-//!    restarts, a follower wakes if its leader is on that store, and a leader if one of its followers is.
+//! 5. Stores exchange liveness heartbeats on behalf of all their regions ([`crate::store`]). When a store goes silent
+//!    or restarts, a follower wakes if its leader is on that store, and a leader if one of its followers is.
 //!
 //! A sleeping replica's tick counters are paused. Only leases expire by the clock.
 //!
 //! **Invariants.**
 //!
 //! 1. A leader sleeps only after all members have the same log, committed and applied.
-//! 2. A woken follower's election timer counts from the last liveness heartbeat of its leader's *store*. The leader's own last
-//!    message is no later than that, so its lease expires before the follower can vote.
+//! 2. A woken follower's election timer counts from the last liveness heartbeat of its leader's *store*. The leader's
+//!    own last message is no later than that, so its lease expires before the follower can vote.
 //! 3. No replica sleeps through the silence of a store that it depends on, and none sleeps forever.
 //!
 //! What it does not do: a region stays awake if it has a learner, a membership change in progress, or a replica on a
@@ -33,8 +33,8 @@ use skerry_proto::types::{PeerId, StoreId};
 
 use super::Peer;
 use crate::effects::Effects;
-use crate::region_size::RegionSize;
 use crate::planted::planted;
+use crate::region_size::RegionSize;
 
 /// If nothing has changed, a sleeping leader reports to the scheduler only once in this many report intervals.
 const IDLE_REPORT_EVERY: u32 = 5;

@@ -29,10 +29,10 @@ use super::Peer;
 use crate::effects::Effects;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch};
-use crate::region_size::Estimate;
 use crate::keys;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted;
+use crate::region_size::Estimate;
 use crate::snapshot::{Side, SnapshotId};
 use crate::state::{gone, local_state, normal, put_region_state};
 

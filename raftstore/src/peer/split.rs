@@ -16,8 +16,8 @@ use slog::info;
 
 use super::{Peer, epoch_not_match};
 use crate::effects::{Effects, SplitAsk};
-use crate::region_size::{Estimate, RegionSize};
 use crate::message::{AdminDone, BackgroundTask, NewPeer, Origin, Waiters, WorkerMessage};
+use crate::region_size::{Estimate, RegionSize};
 use crate::reply::{Refusal, Reply};
 
 impl Peer {
@@ -88,7 +88,8 @@ impl Peer {
         for child in dead {
             effects.background.push(BackgroundTask::CleanRange { range: child.bounds().into() });
         }
-        (self.size, self.unchecked) = (Estimate { region_size, is_bound: false }, RegionSize::default());
+        (self.size, self.unchecked) =
+            (Estimate { region_size, is_bound: false }, RegionSize::default());
         if self.is_active() {
             self.check_split_if_large(effects);
             self.update_delegate();

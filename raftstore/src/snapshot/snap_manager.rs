@@ -1,8 +1,8 @@
 //! Tracks snapshot activities, limits their concurrency, and removes unneeded files.
 //!
-//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`SnapManager::begin`]) and holds
-//!    the [`Registration`] until done. If the limit is reached or the region is already in that activity, the caller
-//!    gets [`Busy`] and retries later.
+//! 1. Before building, sending, receiving or installing a snapshot, the caller registers ([`SnapManager::begin`]) and
+//!    holds the [`Registration`] until done. If the limit is reached or the region is already in that activity, the
+//!    caller gets [`Busy`] and retries later.
 //! 2. [`SnapManager::collect`] removes the files of every snapshot that is neither registered nor needed by the caller:
 //!    unfinished, unsent, already installed, or left by an earlier process.
 //!

@@ -7,8 +7,8 @@
 //! So a result is *deferred*. The raft worker delivers it at once only if the replica [awaits
 //! results](crate::peer::Peer::awaits_results), or if it changes the region.
 //!
-//! **Invariant.** A replica gets its deferred results in order, before any other message, and at the next tick at the latest. To
-//! the replica, a deferred result is therefore only the result of a slower disk.
+//! **Invariant.** A replica gets its deferred results in order, before any other message, and at the next tick at the
+//! latest. To the replica, a deferred result is therefore only the result of a slower disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -21,13 +21,13 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
 use slog::Logger;
 
-use self::store_worker::StoreWorker;
 use self::handle::StoreHandle;
 use self::inbox::Wakeable;
 pub use self::offered::Offer;
 use self::outbox::Outbox;
-use self::router::Router;
 use self::raft_worker::RaftWorker;
+use self::router::Router;
+use self::store_worker::StoreWorker;
 use crate::apply::ApplyWorker;
 use crate::background::{Background, SnapshotBuilder};
 use crate::config::RaftConfig;
@@ -46,25 +46,25 @@ use crate::time::Clock;
 use crate::worker_ticks::WorkerTicks;
 use crate::{Result, snapshot};
 
-mod store_worker;
 pub mod bootstrap;
+mod deferred_results;
 mod handle;
 mod inbox;
 mod log_writer;
 mod neighbours;
-mod deferred_results;
 mod offered;
 mod outbox;
 #[cfg(feature = "planted-bugs")]
 mod planted;
-mod router;
+mod raft_worker;
 pub mod recover;
 pub mod repair;
+mod router;
+mod store_worker;
 #[cfg(test)]
 mod tests;
 pub mod threads;
 mod watchdog;
-mod raft_worker;
 
 /// The arguments of [`Store::open`].
 pub struct StoreParts {

@@ -2,15 +2,15 @@
 //! instead of raft heartbeats ([`crate::peer`], module `sleep`).
 //!
 //! 1. Every few ticks, a raft worker sends a liveness heartbeat to each store it shares a region with.
-//! 2. A store that sends no liveness heartbeat for an election timeout is *silent*, even if other messages arrive from it. A liveness heartbeat
-//!    with a higher incarnation means that the store has restarted.
-//! 3. A liveness heartbeat also carries the sender's election timeout, which should be the same on all stores, and its disk latency
-//!    ([`crate::disk`]).
+//! 2. A store that sends no liveness heartbeat for an election timeout is *silent*, even if other messages arrive from
+//!    it. A liveness heartbeat with a higher incarnation means that the store has restarted.
+//! 3. A liveness heartbeat also carries the sender's election timeout, which should be the same on all stores, and its
+//!    disk latency ([`crate::disk`]).
 //! 4. A waking replica is given the time since *any* message came from a store. A leader on that store has been quiet
 //!    for at least that long.
 //!
-//! **Invariant.** A store sends liveness heartbeats only while all its raft workers are ticking. Otherwise a hung worker would keep
-//! sleeping followers from electing new leaders.
+//! **Invariant.** A store sends liveness heartbeats only while all its raft workers are ticking. Otherwise a hung
+//! worker would keep sleeping followers from electing new leaders.
 //!
 //! Each worker measures time in its own ticks, as its replicas do.
 
@@ -69,8 +69,8 @@ impl Neighbours {
         }
     }
 
-    /// Called when a replica falls asleep. It has just heard from the stores it depends on, so their liveness heartbeat timeouts
-    /// restart now.
+    /// Called when a replica falls asleep. It has just heard from the stores it depends on, so their liveness heartbeat
+    /// timeouts restart now.
     pub(super) fn rely_on(
         &mut self,
         region: &metapb::Region,

@@ -3,7 +3,8 @@
 //! A round has two phases:
 //!
 //! 1. Deliver a batch of messages. Each goes to its replica, which steps raft, proposes, replies or refuses, and is
-//!    marked dirty. Results of other actors may instead wait for the replica's next visit ([`super::deferred_results`]).
+//!    marked dirty. Results of other actors may instead wait for the replica's next visit
+//!    ([`super::deferred_results`]).
 //! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::credits`]). Replicas
 //!    that got no credit stay dirty, and the next round starts with the first of them.
 //!
@@ -25,8 +26,8 @@ use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::{RegionId, StoreId};
 use slog::{info, warn};
 
-use super::neighbours::{Neighbours, liveness_of};
 use super::deferred_results::{DeferredResult, DeferredResults};
+use super::neighbours::{Neighbours, liveness_of};
 use crate::Result;
 use crate::credits::Credits;
 use crate::disk::{ProgressWatch, is_slow};
@@ -114,7 +115,8 @@ impl RaftWorker {
                 let was_denied = awaits_catch_up_credit || !had_credit;
                 first_denied = first_denied.or(was_denied.then_some(region_id));
             }
-            // It just fell asleep and exchanges no more raft heartbeats, so store liveness heartbeats must now detect failures.
+            // It just fell asleep and exchanges no more raft heartbeats, so store liveness heartbeats must now detect
+            // failures.
             if peer.is_asleep() && self.awake.remove(&region_id) {
                 self.neighbours.track(peer.region());
                 self.neighbours.rely_on(peer.region(), |store| peer.depends_on(store));
@@ -144,11 +146,13 @@ impl RaftWorker {
             WorkerMessage::Raft(message) => self.receive(*message, effects)?,
             WorkerMessage::Command(command) => self.command(*command, effects),
             WorkerMessage::Persisted(all) => {
-                all.into_iter()
-                    .for_each(|it| self.defer(it.region_id, DeferredResult::Persisted(it), effects));
+                all.into_iter().for_each(|it| {
+                    self.defer(it.region_id, DeferredResult::Persisted(it), effects)
+                });
             }
             WorkerMessage::Applied(all) => {
-                all.into_iter().for_each(|it| self.defer(it.region_id, DeferredResult::Applied(it), effects));
+                all.into_iter()
+                    .for_each(|it| self.defer(it.region_id, DeferredResult::Applied(it), effects));
             }
             WorkerMessage::Create(new) => self.create(*new, effects)?,
             WorkerMessage::Replace(order) => {
@@ -221,7 +225,8 @@ impl RaftWorker {
         }
     }
 
-    /// Visits a region's replica and returns it: marks it dirty, wakes it if it is asleep, and delivers its deferred results.
+    /// Visits a region's replica and returns it: marks it dirty, wakes it if it is asleep, and delivers its deferred
+    /// results.
     fn peer(&mut self, region_id: RegionId, effects: &mut Effects) -> Option<&mut Peer> {
         let deferred_results = self.deferred_results.take(region_id);
         let peer = self.peers.get_mut(&region_id)?;
@@ -258,7 +263,10 @@ impl RaftWorker {
     }
 
     fn tick(&mut self, effects: &mut Effects) {
-        self.deferred_results.regions().into_iter().for_each(|region_id| self.rouse(region_id, effects));
+        self.deferred_results
+            .regions()
+            .into_iter()
+            .for_each(|region_id| self.rouse(region_id, effects));
         // Sleeping replicas run no election timer, so they must be woken when a store goes silent.
         for store in self.neighbours.tick() {
             self.wake_dependents(store, effects);

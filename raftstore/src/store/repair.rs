@@ -155,7 +155,10 @@ fn bury(environment: &Environment, region_id: RegionId) -> Result<()> {
 
 /// Returns the regions of a stopped store that must be given up if those that `is_corrupted` accepts are. The target of
 /// a frozen region is among them, because it may yet need that region's data.
-pub fn concerned(engine: &dyn Engine, is_corrupted: impl Fn(&Region) -> bool) -> Result<Vec<Region>> {
+pub fn concerned(
+    engine: &dyn Engine,
+    is_corrupted: impl Fn(&Region) -> bool,
+) -> Result<Vec<Region>> {
     let mut states = region_states(engine)?;
     states.retain(|state| state.state() != PeerState::Tombstone);
     let corrupted = states.iter().filter(|state| state.region.as_ref().is_some_and(&is_corrupted));

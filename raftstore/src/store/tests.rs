@@ -27,8 +27,9 @@ use crate::time::ManualClock;
 
 mod abandoned;
 mod born;
-mod crashes;
 mod caught_up;
+mod crashes;
+mod deferred_results;
 mod flow;
 mod guarded_reads;
 mod hang;
@@ -38,7 +39,6 @@ mod memory;
 mod messages;
 mod neighbours;
 mod nested_groups;
-mod deferred_results;
 mod offers;
 mod overload;
 mod pace;
@@ -375,7 +375,12 @@ impl Cluster {
     /// Uses up the limit for `activity` with another region's snapshot.
     fn occupy(&self, store: u64, activity: Activity) -> Registration {
         let id = SnapshotId { region_id: 99, term: 6, index: 6 };
-        self.machines[&store].store.handle().snapshots().begin(id, activity).expect("there is space")
+        self.machines[&store]
+            .store
+            .handle()
+            .snapshots()
+            .begin(id, activity)
+            .expect("there is space")
     }
 
     fn replicas(&self, store: u64) -> Vec<String> {

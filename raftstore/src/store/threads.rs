@@ -4,8 +4,8 @@
 //! and the scheduler. Nothing else in this crate starts a thread.
 //!
 //! Waking a thread costs more than a small round. So a raft worker's thread that has nothing else to do runs an
-//! *inline turn*: it takes the turn of the idle log writer or apply worker to which it has just given work. An inline turn may
-//! hang on the disk, so the worker has a second thread that takes its messages meanwhile.
+//! *inline turn*: it takes the turn of the idle log writer or apply worker to which it has just given work. An inline
+//! turn may hang on the disk, so the worker has a second thread that takes its messages meanwhile.
 //!
 //! Stopping closes the queues, joins the threads and replies to all pending requests. Those not yet proposed are
 //! refused; the outcome of the rest is unknown.
@@ -25,13 +25,13 @@ use std::time::Duration;
 use crossbeam_channel::{RecvTimeoutError, Sender};
 
 use super::Store;
-use super::store_worker::StoreWorker;
 pub use super::handle::{StoreHandle, WeakStoreHandle};
 use super::inbox::{Hold, Inbox};
 use super::log_writer;
-use super::router::Router;
-use super::watchdog::Watchdog;
 use super::raft_worker::RaftWorker;
+use super::router::Router;
+use super::store_worker::StoreWorker;
+use super::watchdog::Watchdog;
 use crate::apply::{self, ApplyWorker};
 use crate::background::{Background, SnapshotBuilder};
 use crate::corruption;

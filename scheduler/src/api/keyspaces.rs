@@ -134,7 +134,8 @@ struct Configuration {
 
 async fn configure(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> Answer<Shape> {
     let Configuration { config } = parsed(&body)?;
-    let decided = api.leader_state.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
+    let decided =
+        api.leader_state.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
     Ok(Shape::new(decided.await?))
 }
 

@@ -36,8 +36,10 @@ pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
 }
 
 async fn members(State(api): State<Api>) -> Json<Value> {
-    let (listed, leader) =
-        (api.leader_state.members(&api.address), MemberShape::new(&api.leader_state.leader(&api.address)));
+    let (listed, leader) = (
+        api.leader_state.members(&api.address),
+        MemberShape::new(&api.leader_state.leader(&api.address)),
+    );
     Json(json!({
         "header": { "cluster_id": api.leader_state.id.get() },
         "members": listed.iter().map(|listed| MemberShape::new(&listed.member)).collect::<Vec<_>>(),
@@ -81,7 +83,11 @@ async fn set_priority(
 }
 
 async fn remove_by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
-    api.leader_state.edit_member_list(|member_list, report| member_list.remove(member_list.named(&name)?, report)).await?;
+    api.leader_state
+        .edit_member_list(|member_list, report| {
+            member_list.remove(member_list.named(&name)?, report)
+        })
+        .await?;
     Ok(Json(format!("{name} is removed")))
 }
 

@@ -29,7 +29,8 @@ async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> Answer<
 async fn release(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<Release> {
     let (id, request) = (store_id(&id)?, parsed::<Request>(&body)?);
     let what = request.what.clone();
-    let release = api.leader_state.decide(move |cluster, now| cluster.release(id, &request, now)).await?;
+    let release =
+        api.leader_state.decide(move |cluster, now| cluster.release(id, &request, now)).await?;
     api.leader_state.wake_streams();
     if release == Release::Done {
         warn!(api.leader_state.logger, "a store has given up corrupted replicas"; "store" => id.get(), "corrupted" => what);
@@ -38,7 +39,13 @@ async fn release(State(api): State<Api>, Path(id): Path<String>, body: Bytes) ->
 }
 
 async fn corruptions(State(api): State<Api>) -> Json<Vec<String>> {
-    Json(api.leader_state.cluster().corruptions(api.leader_state.now()).map(ToString::to_string).collect())
+    Json(
+        api.leader_state
+            .cluster()
+            .corruptions(api.leader_state.now())
+            .map(ToString::to_string)
+            .collect(),
+    )
 }
 
 async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {

@@ -138,7 +138,8 @@ async fn remove(State(api): State<Api>, Path(id): Path<String>, uri: Uri) -> Ans
 }
 
 async fn empty(api: &Api, id: StoreId, is_destroyed: bool) -> Answer<String> {
-    let decided = api.leader_state.decide(|cluster, now| cluster.remove_store(id, is_destroyed, now));
+    let decided =
+        api.leader_state.decide(|cluster, now| cluster.remove_store(id, is_destroyed, now));
     let warning = decided.await?;
     api.leader_state.wake_streams();
     let begun = "The store is set as Offline.".to_string();

@@ -39,7 +39,8 @@ impl Api {
     /// Visits all regions, and so belongs on a blocking thread.
     pub(super) fn facts(&self) -> Result<Facts> {
         let (leader_state, regions) = (&self.leader_state, self.surveyed_regions()?);
-        let (members, knows_time) = (leader_state.members(&self.address), leader_state.knows_time());
+        let (members, knows_time) =
+            (leader_state.members(&self.address), leader_state.knows_time());
         let mut facts = Facts::of(&leader_state.cluster(), regions, leader_state.now());
         (facts.knows_time, facts.is_time_disputed) = (knows_time, leader_state.is_time_disputed());
         let (clock, mut nodes) = (leader_state.majority_clock.as_ref(), Vec::new());

@@ -6,7 +6,8 @@
 //! 3. *Move the leader's replica* from the store with the most leader load to one with less.
 //! 4. *Split* a region if another store could take half its load, but not all.
 //!
-//! The last three cost a copy or cannot be undone, so they are only for regions that stay hot ([`ClusterView::stays_hot`]).
+//! The last three cost a copy or cannot be undone, so they are only for regions that stay hot
+//! ([`ClusterView::stays_hot`]).
 //!
 //! **Invariants.** Each move narrows the gap in write load between two stores, or narrows the gap in leader load
 //! without widening that in write load, so balancing terminates. A split halves the size, and is not requested below
@@ -25,10 +26,10 @@ use super::leader::hand_over;
 use super::region::move_one;
 use super::{Report, is_at_rest, stores_up};
 use crate::checkers::replica::is_steady;
+use crate::cluster_view::ClusterView;
 use crate::filter::{leader_target, replica_place};
 use crate::moment::Moment;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
-use crate::cluster_view::ClusterView;
 use crate::region_tree::{HOT_RATE, RegionRecord};
 use crate::rules::Fit;
 
@@ -194,8 +195,7 @@ fn could_take_over(
 ) -> bool {
     let Some(store) = view.stores.get(to) else { return false };
     let has_claim = |fit: Fit<'_>| fit.moved(from, store).claim(to) >= fit.claim(from);
-    replica_place(view, record, store, Some(from)).is_ok()
-        && view.fit(record).is_none_or(has_claim)
+    replica_place(view, record, store, Some(from)).is_ok() && view.fit(record).is_none_or(has_claim)
 }
 
 fn split(

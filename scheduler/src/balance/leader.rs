@@ -18,9 +18,9 @@ use super::{
     BUSY_RATE, Hysteresis, Report, SeededRng, TRIES, by_score, is_at_rest, mean, stores_up,
 };
 use crate::checkers::replica::is_steady;
+use crate::cluster_view::ClusterView;
 use crate::filter::leader_target;
 use crate::operator::{Kind, Plan, Priority, Step, Task};
-use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 
 /// Balancing starts only at a difference of more than this many leaders.
@@ -124,8 +124,7 @@ fn keeps_load_even(
     to: StoreId,
 ) -> bool {
     let rate = i64::try_from(record.rate()).unwrap_or(i64::MAX);
-    record.rate() < BUSY_RATE
-        || view.rate_score(to).saturating_add(rate) <= view.rate_score(from)
+    record.rate() < BUSY_RATE || view.rate_score(to).saturating_add(rate) <= view.rate_score(from)
 }
 
 /// Plans a transfer to `heir` if it may lead; otherwise notes the reason in `report`.

@@ -24,9 +24,9 @@ use serde::{Deserialize, Serialize};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::time::splitmix64;
 
+use crate::cluster_view::ClusterView;
 use crate::moment::Moment;
 use crate::operator::{Kind, Plan};
-use crate::cluster_view::ClusterView;
 use crate::region_tree::{HOT_RATE, RegionRecord};
 use crate::{Error, Result};
 

@@ -15,9 +15,9 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::hot::keeps_writes_even;
 use super::{Hysteresis, Report, SeededRng, TRIES, by_score, is_free, mean, stores_up};
 use crate::checkers::replica::{heirs, is_whole};
+use crate::cluster_view::ClusterView;
 use crate::filter::{crowds, replica_source, replica_target, snapshot_sender};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
-use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 
 /// Balancing starts only at a difference of more than this many average regions.
@@ -120,8 +120,7 @@ pub(super) fn move_one(
         return None;
     }
     let leader = record.leader?.store();
-    let checks =
-        [replica_source(view, record, source), snapshot_sender(view, record, leader)];
+    let checks = [replica_source(view, record, source), snapshot_sender(view, record, leader)];
     for (store, check) in [source, leader].into_iter().zip(checks) {
         if let Err(reason) = check {
             report.note(|| format!("{id} cannot move: {store} {reason}"));

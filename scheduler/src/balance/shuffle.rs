@@ -6,9 +6,9 @@ use skerry_proto::types::StoreId;
 use super::leader::hand_over;
 use super::{Report, SeededRng, TRIES, is_free, stores_up};
 use crate::checkers::replica::{heirs, is_whole};
+use crate::cluster_view::ClusterView;
 use crate::filter::{leader_target, replica_target, snapshot_sender};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
-use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 
 /// More than a few at once only get into each other's way.

@@ -16,9 +16,9 @@ use std::time::Duration;
 use skerry_proto::types::StoreId;
 
 use super::{Report, SeededRng, stores, stores_up};
+use crate::cluster_view::ClusterView;
 use crate::moment::Moment;
 use crate::operator::Plan;
-use crate::cluster_view::ClusterView;
 use crate::stores::{Liveness, SLOW};
 
 /// The highest score that counts as healthy.
@@ -53,8 +53,7 @@ impl SlowStore {
             true => self.well_since.or(Some(view.now)),
             false => None,
         };
-        let has_recovered =
-            self.well_since.is_some_and(|since| view.now.since(since) >= RECOVERY);
+        let has_recovered = self.well_since.is_some_and(|since| view.now.since(since) >= RECOVERY);
         if has_recovered || !is_there {
             *self = SlowStore::default();
         }

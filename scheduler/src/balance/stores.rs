@@ -8,8 +8,8 @@ use skerry_proto::types::StoreId;
 
 use super::leader::offer;
 use super::{Report, SeededRng, TRIES, is_free};
-use crate::operator::Plan;
 use crate::cluster_view::ClusterView;
+use crate::operator::Plan;
 use crate::region_tree::{Bag, RegionRecord};
 
 pub(super) fn evict(

@@ -4,8 +4,8 @@
 use skerry_raftstore::region::is_joint;
 
 use super::Verdict;
-use crate::operator::{Kind, Plan, Priority, Step, Task};
 use crate::cluster_view::ClusterView;
+use crate::operator::{Kind, Plan, Priority, Step, Task};
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 

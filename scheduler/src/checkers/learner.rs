@@ -12,8 +12,8 @@
 use skerry_proto::metapb::Peer;
 
 use super::Verdict;
-use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::cluster_view::ClusterView;
+use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 
@@ -40,8 +40,7 @@ pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
         let goal = Goal::unchanged(record).without(hopeless.store());
         return plan("remove-lost-learner", Task::Reach(goal));
     }
-    let is_starved =
-        |peer: &&Peer| view.is_starved(record, peer) && !view.is_kept(record, peer);
+    let is_starved = |peer: &&Peer| view.is_starved(record, peer) && !view.is_kept(record, peer);
     if let Some(starved) = learners().find(is_starved) {
         let goal = Goal::unchanged(record).without(starved.store());
         return plan(GIVE_UP, Task::Reach(goal));

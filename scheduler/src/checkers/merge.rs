@@ -20,10 +20,10 @@ use skerry_raftstore::region::{is_joint, precedes};
 use super::Verdict;
 use super::replica::heirs;
 use crate::balance::limit;
+use crate::cluster_view::ClusterView;
 use crate::filter::{replica_place_among, snapshot_sender, takes_replica_now};
 use crate::keyspace::VERSION_LABEL;
 use crate::operator::{Goal, Kind, Operator, Plan, Priority, Step, Task};
-use crate::cluster_view::ClusterView;
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 
@@ -85,9 +85,7 @@ fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obsta
     let (id, interval) =
         (record.id(), Duration::from_millis(view.settings.split_merge_interval_ms));
     let reason = match record.size_bound {
-        _ if view.now.since(record.split_at) < interval => {
-            "is younger than split-merge-interval"
-        }
+        _ if view.now.since(record.split_at) < interval => "is younger than split-merge-interval",
         _ if view.operators.is_busy(id) => "is part of another operator",
         _ if view.operators.has_just_failed_to_merge(id) => "has just failed to merge",
         _ if !record.hot_for().is_zero() => "is hot",
@@ -152,7 +150,11 @@ pub fn task(
     Ok(Task::Merge(goal, target.region.clone()))
 }
 
-fn check_boundary(view: &ClusterView<'_>, source: &Region, target: &Region) -> Result<(), Obstacle> {
+fn check_boundary(
+    view: &ClusterView<'_>,
+    source: &Region,
+    target: &Region,
+) -> Result<(), Obstacle> {
     let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
     let rules = |region: &Region| view.rules.at(&region.start_key).collect::<Vec<_>>();
     let reason = match () {
@@ -206,8 +208,7 @@ pub fn cancel_reason(
     source: &RegionRecord,
 ) -> Option<String> {
     let target = operator.merge_target()?;
-    let is_unchanged =
-        view.regions.get(target.region_id()).is_some_and(|it| it.region == *target);
+    let is_unchanged = view.regions.get(target.region_id()).is_some_and(|it| it.region == *target);
     match (operator.versions_passed(source), operator.step()) {
         (0, _) if is_unchanged => None,
         (0, _) => Some(format!("{} has changed", target.region_id())),

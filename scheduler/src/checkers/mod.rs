@@ -14,9 +14,9 @@
 
 use std::fmt;
 
+use crate::cluster_view::ClusterView;
 use crate::filter::{Reason, Refusal};
 use crate::operator::{Kind, Plan};
-use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 use crate::waiting::Slot;
 

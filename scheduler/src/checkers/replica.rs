@@ -7,8 +7,8 @@
 //!    only if it alone must leave.
 //! 2. *Too few*: add a replica on the best store, as a learner until it has the data, and one at a time. Otherwise
 //!    every write to a single-replica region would wait for an empty replica.
-//! 3. *Dead*: replace a voter that neither the scheduler nor its leader hears from ([`ClusterView::is_dead`]), keeping the
-//!    number of voters constant. If its store returns before the new replica has its data, the old one stays.
+//! 3. *Dead*: replace a voter that neither the scheduler nor its leader hears from ([`ClusterView::is_dead`]), keeping
+//!    the number of voters constant. If its store returns before the new replica has its data, the old one stays.
 //! 4. *Leaving*: the same for a store that is being emptied; a leader there transfers leadership first.
 //! 5. *Not needed*: remove the remaining learners, except manually added ones.
 //! 6. *Misplaced*: move a voter if another store is farther from the other replicas, by the location labels. Only the
@@ -22,10 +22,10 @@ use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;
 
 use super::{Blocked, Verdict};
+use crate::cluster_view::ClusterView;
 use crate::filter::{Refusal, leader_target, replica_target, snapshot_sender};
 use crate::location::{Crowding, broken_isolation};
 use crate::operator::{Goal, Kind, Plan, Priority, Task};
-use crate::cluster_view::ClusterView;
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 use crate::stores::StoreRecord;
@@ -42,9 +42,8 @@ pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
         return remove_voter(view, record);
     }
     let leaving = || record.voters().find(|peer| view.must_leave(record, peer));
-    let is_catching_up = |peer: &Peer| {
-        peer.is_learner() && !record.is_well(peer) && !view.is_starved(record, peer)
-    };
+    let is_catching_up =
+        |peer: &Peer| peer.is_learner() && !record.is_well(peer) && !view.is_starved(record, peer);
     let is_needed = voters < wanted || leaving().is_some();
     if is_needed && record.region.peers.iter().any(is_catching_up) {
         // A learner is catching up, and will become the missing voter.

@@ -18,10 +18,10 @@ use skerry_proto::types::StoreId;
 
 use super::replica::{REPLACE_DOWN, heirs, is_whole};
 use super::{Blocked, Verdict, first_to_do};
+use crate::cluster_view::ClusterView;
 use crate::filter::{Reason, Refusal, leader_target, replica_target, snapshot_sender};
 use crate::location::Crowding;
 use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
-use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 use crate::rules::{Fit, Replica, Rule};
 use crate::stores::StoreRecord;
@@ -118,8 +118,8 @@ impl<'a> Case<'a> {
         }
         let after = fit.with(new);
         // Filling a voter slot is worth vacating a learner slot.
-        let gains =
-            after.assigned() > fit.assigned() || after.assigned_voters() > self.fit.assigned_voters();
+        let gains = after.assigned() > fit.assigned()
+            || after.assigned_voters() > self.fit.assigned_voters();
         match after.new_breach(fit, new.store) {
             _ if !gains => Err(Reason::HasReplica),
             Some(place) => Err(Reason::Isolation(place)),

@@ -4,8 +4,8 @@
 use skerry_proto::pdpb::CheckPolicy;
 
 use super::Verdict;
-use crate::operator::{Kind, Plan, Priority, Step, Task};
 use crate::cluster_view::ClusterView;
+use crate::operator::{Kind, Plan, Priority, Step, Task};
 use crate::region_tree::RegionRecord;
 
 pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {

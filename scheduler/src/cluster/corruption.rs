@@ -143,7 +143,8 @@ impl Cluster {
             }
             return Ok(Decision { answer, changes: vec![] });
         }
-        self.corruptions.insert(store, Corruption { request: request.clone(), at: now, refusal: None });
+        self.corruptions
+            .insert(store, Corruption { request: request.clone(), at: now, refusal: None });
         let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
         if members.is_empty() {
             let gone = buried(&offline(&known.store, true));
@@ -154,7 +155,8 @@ impl Cluster {
         changes.extend(
             changes_of(&known, offline(&known.store, false)).into_iter().filter(|_| is_whole),
         );
-        let is_free = |it: &&Arc<RegionRecord>| self.operators.has_capacity(it.id(), Priority::Admin);
+        let is_free =
+            |it: &&Arc<RegionRecord>| self.operators.has_capacity(it.id(), Priority::Admin);
         let free: Vec<_> = members.iter().filter(is_free).take(STARTS_MAX).collect();
         for record in free.into_iter().filter(|record| !is_joint(&record.region)) {
             changes.extend(self.start(removal(record, store), record, now)?);
@@ -211,10 +213,11 @@ impl Cluster {
                 .get(id)
                 .is_some_and(|it| !it.is_tombstone() && it.is_silent(now, self.patience()))
         };
-        let shown = self.corruptions.iter().filter(move |(id, corruption)| match corruption.refusal {
-            None => now.since(corruption.at) < SHOWN_FOR,
-            Some(_) => is_out(**id),
-        });
+        let shown =
+            self.corruptions.iter().filter(move |(id, corruption)| match corruption.refusal {
+                None => now.since(corruption.at) < SHOWN_FOR,
+                Some(_) => is_out(**id),
+            });
         shown.map(|(_, corruption)| corruption)
     }
 }

@@ -57,7 +57,8 @@ impl Cluster {
         planted!(OldCopyBelieved, return false);
         let (own, seen) = (self.watermark(), report.watermark.unwrap_or_default());
         // The present limit may have passed that of an earlier leader state by now.
-        let of_this_incarnation = if seen.incarnation == own.incarnation { own.timestamp_limit_ms } else { 0 };
+        let of_this_incarnation =
+            if seen.incarnation == own.incarnation { own.timestamp_limit_ms } else { 0 };
         report.id_max.max(seen.id_bound) > own.id_bound
             || seen.timestamp_limit_ms > self.inherited_watermark_ms.max(of_this_incarnation)
     }

@@ -177,9 +177,7 @@ impl Cluster {
                 Verdict::Stuck(blocked) if blocked.slots(record).is_empty() => {
                     stuck.insert(record.id());
                 }
-                Verdict::Do(_) | Verdict::Stuck(_) => {
-                    found.push((view.need(record), record.id()))
-                }
+                Verdict::Do(_) | Verdict::Stuck(_) => found.push((view.need(record), record.id())),
             }
         }
         found.sort_unstable();

@@ -20,12 +20,12 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::{Cluster, Decision};
 use crate::Result;
 use crate::checkers::replica::{heirs, is_whole};
+use crate::cluster_view::ClusterView;
 use crate::filter::{Reason, leader_target, replica_place};
 use crate::location::{Crowding, broken_isolation};
 use crate::moment::Moment;
 use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::persist::Change;
-use crate::cluster_view::ClusterView;
 use crate::region_tree::RegionRecord;
 use crate::rules::Fit;
 use crate::stores::StoreRecord;
@@ -207,7 +207,8 @@ impl Cluster {
         split_limits::check_keys(keys).map_err(super::invalid)?;
         let is_new = |key: &&Bytes| {
             self.regions.by_key(key).is_some_and(|it| {
-                it.region.start_key != **key && self.operators.has_capacity(it.id(), Priority::Admin)
+                it.region.start_key != **key
+                    && self.operators.has_capacity(it.id(), Priority::Admin)
             })
         };
         let new = Vec::from_iter(keys.iter().filter(is_new).cloned());
@@ -261,9 +262,8 @@ impl Cluster {
 /// distance from earlier picks, then a store that already has a replica.
 fn chosen(view: &ClusterView<'_>, record: &RegionRecord, spread: &Spread) -> Vec<StoreId> {
     let has = |store: StoreId| record.region.peer_on_store(store).is_some();
-    let may = |store: &&StoreRecord| {
-        has(store.id()) || replica_place(view, record, store, None).is_ok()
-    };
+    let may =
+        |store: &&StoreRecord| has(store.id()) || replica_place(view, record, store, None).is_ok();
     let mut left: Vec<&StoreRecord> = view.stores.iter().filter(may).collect();
     let mut chosen: Vec<&StoreRecord> = Vec::new();
     while chosen.len() < view.replicas_max && !left.is_empty() {

@@ -24,11 +24,11 @@ use crate::Result;
 use crate::balance;
 use crate::checkers::learner::GIVE_UP;
 use crate::checkers::{self, Blocked, Verdict};
+use crate::cluster_view::ClusterView;
 use crate::moment::Moment;
 use crate::operator::limits::Way;
 use crate::operator::{Ending, Kind, Order, Plan, Task};
 use crate::persist::Change;
-use crate::cluster_view::ClusterView;
 use crate::planted::planted;
 use crate::region_tree::RegionRecord;
 use crate::waiting::Slot;
@@ -258,8 +258,7 @@ impl Cluster {
     fn drop_unreachable_pushes(&mut self, now: Moment) {
         let view = self.view(now);
         let queued = self.operators.stores_with_steps();
-        let unreachable: Vec<StoreId> =
-            queued.filter(|store| !view.is_reachable(*store)).collect();
+        let unreachable: Vec<StoreId> = queued.filter(|store| !view.is_reachable(*store)).collect();
         for store in unreachable {
             self.operators.take_queued(store, usize::MAX);
         }

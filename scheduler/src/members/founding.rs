@@ -53,9 +53,13 @@ impl Known {
         self.lists.insert(hello.address.clone(), hello.known.clone());
     }
 
-    /// Judges one round of discovery, keyed by the address that was dialled. The caller must answer no hello message between
-    /// [`Verdict::Found`] and founding.
-    pub fn verdict(&mut self, own: &HelloMessage, answers: &BTreeMap<String, HelloMessage>) -> Verdict {
+    /// Judges one round of discovery, keyed by the address that was dialled. The caller must answer no hello message
+    /// between [`Verdict::Found`] and founding.
+    pub fn verdict(
+        &mut self,
+        own: &HelloMessage,
+        answers: &BTreeMap<String, HelloMessage>,
+    ) -> Verdict {
         let own_address = &own.address[..];
         if answers
             .values()

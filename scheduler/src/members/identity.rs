@@ -48,12 +48,21 @@ fn save_with(engine: &dyn Engine, identity: MemberIdentity, mut batch: WriteBatc
 }
 
 /// Turns a single scheduler, which must have stopped writing, into a group of one.
-pub fn become_group(engine: &dyn Engine, log: &dyn LogEngine, own: &HelloMessage) -> Result<MemberIdentity> {
+pub fn become_group(
+    engine: &dyn Engine,
+    log: &dyn LogEngine,
+    own: &HelloMessage,
+) -> Result<MemberIdentity> {
     let (mut rows, mut member_list) =
         (Layout::Single.load(&*engine.view())?, Layout::Single.member_list(engine)?);
     let cluster_id = persist::cluster_id(&rows).expect("a single scheduler has a cluster").get();
-    let identity = MemberIdentity { cluster_id, generation: member_list.generation, member_id: member_list.admit(own) };
-    let peers = vec![Peer { id: identity.member_id, store_id: identity.member_id, ..Peer::default() }];
+    let identity = MemberIdentity {
+        cluster_id,
+        generation: member_list.generation,
+        member_id: member_list.admit(own),
+    };
+    let peers =
+        vec![Peer { id: identity.member_id, store_id: identity.member_id, ..Peer::default() }];
     // Without an identity, this region is ignored, and the next attempt overwrites it.
     bootstrap(
         engine,

@@ -1,5 +1,6 @@
 //! The members of a group. Joining and removing change only this list, which is one row. The leader then brings raft's
-//! configuration in line with it, one step at a time ([`MemberList::next_step`]), so any later leader can finish the work.
+//! configuration in line with it, one step at a time ([`MemberList::next_step`]), so any later leader can finish the
+//! work.
 //!
 //! **Invariant.** A member gets a vote only once it has the rows.
 //!

@@ -25,8 +25,8 @@
 pub mod clock;
 pub mod founding;
 pub mod group;
-pub mod member_list;
 pub mod identity;
+pub mod member_list;
 #[cfg(test)]
 mod tests;
 

@@ -42,7 +42,10 @@ fn group(letters: &str) -> (MemberList, RegionReport) {
     }
     let (leader, region) = (peers[0], Region { peers, ..Region::default() });
     let (down, size, written, read, interval) = Default::default();
-    (member_list, RegionReport { region, leader, term: 6, pending, down, size, written, read, interval })
+    (
+        member_list,
+        RegionReport { region, leader, term: 6, pending, down, size, written, read, interval },
+    )
 }
 
 fn shown(step: Option<Command>) -> String {

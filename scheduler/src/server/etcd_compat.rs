@@ -52,7 +52,8 @@ impl EtcdCompat {
     }
 
     async fn change(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
-        let decided = self.leader_state.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
+        let decided =
+            self.leader_state.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
         let answer = decided.map_err(|error| status_of(&error))?;
         Ok(TxnResponse { header: self.header(), ..answer })
     }

@@ -255,7 +255,9 @@ impl Gateway {
         let was_passed_on = request.headers().contains_key(PASSED_ON);
         let leader = self.leader.borrow().clone();
         match leader {
-            Some(Leader::Here(leader_state, routes)) if is_local || leader_state.group().is_none() => {
+            Some(Leader::Here(leader_state, routes))
+                if is_local || leader_state.group().is_none() =>
+            {
                 call(routes, request).await
             }
             _ if path == "/metrics" => crate::api::metrics_of_follower(),

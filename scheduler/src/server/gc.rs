@@ -55,7 +55,8 @@ pub(super) async fn update_safe_point(
 ) -> Reply<UpdateGcSafePointResponse> {
     admit(leader_state, request.header.as_ref())?;
     let wanted = request.safe_point;
-    let raised = leader_state.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
+    let raised =
+        leader_state.decide(|cluster, now| cluster.raise_safe_point(scope, wanted, now)).await;
     reply(leader_state, raised, |header, safe_point| UpdateGcSafePointResponse {
         header,
         new_safe_point: safe_point.unwrap_or_default(),
@@ -184,8 +185,9 @@ pub(super) async fn advance_txn_safe_point(
 ) -> Reply<AdvanceTxnSafePointResponse> {
     admit(leader_state, request.header.as_ref())?;
     let (scope, target) = (named(request.keyspace_scope), request.target);
-    let raised =
-        leader_state.decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now)).await;
+    let raised = leader_state
+        .decide(|cluster, now| cluster.advance_txn_safe_point(scope, target, now))
+        .await;
     reply(leader_state, raised, |header, advance| {
         let Advance { old, new, blocker } = advance.unwrap_or_default();
         let described = |(name, ts): (BarrierName, u64)| format!("barrier \"{name}\" at {ts}");
@@ -204,7 +206,8 @@ pub(super) async fn advance_gc_safe_point(
 ) -> Reply<AdvanceGcSafePointResponse> {
     admit(leader_state, request.header.as_ref())?;
     let (scope, target) = (named(request.keyspace_scope), request.target);
-    let raised = leader_state.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
+    let raised =
+        leader_state.decide(|cluster, _| cluster.advance_gc_safe_point(scope, target)).await;
     reply(leader_state, raised, |header, advance| {
         let Advance { old, new, .. } = advance.unwrap_or_default();
         AdvanceGcSafePointResponse { header, old_gc_safe_point: old, new_gc_safe_point: new }
@@ -255,7 +258,8 @@ pub(super) async fn delete_barrier(
 ) -> Reply<DeleteGcBarrierResponse> {
     admit(leader_state, request.header.as_ref())?;
     let name = BarrierName::within(named(request.keyspace_scope), &request.barrier_id);
-    let deleted = leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
+    let deleted =
+        leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
     let wall_ms = leader_state.now().wall_ms;
     reply(leader_state, deleted, |header, barrier| DeleteGcBarrierResponse {
         header,
@@ -269,7 +273,8 @@ pub(super) async fn delete_global_barrier(
 ) -> Reply<DeleteGlobalGcBarrierResponse> {
     admit(leader_state, request.header.as_ref())?;
     let name = BarrierName::global(&request.barrier_id);
-    let deleted = leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
+    let deleted =
+        leader_state.decide(|cluster, now| cluster.delete_barrier(name.clone(), now)).await;
     let wall_ms = leader_state.now().wall_ms;
     reply(leader_state, deleted, |header, barrier| DeleteGlobalGcBarrierResponse {
         header,
@@ -333,7 +338,9 @@ impl Gc for GcService {
                 .decide(|cluster, _| cluster.record_range_deletion(deletion, &self.bounds))
                 .await
         };
-        reply(&self.leader_state, recorded.await, |header, _| RecordRangeDeletionResponse { header })
+        reply(&self.leader_state, recorded.await, |header, _| RecordRangeDeletionResponse {
+            header,
+        })
     }
 
     async fn list_range_deletions(
@@ -349,8 +356,10 @@ impl Gc for GcService {
         {
             return Err(peer.refuse_keys());
         }
-        let found =
-            self.leader_state.cluster().range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
+        let found = self
+            .leader_state
+            .cluster()
+            .range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
         reply(&self.leader_state, found, |header, found| ListRangeDeletionsResponse {
             header,
             deletions: found.unwrap_or_default(),

@@ -34,7 +34,10 @@ impl Keyspace for Keyspaces {
         let request = request.into_inner();
         admit(&self.leader_state, request.header.as_ref())?;
         let found = self.leader_state.cluster().keyspace_by_name(&request.name);
-        reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
+        reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse {
+            header,
+            keyspace,
+        })
     }
 
     async fn load_keyspace_by_id(
@@ -44,7 +47,10 @@ impl Keyspace for Keyspaces {
         let request = request.into_inner();
         admit(&self.leader_state, request.header.as_ref())?;
         let found = self.leader_state.cluster().keyspace_by_id(request.id.unwrap_or_default());
-        reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse { header, keyspace })
+        reply(&self.leader_state, found, |header, keyspace| LoadKeyspaceResponse {
+            header,
+            keyspace,
+        })
     }
 
     async fn update_keyspace_state(

@@ -1,6 +1,6 @@
-//! A *leader state* is all that a scheduler holds in memory while it leads: the cluster and the timestamp oracle. It is built
-//! from one read of the rows, and is never reused. A single scheduler has one leader state for its whole life. In a group, a
-//! leader state belongs to one raft term, and ends as soon as a write or a confirmation in that term fails.
+//! A *leader state* is all that a scheduler holds in memory while it leads: the cluster and the timestamp oracle. It is
+//! built from one read of the rows, and is never reused. A single scheduler has one leader state for its whole life. In
+//! a group, a leader state belongs to one raft term, and ends as soon as a write or a confirmation in that term fails.
 //!
 //! A decision takes its *turn* (a semaphore with one permit), then:
 //!
@@ -11,8 +11,8 @@
 //! Steps 2 and 3 complete even if the client disconnects, so written changes are always installed before the next
 //! decision. Queries, heartbeats and timestamps take no turn, but an instruction in response to a heartbeat does.
 //!
-//! **Invariant.** A process opens its next leader state only after [`LeaderState::close`], so no write of the old one can land
-//! after the new one has read the rows, even if both belong to the same term.
+//! **Invariant.** A process opens its next leader state only after [`LeaderState::close`], so no write of the old one
+//! can land after the new one has read the rows, even if both belong to the same term.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -88,7 +88,8 @@ impl LeaderState {
             persist::cluster_id(&rows).expect("a group has a cluster"),
             Home::Group(group.clone(), term),
         );
-        let leader_state = LeaderState::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
+        let leader_state =
+            LeaderState::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
         Ok(Arc::new(LeaderState { majority_clock: Some(clock.clone()), ..leader_state }))
     }
 
@@ -307,8 +308,9 @@ impl LeaderState {
         let ((sender, receiver), leader_state) = (oneshot::channel(), Arc::clone(self));
         let done = move |written: Result<Vec<Change>>| {
             // After a failed write, memory may differ from the rows. End the leader state before the next turn begins.
-            let result =
-                written.map(|changes| then(&leader_state, changes)).inspect_err(|_| leader_state.end());
+            let result = written
+                .map(|changes| then(&leader_state, changes))
+                .inspect_err(|_| leader_state.end());
             let _ = sender.send(result.map(|()| turn));
         };
         if let Some((group, term)) = self.group() {

@@ -74,7 +74,8 @@ impl LeaderState {
         let decided = self.decide(|cluster, _| {
             let mut member_list = cluster.member_list().clone();
             let answer = edit(&mut member_list, &self.report()?.1)?;
-            let change = (member_list != *cluster.member_list()).then_some(Change::MemberList(member_list));
+            let change =
+                (member_list != *cluster.member_list()).then_some(Change::MemberList(member_list));
             Ok(Decision { answer, changes: Vec::from_iter(change) })
         });
         decided.await
@@ -105,9 +106,12 @@ impl LeaderState {
             (group.report().filter(|report| report.term == term.get())?, cluster.member_list());
         let has_settled = self.now().since(cluster.began()) >= SETTLING;
         let is_better = |id| {
-            has_settled && member_list.priority(id) > member_list.priority(group.member_id) && !is_slow(id)
+            has_settled
+                && member_list.priority(id) > member_list.priority(group.member_id)
+                && !is_slow(id)
         };
-        let step = member_list.next_step(&report).or_else(|| member_list.transfer(&report, is_better))?;
+        let step =
+            member_list.next_step(&report).or_else(|| member_list.transfer(&report, is_better))?;
         Some((report, step))
     }
 

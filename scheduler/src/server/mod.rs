@@ -9,14 +9,16 @@
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
 //!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`guard.rs`).
 //! 3. Queries and heartbeats hold the cluster's mutex for microseconds; large scans take it once per chunk
-//!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered (`leader_state.rs`).
+//!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered
+//!    (`leader_state.rs`).
 //! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`timestamps.rs`).
 //! 5. A second task writes changed regions once a second.
 //! 6. A third ticks the cluster ten times a second; the resulting instructions go out on the heartbeat streams.
 //! 7. On shutdown, streams end with UNAVAILABLE and open calls are answered. Any still open after a grace period are
 //!    dropped.
 //!
-//! A member of a group uses the same two parts directly: one [`Gateway`], and a [`LeaderState`] for each term that it leads.
+//! A member of a group uses the same two parts directly: one [`Gateway`], and a [`LeaderState`] for each term that it
+//! leads.
 //!
 //! # Invariants
 //!
@@ -33,6 +35,7 @@ mod gc;
 mod guard;
 pub mod health;
 mod keyspaces;
+mod leader_state;
 pub(crate) mod members;
 pub(crate) mod moves;
 mod parts;
@@ -41,7 +44,6 @@ mod relay;
 mod reply;
 mod startup;
 mod streams;
-mod leader_state;
 #[cfg(test)]
 mod tests;
 mod timestamps;
@@ -70,9 +72,9 @@ use tonic::transport::server::Connected;
 
 pub use self::gateway::Gateway;
 pub use self::guard::refusing_foreign_sites;
-pub(crate) use self::reply::COMPATIBLE_VERSION;
 use self::leader_state::Home;
 pub use self::leader_state::LeaderState;
+pub(crate) use self::reply::COMPATIBLE_VERSION;
 use crate::members::clock::MajorityClock;
 
 use crate::config::SchedulerConfig;

@@ -102,7 +102,8 @@ impl Pd for Placement {
     ) -> Reply<PutClusterConfigResponse> {
         let request = request.into_inner();
         admit(&self.leader_state, request.header.as_ref())?;
-        let done = self.leader_state.decide(|cluster, _| cluster.put_settings(request.cluster)).await;
+        let done =
+            self.leader_state.decide(|cluster, _| cluster.put_settings(request.cluster)).await;
         reply(&self.leader_state, done, |header, _| PutClusterConfigResponse { header })
     }
 
@@ -136,7 +137,10 @@ impl Pd for Placement {
     ) -> Reply<IsBootstrappedResponse> {
         admit(&self.leader_state, request.get_ref().header.as_ref())?;
         let bootstrapped = self.leader_state.cluster().is_bootstrapped();
-        Ok(Response::new(IsBootstrappedResponse { header: header(&self.leader_state), bootstrapped }))
+        Ok(Response::new(IsBootstrappedResponse {
+            header: header(&self.leader_state),
+            bootstrapped,
+        }))
     }
 
     async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
@@ -160,11 +164,16 @@ impl Pd for Placement {
         // A store registers again whenever its metadata changes. Log only a new store or address.
         let is_known = |record: &StoreRecord| record.store.address == address;
         let is_known = self.leader_state.cluster().store(StoreId::new(id)).is_ok_and(is_known);
-        let done = self.leader_state.decide(|cluster, now| cluster.put_store(request.store, now)).await;
+        let done =
+            self.leader_state.decide(|cluster, now| cluster.put_store(request.store, now)).await;
         match &done {
             Ok(()) if is_known => {}
-            Ok(()) => info!(self.leader_state.logger, "store registered"; "store" => id, "at" => address),
-            Err(error) => info!(self.leader_state.logger, "store refused: {}", error; "store" => id),
+            Ok(()) => {
+                info!(self.leader_state.logger, "store registered"; "store" => id, "at" => address)
+            }
+            Err(error) => {
+                info!(self.leader_state.logger, "store refused: {}", error; "store" => id)
+            }
         }
         reply(&self.leader_state, done, |header, _| PutStoreResponse { header })
     }
@@ -322,8 +331,11 @@ impl Pd for Placement {
     ) -> Reply<BoxStream<RegionHeartbeatResponse>> {
         let store =
             request.metadata().get(STORE_HEADER).and_then(|id| id.to_str().ok()?.parse().ok());
-        let stream =
-            heartbeats(Arc::clone(&self.leader_state), store.map(StoreId::new), request.into_inner());
+        let stream = heartbeats(
+            Arc::clone(&self.leader_state),
+            store.map(StoreId::new),
+            request.into_inner(),
+        );
         Ok(Response::new(Box::pin(stream)))
     }
 
@@ -335,7 +347,8 @@ impl Pd for Placement {
         admit(&self.leader_state, request.header.as_ref())?;
         self.leader_state.wait_for_stores().await;
         let count = request.split_count;
-        let ids = self.leader_state.decide(|cluster, _| cluster.ask_split(request.region, count)).await;
+        let ids =
+            self.leader_state.decide(|cluster, _| cluster.ask_split(request.region, count)).await;
         reply(&self.leader_state, ids, |header, ids| AskBatchSplitResponse {
             header,
             ids: ids.unwrap_or_default(),
@@ -348,7 +361,8 @@ impl Pd for Placement {
     ) -> Reply<ReportBatchSplitResponse> {
         let request = request.into_inner();
         admit(&self.leader_state, request.header.as_ref())?;
-        let done = self.leader_state.cluster().report_split(request.regions, self.leader_state.now());
+        let done =
+            self.leader_state.cluster().report_split(request.regions, self.leader_state.now());
         reply(&self.leader_state, done, |header, _| ReportBatchSplitResponse { header })
     }
 
@@ -414,8 +428,9 @@ impl Pd for Placement {
         let done = async {
             // A group that is refused must not leave the regions split.
             moves::scatter(&self.leader_state, &request.group, &[]).await?;
-            let cut = moves::split(&self.leader_state, keys, request.retry_limit, moves::Caller::Client)
-                .await?;
+            let cut =
+                moves::split(&self.leader_state, keys, request.retry_limit, moves::Caller::Client)
+                    .await?;
             let spread = moves::scatter(&self.leader_state, &request.group, &cut.well).await?;
             Ok((cut, spread))
         };
@@ -437,7 +452,8 @@ impl Pd for Placement {
         let request = request.into_inner();
         admit(&self.leader_state, request.header.as_ref())?;
         let region = RegionId::new(request.region_id);
-        let found = moves::operator(&self.leader_state.cluster(), region, header(&self.leader_state));
+        let found =
+            moves::operator(&self.leader_state.cluster(), region, header(&self.leader_state));
         reply(&self.leader_state, found, |header, found| match found {
             Some(found) => found,
             None => GetOperatorResponse { header, ..GetOperatorResponse::default() },

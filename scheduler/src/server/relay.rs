@@ -1,5 +1,5 @@
-//! The streams of timestamps and region queries. They belong to the gateway, not to a leader state: each batch of requests
-//! goes to the leader of the moment, so a client notices a change of leader only as a pause.
+//! The streams of timestamps and region queries. They belong to the gateway, not to a leader state: each batch of
+//! requests goes to the leader of the moment, so a client notices a change of leader only as a pause.
 
 use std::sync::Arc;
 
@@ -45,7 +45,10 @@ impl Pd for Relay {
             match leader {
                 Leader::Here(leader_state, _) => {
                     leader_state.confirm().await.map_err(|error| status(&error))?;
-                    Ok(requests.iter().map(|request| query_regions(&leader_state, request)).collect())
+                    Ok(requests
+                        .iter()
+                        .map(|request| query_regions(&leader_state, request))
+                        .collect())
                 }
                 Leader::Elsewhere(_, channel) => {
                     collect(requests.len(), client(channel).query_region(passed_on(requests)).await)

@@ -147,8 +147,9 @@ pub(super) fn heartbeats(
 ) -> impl Stream<Item = Result<RegionHeartbeatResponse, Status>> {
     let (sender, receiver) = mpsc::channel(HEARTBEAT_ANSWERS_MAX);
     tokio::spawn(async move {
-        let count =
-            |change| store.into_iter().for_each(|id| leader_state.cluster().count_stream(id, change));
+        let count = |change| {
+            store.into_iter().for_each(|id| leader_state.cluster().count_stream(id, change))
+        };
         count(1);
         read_heartbeats(Arc::clone(&leader_state), inbound, sender).await;
         count(-1);
@@ -177,7 +178,8 @@ async fn read_heartbeats(
         stream_store.subscribe(),
         outbound.clone(),
     ));
-    let mut keep_alive = tokio::time::interval(Duration::from_millis(leader_state.config.keep_alive_ms));
+    let mut keep_alive =
+        tokio::time::interval(Duration::from_millis(leader_state.config.keep_alive_ms));
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     keep_alive.reset();
     loop {
@@ -203,7 +205,10 @@ async fn read_heartbeats(
         match outbound.try_send(answer) {
             Ok(()) => {}
             Err(TrySendError::Full(_)) => {
-                warn!(leader_state.logger, "a store does not read its heartbeat answers; one is dropped");
+                warn!(
+                    leader_state.logger,
+                    "a store does not read its heartbeat answers; one is dropped"
+                );
             }
             Err(TrySendError::Closed(_)) => return,
         }
@@ -240,7 +245,9 @@ fn on_report(
             return None;
         }
         // Expected after every split and change of leader.
-        Err(Error::StaleRegion(reason)) => debug!(leader_state.logger, "heartbeat refused: {}", reason),
+        Err(Error::StaleRegion(reason)) => {
+            debug!(leader_state.logger, "heartbeat refused: {}", reason)
+        }
         Err(error) => warn!(leader_state.logger, "heartbeat refused: {}", error),
     }
     let refusal = reply(leader_state, result, |header, _| RegionHeartbeatResponse {
@@ -286,7 +293,8 @@ async fn next_step(
     if !leader_state.cluster().wants_step(region, leader_state.now()) {
         return None;
     }
-    let decided = leader_state.decide(|cluster, now| cluster.next_step(region, stream_store, now)).await;
+    let decided =
+        leader_state.decide(|cluster, now| cluster.next_step(region, stream_store, now)).await;
     match decided {
         Ok(instruction) => instruction.map(|instruction| to_wire(leader_state, instruction)),
         Err(Error::NotLeader | Error::OutcomeUnknown) => None,

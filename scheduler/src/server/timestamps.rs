@@ -1,8 +1,9 @@
 //! A leader state's timestamps. Why none is issued twice or out of order, even across leaders:
 //!
-//! 1. A leader state issues timestamps from the limit that it read when it opened, and below a limit that it has saved since.
-//! 2. The next leader state reads every limit that this one saved, and this one can save none afterwards. So the next one's
-//!    timestamps are all higher, whatever the clocks do.
+//! 1. A leader state issues timestamps from the limit that it read when it opened, and below a limit that it has saved
+//!    since.
+//! 2. The next leader state reads every limit that this one saved, and this one can save none afterwards. So the next
+//!    one's timestamps are all higher, whatever the clocks do.
 //! 3. A deposed leader could still issue its remaining, lower timestamps. So leadership is confirmed after they are
 //!    taken and before they are returned. If that succeeds, no later leader state had begun when they were requested.
 

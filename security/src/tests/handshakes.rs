@@ -96,7 +96,9 @@ async fn a_client_needs_a_certificate_and_its_key_in_each_version_of_tls() {
         for (holders, reason) in
             [(None, "no-certificate"), (Some(("admin", "client")), "authority")]
         {
-            assert!(port.refusing(handshake(&site.client(version, holders), &address)).await.is_err());
+            assert!(
+                port.refusing(handshake(&site.client(version, holders), &address)).await.is_err()
+            );
             assert_eq!(reading(&port.security, reason), 1, "{version:?}: {reason}");
         }
     }

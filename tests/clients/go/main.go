@@ -1,4 +1,4 @@
-// Stories of the Go client of today against a cluster, unmodified. Each prints its name and "ok", or what was wrong.
+// Scenarios of the Go client of today against a cluster, unmodified. Each prints its name and "ok", or what was wrong.
 // The first argument is the scheduler's address. `tests/tests/processes/clients.rs` runs them.
 // With a second argument it runs `forever` instead.
 package main
@@ -21,7 +21,7 @@ import (
 // How long a whole run may take.
 const patience = 2 * time.Minute
 
-type story struct {
+type scenario struct {
 	name string
 	tell func(context.Context, *cluster) error
 }
@@ -48,7 +48,7 @@ func main() {
 		forever(txn)
 	}
 	wrong := 0
-	for _, it := range []story{
+	for _, it := range []scenario{
 		{"raw pairs", rawPairs},
 		{"an optimistic transaction", optimistic},
 		{"a conflict", conflict},

@@ -1,4 +1,4 @@
-// Stories of what came to the protocol lately, and of answers that applications rely on.
+// Scenarios of what came to the protocol lately, and of answers that applications rely on.
 package main
 
 import (

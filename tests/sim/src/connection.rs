@@ -52,7 +52,8 @@ mod tests {
     #[test]
     fn a_short_message_waits_for_a_long_one_and_a_full_queue_takes_nothing() {
         let chance = &mut Chance::new(1, "connection");
-        let mut connection = Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: 10 * SECOND };
+        let mut connection =
+            Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: 10 * SECOND };
         assert_eq!(connection.carry(500, 0, chance), Some(SECOND / 2));
         assert_eq!(connection.carry(1, SECOND / 4, chance), Some(SECOND / 4 + MILLISECOND));
         assert_eq!(connection.carry(2_000, SECOND / 2, chance), Some(2 * SECOND + MILLISECOND));

@@ -8,7 +8,7 @@
 //!
 //! # To replay
 //!
-//! `make sim SEED=7` runs one seed and prints its *story*, a line per notable event: time, component, event.
+//! `make sim SEED=7` runs one seed and prints its *trace*, a line per notable event: time, component, event.
 //! `make sim SEEDS=500` runs many. A failure prints the command that replays it.
 //!
 //! # How
@@ -58,6 +58,7 @@ pub mod chance;
 pub mod checker;
 pub mod clients;
 mod clocks;
+mod connection;
 pub mod disk;
 pub mod faults;
 mod handling;
@@ -65,7 +66,6 @@ mod health;
 pub mod invariants;
 pub mod lab;
 pub mod lasting;
-mod connection;
 pub mod members;
 mod merges;
 mod mishaps;
@@ -92,7 +92,7 @@ pub struct Settings {
     pub clients: usize,
     /// How long faults are injected.
     pub dangerous: Moment,
-    /// Whether the story is printed.
+    /// Whether the trace is printed.
     pub tells: bool,
     /// Whether the scheduler places replicas. Otherwise the random operator does, as long as faults are injected.
     pub governed: bool,

@@ -155,7 +155,7 @@ impl World {
         self.trace.count(what);
     }
 
-    /// Adds a line to the story.
+    /// Adds a line to the trace.
     pub fn tell(&self, what: impl FnOnce() -> String) {
         self.trace.tell(self.now, "lab", what);
     }

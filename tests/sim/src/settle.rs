@@ -68,7 +68,8 @@ impl World {
                 return Ok(());
             }
         }
-        let what = format!("clients do not get on after everything healed\n{}", self.describe_cluster());
+        let what =
+            format!("clients do not get on after everything healed\n{}", self.describe_cluster());
         Err(Broken { invariant: "liveness", what })
     }
 
@@ -112,7 +113,9 @@ impl World {
         let replicas: usize =
             (0..self.nodes.len()).map(|node| self.invariants.shown(node).count()).sum();
         let (said, most) = (self.said, SAID_MAX * replicas as u64);
-        hold(said <= most, AT_REST, || format!("{said} messages, {most} would do\n{}", describe_cluster()))
+        hold(said <= most, AT_REST, || {
+            format!("{said} messages, {most} would do\n{}", describe_cluster())
+        })
     }
 
     /// Adds a final read of every key, from its leader's engine, to the history.

@@ -1,4 +1,4 @@
-//! The record of a run: a hash that two runs of a seed must share, event counts, and a readable log (the *story*).
+//! The record of a run: a hash that two runs of a seed must share, event counts, and a readable log (the *trace*).
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -62,12 +62,12 @@ fn stir(state: u64, word: &[u8; 8]) -> u64 {
 pub struct Trace {
     digest: Digest,
     counts: BTreeMap<&'static str, u64>,
-    /// Whether the story is printed. Printing costs as much as the run itself.
+    /// Whether the trace is printed. Printing costs as much as the run itself.
     tells: bool,
 }
 
 impl Trace {
-    /// The story is printed if `tells` is set.
+    /// The trace is printed if `tells` is set.
     pub fn new(tells: bool) -> Trace {
         Trace { tells, ..Trace::default() }
     }
@@ -98,12 +98,12 @@ impl Trace {
         &self.counts
     }
 
-    /// Whether the story is printed.
+    /// Whether the trace is printed.
     pub fn tells(&self) -> bool {
         self.tells
     }
 
-    /// Prints a line of the story: time, component, event.
+    /// Prints a line of the trace: time, component, event.
     pub fn tell(&self, now: Moment, component: impl Display, event: impl FnOnce() -> String) {
         if self.tells {
             let (seconds, rest) = (now / SECOND, now % SECOND);

@@ -74,7 +74,8 @@ async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
 }
 
 fn dashboard_queries() -> Vec<String> {
-    let dashboard: Value = serde_json::from_str(&printed("dashboard")).expect("the dashboard is JSON");
+    let dashboard: Value =
+        serde_json::from_str(&printed("dashboard")).expect("the dashboard is JSON");
     let panels = dashboard["panels"].as_array().expect("it has panels");
     let targets = panels.iter().filter_map(|panel| panel["targets"].as_array()).flatten();
     targets.map(|target| target["expr"].as_str().expect("a query").to_string()).collect()

@@ -20,7 +20,7 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::keys::{apply_state, data_key, region_key, region_state};
 use skerry_raftstore::snapshot::{
-    Activity, CHUNK_BYTES_MAX, Limits, SnapManager, Side, SnapshotId, build, copy, install,
+    Activity, CHUNK_BYTES_MAX, Limits, Side, SnapManager, SnapshotId, build, copy, install,
 };
 use skerry_sim::lab::inspect::SOON;
 use skerry_sim::lab::{Setup, run};
@@ -30,7 +30,7 @@ use super::kv::region;
 const REGION: u64 = 4;
 
 /// Runs a test once on a fresh instance of each log engine.
-fn on_every_log(story: impl Fn(&dyn LogEngine)) {
+fn on_every_log(scenario: impl Fn(&dyn LogEngine)) {
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let config = RaftEngineConfig::default();
     let raft_engine = RaftEngineLog::open(&home.path().join("raft-engine"), &config);
@@ -40,7 +40,7 @@ fn on_every_log(story: impl Fn(&dyn LogEngine)) {
         Box::new(raft_engine.expect("an empty directory")),
         Box::new(rocks.expect("an empty directory")),
     ];
-    logs.iter().for_each(|log| story(&**log));
+    logs.iter().for_each(|log| scenario(&**log));
 }
 
 fn entry(index: u64, term: u64) -> Entry {

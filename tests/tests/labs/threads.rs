@@ -30,11 +30,11 @@ fn config() -> RaftConfig {
 }
 
 /// Runs a test with three stores and one region.
-fn with_cluster(config: RaftConfig, story: impl FnOnce(&LocalCluster)) {
+fn with_cluster(config: RaftConfig, scenario: impl FnOnce(&LocalCluster)) {
     let home = tempfile::tempdir().expect("a temporary directory can be made");
     let layout = Layout { stores: 3, regions: 1, raft_engine: true, config };
     let cluster = LocalCluster::start(home.path(), &layout);
-    story(&cluster);
+    scenario(&cluster);
     cluster.stop();
 }
 

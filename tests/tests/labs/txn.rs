@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Changes, Key, Lock, LockKind, WriteRecord, RecordKind, RecordRef, key};
+use skerry_kv::mvcc::{Changes, Key, Lock, LockKind, RecordKind, RecordRef, WriteRecord, key};
 use skerry_kv::storage::RegionView;
 use skerry_kv::txn::{Concurrency, Error, ReadCommand, WriteCommand};
 use skerry_proto::metapb::Region;

@@ -1,7 +1,7 @@
 //! Project 4C: rollback, status checks, lock resolution and scans.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Key, ReadRules, WriteRecord, RecordKind};
+use skerry_kv::mvcc::{Key, ReadRules, RecordKind, WriteRecord};
 use skerry_kv::txn::check_txn_status::{CheckTxnStatus, TxnStatus};
 use skerry_kv::txn::resolve_lock::ResolveRegion;
 use skerry_kv::txn::rollback::Rollback;

@@ -1,4 +1,5 @@
-//! Backups, restores, imports and exports of real clusters, through `skerry ctl`. This file has what the stories share.
+//! Backups, restores, imports and exports of real clusters, through `skerry ctl`. This file has what the scenarios
+//! share.
 
 mod bulk;
 mod incremental;

@@ -160,15 +160,15 @@ async fn requests_cut_short_are_errors_to_their_sender() {
         (addresses.store, "/tikvpb.Tikv/BatchCommands"),
     ];
     for (address, method) in methods {
-        for (story, body) in BROKEN_BODIES {
+        for (scenario, body) in BROKEN_BODIES {
             let code = client::call_with_body(address, method, body).await;
             // An empty stream is valid.
             if body.is_empty() && method.ends_with("BatchCommands") {
-                assert_eq!(code, Code::Ok, "{method} with {story}");
+                assert_eq!(code, Code::Ok, "{method} with {scenario}");
                 continue;
             }
             let is_error = !matches!(code, Code::Ok | Code::Unavailable);
-            assert!(is_error, "{method} with {story} was answered {code:?}");
+            assert!(is_error, "{method} with {scenario} was answered {code:?}");
         }
         friend.is_well().await;
     }

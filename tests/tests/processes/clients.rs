@@ -62,12 +62,12 @@ fn config(api_version: ApiVersion) -> Config {
 }
 
 /// Runs a test on a fresh cluster of each API version, and checks that each stops cleanly.
-async fn on_both_versions(story: impl AsyncFn(&Cluster)) {
+async fn on_both_versions(scenario: impl AsyncFn(&Cluster)) {
     let ground = Ground::new();
     for api_version in [ApiVersion::V1, ApiVersion::V2] {
         println!("on {api_version:?}");
         let cluster = Cluster::start(&ground, api_version).await;
-        story(&cluster).await;
+        scenario(&cluster).await;
         cluster.process.stop().assert_clean();
     }
 }
@@ -466,7 +466,7 @@ fn the_python_client_reads_and_writes() {
         let (out, err) =
             (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
         assert!(ran.status.success(), "{name}: {out}\n{err}");
-        assert!(out.ends_with("all stories hold\n"), "{name}: {out}\n{err}");
+        assert!(out.ends_with("all scenarios hold\n"), "{name}: {out}\n{err}");
     }
     process.stop().assert_clean();
 }

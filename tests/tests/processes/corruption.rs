@@ -1,7 +1,8 @@
-//! The files of one stopped store are corrupted, while two others stay healthy. It may not heal; in `healing.rs` it may.
+//! The files of one stopped store are corrupted, while two others stay healthy. It may not heal; in `healing.rs` it
+//! may.
 //!
-//! Corruption must be detected, reported with the file name and not served, unless it looks like the torn log tail that a
-//! crash may leave. No client gets a wrong answer: acknowledged data is read through the other two stores throughout,
+//! Corruption must be detected, reported with the file name and not served, unless it looks like the torn log tail that
+//! a crash may leave. No client gets a wrong answer: acknowledged data is read through the other two stores throughout,
 //! and through the corrupted one if it serves.
 
 use std::path::{Path, PathBuf};
@@ -24,7 +25,7 @@ const RAFT_ENGINE: &str =
 const ROCKSDB: &str = "[raft-engine]\nenable = false\n";
 
 /// A cluster and its acknowledged writes.
-struct Story {
+struct Scenario {
     cluster: Cluster,
     ledger: Ledger,
     _settings: NamedTempFile,
@@ -38,8 +39,8 @@ enum Fate {
     Serves,
 }
 
-impl Story {
-    async fn begin(config: &str) -> Story {
+impl Scenario {
+    async fn begin(config: &str) -> Scenario {
         let settings = NamedTempFile::new().expect("a temporary file");
         let config = format!("{config}[storage]\nheal-corruption = false\n");
         std::fs::write(settings.path(), config).expect("a temporary file can be written");
@@ -47,7 +48,7 @@ impl Story {
         let cluster = Cluster::start(3, &[("--config", &path)]).await;
         let mut ledger = Ledger::default();
         ledger.write(&cluster, 0..PAIRS, 1_000).await;
-        Story { cluster, ledger, _settings: settings }
+        Scenario { cluster, ledger, _settings: settings }
     }
 
     async fn assert_kept(&self) {
@@ -100,9 +101,9 @@ fn newest(mut files: Vec<PathBuf>) -> PathBuf {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
-    let mut story = Story::begin(RAFT_ENGINE).await;
-    story.cluster.stop_store(VICTIM);
-    let log = raft_engine_files(&story.directory());
+    let mut scenario = Scenario::begin(RAFT_ENGINE).await;
+    scenario.cluster.stop_store(VICTIM);
+    let log = raft_engine_files(&scenario.directory());
     assert!(log.len() > 2, "the log lies in one file only: {log:?}");
     let last = newest(log.clone());
     for (path, kind) in [
@@ -115,7 +116,7 @@ async fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
     ] {
         println!("{kind:?} of {}", path.display());
         let corrupted = corruption(path, kind);
-        let Fate::Refused(ended) = story.fate().await else { panic!("{kind:?} is served") };
+        let Fate::Refused(ended) = scenario.fate().await else { panic!("{kind:?} is served") };
         match path == &log[0] {
             // The store cannot know the name of a missing file.
             true => ended.assert_refused(&["the raft log of r", "is corrupted"]),
@@ -123,32 +124,34 @@ async fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
         }
         corrupted.undo();
     }
-    story.assert_kept().await;
-    story.end().await;
+    scenario.assert_kept().await;
+    scenario.end().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tables_corrupted_at_rest_are_found_when_they_are_read() {
     for (config, part) in [(RAFT_ENGINE, "data"), (ROCKSDB, "raft/rocksdb")] {
-        let mut story = Story::begin(config).await;
-        story.cluster.stop_store(VICTIM);
-        let directory = story.directory().join(part);
+        let mut scenario = Scenario::begin(config).await;
+        scenario.cluster.stop_store(VICTIM);
+        let directory = scenario.directory().join(part);
         let table = largest(&directory, "sst");
         for kind in [Corruption::BitInTheMiddle, Corruption::EndCutOff, Corruption::Removed] {
             println!("{kind:?} of {}", table.display());
             let corrupted = corruption(&table, kind);
-            match story.fate().await {
+            match scenario.fate().await {
                 Fate::Refused(ended) => {
                     ended.assert_failed(&["is corrupted", &corrupted.name()]);
-                    story.assert_kept().await;
+                    scenario.assert_kept().await;
                 }
                 // Corruption to entries that are never read again is harmless.
-                Fate::Serves => assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle)),
+                Fate::Serves => {
+                    assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle))
+                }
             }
-            story.cluster.kill(VICTIM);
+            scenario.cluster.kill(VICTIM);
             corrupted.undo();
         }
-        story.end().await;
+        scenario.end().await;
     }
 }
 
@@ -160,11 +163,11 @@ async fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
         [(RAFT_ENGINE, "raft/raft-engine", "raftlog"), (ROCKSDB, "raft/rocksdb", "log")]
     {
         for kind in [Corruption::EndCutOff, Corruption::BitAtTheEnd, Corruption::BitInTheMiddle] {
-            let mut story = Story::begin(config).await;
-            story.cluster.kill(VICTIM);
-            let path = newest(files(&story.directory().join(log), ending));
+            let mut scenario = Scenario::begin(config).await;
+            scenario.cluster.kill(VICTIM);
+            let path = newest(files(&scenario.directory().join(log), ending));
             let corrupted = corruption(&path, kind);
-            match story.fate().await {
+            match scenario.fate().await {
                 Fate::Refused(ended) => {
                     println!("{kind:?} of {}: {:?}", corrupted.name(), ended.complaints());
                     let named = ["raft log of r", "has lost acknowledged entries", "is corrupted"];
@@ -173,7 +176,7 @@ async fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
                 }
                 Fate::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
             }
-            story.assert_kept().await;
+            scenario.assert_kept().await;
         }
     }
 }
@@ -181,53 +184,53 @@ async fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
 /// A directory carries its store's identity, and the scheduler and the other stores know where that store belongs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_directory_of_another_store_is_refused() {
-    let mut story = Story::begin(RAFT_ENGINE).await;
-    let other = story.cluster.directory(0);
-    story.cluster.stop_store(VICTIM);
-    story.cluster.stop_store(0);
+    let mut scenario = Scenario::begin(RAFT_ENGINE).await;
+    let other = scenario.cluster.directory(0);
+    scenario.cluster.stop_store(VICTIM);
+    scenario.cluster.stop_store(0);
     let (own, copy) =
-        (story.cluster.ground().path("own"), story.cluster.ground().path("copy-of-another"));
-    copy_directory(&story.directory(), &own);
+        (scenario.cluster.ground().path("own"), scenario.cluster.ground().path("copy-of-another"));
+    copy_directory(&scenario.directory(), &own);
     copy_directory(&other, &copy);
 
     println!("two stores have each other's directories");
-    exchange(&other, &story.directory());
+    exchange(&other, &scenario.directory());
     for number in [0, VICTIM] {
-        let ended = story.cluster.try_revive(number).expect("an exchanged directory is refused");
+        let ended = scenario.cluster.try_revive(number).expect("an exchanged directory is refused");
         ended.assert_refused(&["has address", "exchanged", "put it back"]);
     }
-    exchange(&other, &story.directory());
+    exchange(&other, &scenario.directory());
     for part in ["data", "raft"] {
         println!("two stores have each other's {part}");
-        exchange(&other.join(part), &story.directory().join(part));
+        exchange(&other.join(part), &scenario.directory().join(part));
         for number in [0, VICTIM] {
-            let ended = story.cluster.try_revive(number).expect("an exchanged part is refused");
+            let ended = scenario.cluster.try_revive(number).expect("an exchanged part is refused");
             ended.assert_refused(&["skerry-owner", "put back", part]);
         }
-        exchange(&other.join(part), &story.directory().join(part));
+        exchange(&other.join(part), &scenario.directory().join(part));
     }
 
     println!("a store has a copy of another's directory");
-    story.cluster.revive(0);
-    story.put_back(&copy);
-    let ended = story.cluster.try_revive(VICTIM).expect("a copy is refused");
+    scenario.cluster.revive(0);
+    scenario.put_back(&copy);
+    let ended = scenario.cluster.try_revive(VICTIM).expect("a copy is refused");
     ended.assert_refused(&["is running at", "is a copy", "--data-dir"]);
     println!("a new store has it");
-    let scheduler = story.cluster.scheduler();
-    let newcomer = story.cluster.ground().member(scheduler, "copy-of-another");
+    let scheduler = scenario.cluster.scheduler();
+    let newcomer = scenario.cluster.ground().member(scheduler, "copy-of-another");
     newcomer.run_to_end().assert_refused(&["is running at", "is a copy", "--data-dir"]);
 
     println!("a store has the directory of another cluster");
-    let ground = story.cluster.ground();
+    let ground = scenario.cluster.ground();
     let launch = ground.scheduler().with("--data-dir", ground.path("other-scheduler"));
     let strangers = launch.start();
     let member = ground.member(launch.addresses().scheduler, "stranger");
     member.start().stop().assert_clean();
     strangers.stop().assert_clean();
-    story.put_back(&ground.path("stranger"));
-    let ended = story.cluster.try_revive(VICTIM).expect("another cluster's is refused");
+    scenario.put_back(&ground.path("stranger"));
+    let ended = scenario.cluster.try_revive(VICTIM).expect("another cluster's is refused");
     ended.assert_refused(&["belongs to cluster", "--data-dir"]);
 
-    story.put_back(&own);
-    story.end().await;
+    scenario.put_back(&own);
+    scenario.end().await;
 }

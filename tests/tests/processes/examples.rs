@@ -19,20 +19,20 @@ fn example(name: &str) -> PathBuf {
 
 /// Checks that an example succeeded and returns its stdout.
 #[track_caller]
-fn story_of(output: Output) -> String {
+fn scenario_of(output: Output) -> String {
     assert!(output.status.success(), "{output:#?}");
-    String::from_utf8(output.stdout).expect("stories are text")
+    String::from_utf8(output.stdout).expect("scenarios are text")
 }
 
 #[track_caller]
-fn assert_tells(story: &str, lines: &[&str]) {
+fn assert_tells(scenario: &str, lines: &[&str]) {
     for line in lines {
-        assert!(story.contains(line), "no {line:?} in:\n{story}");
+        assert!(scenario.contains(line), "no {line:?} in:\n{scenario}");
     }
 }
 
 #[test]
-fn the_replicated_map_tells_its_story() {
+fn the_replicated_map_runs_its_scenario() {
     let _ground = Ground::new();
     let output = Command::new(example("kvstore")).output().expect("it can be executed");
     let lines = [
@@ -42,11 +42,11 @@ fn the_replicated_map_tells_its_story() {
         "refuses a corrupted log and says so on its error channel",
         "kvstore: every step was checked",
     ];
-    assert_tells(&story_of(output), &lines);
+    assert_tells(&scenario_of(output), &lines);
 }
 
 #[test]
-fn the_node_tells_its_story() {
+fn the_node_runs_its_scenario() {
     let _ground = Ground::new();
     let output = Command::new(example("node")).output().expect("it can be executed");
     let lines = [
@@ -56,11 +56,11 @@ fn the_node_tells_its_story() {
         "120 gets from each of nodes [1, 2, 3]",
         "node: every step was checked",
     ];
-    assert_tells(&story_of(output), &lines);
+    assert_tells(&scenario_of(output), &lines);
 }
 
 #[test]
-fn the_library_tells_its_story() {
+fn the_library_runs_its_scenario() {
     let ground = Ground::new();
     let output = Command::new(example("embedded")).output().expect("it can be executed");
     let lines = [
@@ -68,15 +68,15 @@ fn the_library_tells_its_story() {
         "opened again: all pairs are as they were",
         "embedded: every step was checked",
     ];
-    assert_tells(&story_of(output), &lines);
+    assert_tells(&scenario_of(output), &lines);
 
     // Run it twice from a configuration file: the second run finds the data of the first.
     let data = ground.path("data");
     let text = format!("mode: config\nserversNum: 1\npersistPath: {}\n", data.display());
     let file = ground.file("config.yaml", &text);
     let run = || Command::new(example("embedded")).arg(&file).output().expect("it can be executed");
-    assert_tells(&story_of(run()), &["opened: 0 pairs", "embedded: every step was checked"]);
-    let again = story_of(run());
+    assert_tells(&scenario_of(run()), &["opened: 0 pairs", "embedded: every step was checked"]);
+    let again = scenario_of(run());
     assert!(!again.contains("opened: 0 pairs"), "{again}");
 }
 
@@ -97,9 +97,9 @@ fn a_node_of_its_own_takes_puts_and_gets_and_remembers() {
         let mut input = node.stdin.take().expect("stdin was asked for as a pipe");
         input.write_all(lines.as_bytes()).expect("it reads");
         drop(input);
-        story_of(node.wait_with_output().expect("a child can be waited for"))
+        scenario_of(node.wait_with_output().expect("a child can be waited for"))
     };
-    let story = say("put apple red\nget apple\nget pear\nwhat\n");
-    assert_tells(&story, &["Done(None)", "Done(Some(\"red\"))", "put KEY VALUE, or get KEY"]);
+    let scenario = say("put apple red\nget apple\nget pear\nwhat\n");
+    assert_tells(&scenario, &["Done(None)", "Done(Some(\"red\"))", "put KEY VALUE, or get KEY"]);
     assert_tells(&say("get apple\n"), &["Done(Some(\"red\"))"]);
 }

@@ -22,22 +22,22 @@ const VICTIM: usize = 2;
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n\
     [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\nscrub-interval-s = 1\n";
 
-struct Story {
+struct Scenario {
     cluster: Cluster,
     ledger: Ledger,
 }
 
-impl Story {
+impl Scenario {
     /// The victim joins last, so it gets its data as the tables of snapshots.
-    async fn begin() -> Story {
+    async fn begin() -> Scenario {
         let mut cluster = Cluster::start_configured(2, CONFIGURATION).await;
         cut(cluster.scheduler(), 8);
         let mut ledger = Ledger::default();
         ledger.write(&cluster, 0..200, 1_000).await;
         cluster.add_store();
-        let mut story = Story { cluster, ledger };
-        story.until_whole().await;
-        story
+        let mut scenario = Scenario { cluster, ledger };
+        scenario.until_whole().await;
+        scenario
     }
 
     /// Waits until the victim serves all data again. Panics if it gives a wrong answer, or exits.
@@ -57,7 +57,8 @@ impl Story {
         });
     }
 
-    /// Restarts the victim, since corruption goes unnoticed while a block is in its cache, and returns its largest table.
+    /// Restarts the victim, since corruption goes unnoticed while a block is in its cache, and returns its largest
+    /// table.
     fn uncached_table(&mut self) -> PathBuf {
         self.cluster.stop_store(VICTIM);
         self.cluster.revive(VICTIM);
@@ -98,59 +99,59 @@ fn kinds(directory: &Path) -> BTreeMap<String, PathBuf> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced() {
-    let mut story = Story::begin().await;
-    let (id, before) = (story.cluster.store_id(VICTIM).await, story.peers());
-    let table = story.uncached_table();
+    let mut scenario = Scenario::begin().await;
+    let (id, before) = (scenario.cluster.store_id(VICTIM).await, scenario.peers());
+    let table = scenario.uncached_table();
     let watch = Stopwatch::start();
     flip(&table);
-    story.until_said("gave up corrupted replicas");
-    story.until_whole().await;
+    scenario.until_said("gave up corrupted replicas");
+    scenario.until_whole().await;
     println!("whole again after {:?}", watch.elapsed());
 
-    assert_eq!(story.cluster.store_id(VICTIM).await, id);
+    assert_eq!(scenario.cluster.store_id(VICTIM).await, id);
     // The table of a snapshot ends at the first key of the next region.
-    let replaced = story.peers().iter().filter(|peer| !before.contains(peer)).count();
+    let replaced = scenario.peers().iter().filter(|peer| !before.contains(peer)).count();
     assert!((1..=2).contains(&replaced), "{replaced} of 9");
-    let health = ctl(story.cluster.scheduler(), "health").stdout;
+    let health = ctl(scenario.cluster.scheduler(), "health").stdout;
     let name = table.file_name().expect("a file").to_string_lossy();
     assert!(health.contains(&*name), "{health}");
-    let (_, shown) = client::http(story.cluster.scheduler(), "GET", "/page/overview");
+    let (_, shown) = client::http(scenario.cluster.scheduler(), "GET", "/page/overview");
     assert!(shown.contains(&*name), "{shown}");
-    story.cluster.stop();
+    scenario.cluster.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator() {
-    let mut story = Story::begin().await;
-    let directory = story.cluster.directory(VICTIM);
+    let mut scenario = Scenario::begin().await;
+    let directory = scenario.cluster.directory(VICTIM);
     for (round, kind) in kinds(&directory).into_keys().enumerate() {
         let first = 200 + 20 * round;
-        story.ledger.write(&story.cluster, first..first + 20, 1_000).await;
-        story.until_whole().await;
+        scenario.ledger.write(&scenario.cluster, first..first + 20, 1_000).await;
+        scenario.until_whole().await;
         let Some(path) = kinds(&directory).remove(&kind) else { continue };
         let watch = Stopwatch::start();
         flip(&path);
         // Most files are read only at a start.
-        story.cluster.kill(VICTIM);
-        story.cluster.revive(VICTIM);
-        story.until_said("has found no corruption");
-        story.until_whole().await;
-        let id = story.cluster.store_id(VICTIM).await;
+        scenario.cluster.kill(VICTIM);
+        scenario.cluster.revive(VICTIM);
+        scenario.until_said("has found no corruption");
+        scenario.until_whole().await;
+        let id = scenario.cluster.store_id(VICTIM).await;
         println!("{kind}: whole after {:?}, as store {id:?}", watch.elapsed());
     }
-    story.ledger.assert_kept(&story.cluster).await;
-    story.cluster.assert_alive();
+    scenario.ledger.assert_kept(&scenario.cluster).await;
+    scenario.cluster.assert_alive();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_with_a_broken_blob_file_is_replaced() {
     let configuration = format!("{CONFIGURATION}[rocksdb]\nenable-blob-files = true\n");
-    let mut story = Story {
+    let mut scenario = Scenario {
         cluster: Cluster::start_configured(3, &configuration).await,
         ledger: Ledger::default(),
     };
-    story.until_whole().await;
-    let client = skerry_client::Client::connect(&story.cluster.scheduler().to_string())
+    scenario.until_whole().await;
+    let client = skerry_client::Client::connect(&scenario.cluster.scheduler().to_string())
         .await
         .expect("a client");
     let value = Vec::from_iter((0..50_000).map(|it| skerry_raftstore::time::splitmix64(it) as u8));
@@ -158,35 +159,35 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
     txn.put("key 000000", &value[..]).expect("a key");
     txn.commit().await.expect("a commit");
     // Once the victim serves a later write of that region, it has applied this one.
-    story.ledger.write(&story.cluster, 0..20, 100).await;
-    story.until_whole().await;
+    scenario.ledger.write(&scenario.cluster, 0..20, 100).await;
+    scenario.until_whole().await;
 
-    let id = story.cluster.store_id(VICTIM).await;
-    story.cluster.stop_store(VICTIM);
-    flip(&largest(&story.cluster.directory(VICTIM).join("data"), "blob"));
-    story.cluster.revive(VICTIM);
+    let id = scenario.cluster.store_id(VICTIM).await;
+    scenario.cluster.stop_store(VICTIM);
+    flip(&largest(&scenario.cluster.directory(VICTIM).join("data"), "blob"));
+    scenario.cluster.revive(VICTIM);
     until_async("the store is a new one", async || {
-        story.cluster.store_id(VICTIM).await.filter(|new| Some(*new) != id)
+        scenario.cluster.store_id(VICTIM).await.filter(|new| Some(*new) != id)
     })
     .await;
-    story.until_whole().await;
-    story.until_said("has found no corruption");
+    scenario.until_whole().await;
+    scenario.until_said("has found no corruption");
     let txn = client.begin().await.expect("a timestamp");
     assert!(txn.get("key 000000").await.expect("a read") == Some(value));
-    story.cluster.stop();
+    scenario.cluster.stop();
 }
 
 /// As if faulty memory had changed a value before its checksum was computed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_differs_from_both_others_is_replaced() {
-    let mut story = Story::begin().await;
-    story.cluster.stop_store(VICTIM);
-    falsify(&story.cluster.directory(VICTIM).join("data"));
-    story.cluster.revive(VICTIM);
-    story.until_said("gave up corrupted replicas");
-    story.until_whole().await;
-    assert!(story.cluster.said(VICTIM).contains("differs from that of the other replicas"));
-    story.cluster.stop();
+    let mut scenario = Scenario::begin().await;
+    scenario.cluster.stop_store(VICTIM);
+    falsify(&scenario.cluster.directory(VICTIM).join("data"));
+    scenario.cluster.revive(VICTIM);
+    scenario.until_said("gave up corrupted replicas");
+    scenario.until_whole().await;
+    assert!(scenario.cluster.said(VICTIM).contains("differs from that of the other replicas"));
+    scenario.cluster.stop();
 }
 
 /// No checksum would show this corruption again.
@@ -205,31 +206,31 @@ async fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old() {
-    let mut story = Story::begin().await;
-    let (scheduler, directory) = (story.cluster.scheduler(), story.cluster.directory(VICTIM));
-    let id = story.cluster.store_id(VICTIM).await.expect("it has joined");
+    let mut scenario = Scenario::begin().await;
+    let (scheduler, directory) = (scenario.cluster.scheduler(), scenario.cluster.directory(VICTIM));
+    let id = scenario.cluster.store_id(VICTIM).await.expect("it has joined");
     ctl(scheduler, &format!("store label {id} rack=r7")).assert_clean();
 
     println!("killed after the corrupted table was dropped: nothing is left to do");
-    story.cluster.kill(VICTIM);
+    scenario.cluster.kill(VICTIM);
     let note = format!("{}/data/999999.sst is corrupted", directory.display());
     fs::write(directory.join("DAMAGED"), note).expect("a note");
-    story.cluster.revive(VICTIM);
+    scenario.cluster.revive(VICTIM);
     assert!(!directory.join("DAMAGED").exists());
-    assert_eq!(story.cluster.store_id(VICTIM).await, Some(id));
+    assert_eq!(scenario.cluster.store_id(VICTIM).await, Some(id));
 
     println!("killed while it deleted everything");
-    story.cluster.kill(VICTIM);
+    scenario.cluster.kill(VICTIM);
     fs::write(directory.join("DAMAGED"), "the raft log is corrupted").expect("a note");
     fs::remove_file(directory.join("data/CURRENT")).expect("it is there");
     fs::remove_dir_all(directory.join("raft")).expect("it is there");
-    story.cluster.revive(VICTIM);
-    story.until_whole().await;
-    let new = story.cluster.store_id(VICTIM).await.expect("it has joined");
+    scenario.cluster.revive(VICTIM);
+    scenario.until_whole().await;
+    let new = scenario.cluster.store_id(VICTIM).await.expect("it has joined");
     assert_ne!(new, id);
     let labels = get(scheduler, &format!("/store/{new}"))["store"]["labels"].to_string();
     assert!(labels.contains("r7"), "{labels}");
-    story.cluster.stop();
+    scenario.cluster.stop();
 }
 
 fn falsify(directory: &Path) {
@@ -253,33 +254,33 @@ fn falsify(directory: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_is_given_up_while_the_region_cannot_do_without_it() {
-    let mut story = Story::begin().await;
-    let table = story.uncached_table();
-    story.cluster.kill(0);
+    let mut scenario = Scenario::begin().await;
+    let table = scenario.uncached_table();
+    scenario.cluster.kill(0);
     flip(&table);
-    let ended = wait::until("the store gives up", || story.cluster.ended(VICTIM));
+    let ended = wait::until("the store gives up", || scenario.cluster.ended(VICTIM));
     ended.assert_failed(&["is corrupted", "not given up"]);
     assert!(table.exists());
 
-    story.cluster.revive(0);
-    story.cluster.revive(VICTIM);
-    story.until_said("gave up corrupted replicas");
-    story.until_whole().await;
-    story.cluster.stop();
+    scenario.cluster.revive(0);
+    scenario.cluster.revive(VICTIM);
+    scenario.until_said("gave up corrupted replicas");
+    scenario.until_whole().await;
+    scenario.cluster.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
-    let mut story = Story::begin().await;
-    let id = story.cluster.store_id(VICTIM).await;
+    let mut scenario = Scenario::begin().await;
+    let id = scenario.cluster.store_id(VICTIM).await;
     let (data, aside) =
-        (story.cluster.directory(VICTIM).join("data"), story.cluster.ground().path("aside"));
-    story.cluster.stop_store(VICTIM);
+        (scenario.cluster.directory(VICTIM).join("data"), scenario.cluster.ground().path("aside"));
+    scenario.cluster.stop_store(VICTIM);
     fs::rename(&data, &aside).expect("a rename");
-    story.cluster.try_revive(VICTIM).expect("it is refused").assert_refused(&["is missing"]);
-    let note = story.cluster.directory(VICTIM).join("DAMAGED");
+    scenario.cluster.try_revive(VICTIM).expect("it is refused").assert_refused(&["is missing"]);
+    let note = scenario.cluster.directory(VICTIM).join("DAMAGED");
     fs::write(&note, "a table is corrupted").expect("a note");
-    story
+    scenario
         .cluster
         .try_revive(VICTIM)
         .expect("a note changes nothing")
@@ -292,17 +293,17 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
     let mut line = fs::read(&owner).expect("it is there");
     line["store ".len()] ^= 1;
     fs::write(&owner, line).expect("it can be written");
-    story.cluster.revive(VICTIM);
-    story.until_whole().await;
+    scenario.cluster.revive(VICTIM);
+    scenario.until_whole().await;
 
     println!("a client destroys a range on one store, and has not reached the others yet");
     let (start_key, end_key) = ("key".into(), "kez".into());
     let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
-    let mut store = client::store(story.cluster.launch(VICTIM).addresses().store);
+    let mut store = client::store(scenario.cluster.launch(VICTIM).addresses().store);
     let answer = store.unsafe_destroy_range(request).await.expect("it is served").into_inner();
     assert_eq!(answer.error, "");
-    story.until_said("not compared: 1,");
-    assert!(!story.cluster.said(VICTIM).contains("corrupted"));
-    assert_eq!(story.cluster.store_id(VICTIM).await, id);
-    story.cluster.stop();
+    scenario.until_said("not compared: 1,");
+    assert!(!scenario.cluster.said(VICTIM).contains("corrupted"));
+    assert_eq!(scenario.cluster.store_id(VICTIM).await, id);
+    scenario.cluster.stop();
 }

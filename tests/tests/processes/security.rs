@@ -1,4 +1,4 @@
-//! TLS, roles and limits on real processes. This file has what the stories share.
+//! TLS, roles and limits on real processes. This file has what the scenarios share.
 
 mod changes;
 mod clients;
@@ -6,12 +6,12 @@ mod clients;
 mod floods;
 mod isolation;
 mod leaks;
-mod without_tls;
 #[cfg(target_os = "linux")]
 mod overload;
 mod quotas;
 mod refusals;
 mod roles;
+mod without_tls;
 
 use std::future::poll_fn;
 use std::net::SocketAddr;

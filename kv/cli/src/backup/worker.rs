@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX, serve};
 use skerry_backup::{Repository, access};
-use skerry_client::grpc::{Grpc, SchedulerClient, GrpcOptions};
+use skerry_client::grpc::{Grpc, GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};
 use skerry_kv::server::kv_service::BackupWorker;
 use skerry_proto::backuppb::{JobRequest, JobResponse};

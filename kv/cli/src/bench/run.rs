@@ -16,9 +16,9 @@ use super::RunParams;
 use super::bank::Bank;
 use super::keys::{Rng, key_bytes, value_bytes};
 use super::record::{self, Outcome, Slot, Window};
+use super::resource_usage::{ResourceUsage, raft_log_bytes};
 use super::servers::Servers;
 use super::target::Target;
-use super::resource_usage::{ResourceUsage, raft_log_bytes};
 use super::workload::{Operation, Plan, Workload};
 use crate::error::{Error, Result};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::stream::{BoxStream, TryStreamExt};
 use serde_json::json;
-use skerry_client::grpc::{SchedulerClient, GrpcOptions};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options, Pair, Scan};
 
 use super::answering::{do_not_answer, missing_for_a_leader, silent};

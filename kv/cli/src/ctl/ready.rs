@@ -12,7 +12,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::json;
 use skerry_client::Client;
-use skerry_client::grpc::{SchedulerClient, GrpcOptions};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
 use skerry_raftstore::time::{Clock, SystemClock};

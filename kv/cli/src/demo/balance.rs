@@ -11,9 +11,9 @@ use serde_json::json;
 use skerry_raftstore::time::splitmix64;
 
 use super::REPLICAS;
+use super::cluster_view::{ClusterView, Region};
 use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
-use super::cluster_view::{ClusterView, Region};
 use crate::error::Error;
 
 /// Declares stores down much sooner than in production, and moves few replicas at a time so that they can be watched.

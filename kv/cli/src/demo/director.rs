@@ -13,9 +13,9 @@ use skerry_raftstore::time::{Clock, SystemClock};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::super::{StopSignals, say};
+use super::cluster_view::ClusterView;
 use super::crowd::{Check, ClientLoad, ClientStats, DemoClients};
 use super::frame::{self, Scene};
-use super::cluster_view::ClusterView;
 use super::screen::Screen;
 use super::stage::DemoCluster;
 use crate::error::{Error, Result};

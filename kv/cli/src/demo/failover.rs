@@ -9,9 +9,9 @@
 use std::time::Duration;
 
 use super::balance::{begin, is_whole};
+use super::cluster_view::{ClusterView, Store};
 use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
-use super::cluster_view::{ClusterView, Store};
 
 /// Shows a silent store as disconnected quickly, but does not replace its replicas.
 pub(super) const CONFIG: &str = "

@@ -19,8 +19,8 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::{Line, Span};
 use ratatui::widgets::{Block, BorderType, Paragraph};
 
+use super::cluster_view::{ClusterView, Kind, Operator, Region, Store};
 use super::crowd::ClientStats;
-use super::cluster_view::{Kind, Operator, ClusterView, Region, Store};
 
 /// Width of the store name column.
 const NAME_WIDTH: usize = 12;

@@ -20,10 +20,10 @@ use tonic::{Code, Status};
 use self::commands::Commands;
 use self::stream::SharedStream;
 use self::timestamps::Timestamps;
-use crate::transport::{BoxFuture, Transport};
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
+use crate::transport::{BoxFuture, Transport};
 
 mod commands;
 pub mod scheduler;

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
 
-use crate::mvcc::{Key, Lock, WriteRecord, RecordKind, RecordRef, key};
+use crate::mvcc::{Key, Lock, RecordKind, RecordRef, WriteRecord, key};
 
 /// A timestamp as scripts write it: the counter alone where the milliseconds are 0.
 pub(crate) fn number(ts: Ts) -> String {

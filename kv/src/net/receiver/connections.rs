@@ -1,4 +1,5 @@
-//! The receiving end of raft connections ([`crate::net::framing`]). Each connection has a task, whose last answer says why it ends.
+//! The receiving end of raft connections ([`crate::net::framing`]). Each connection has a task, whose last answer says
+//! why it ends.
 
 use std::convert::Infallible;
 use std::io;
@@ -66,7 +67,8 @@ async fn receive(
     bytes_max: usize,
 ) -> Result<Infallible, String> {
     let handshake = timeout(SILENCE_MAX, read_handshake(connection)).await.ok().flatten();
-    let handshake = handshake.ok_or_else(|| format!("a raft connection begins with {PREFACE:?}"))?;
+    let handshake =
+        handshake.ok_or_else(|| format!("a raft connection begins with {PREFACE:?}"))?;
     let (cluster_id, sender) = handshake.split_once(' ').unzip();
     receiver.admit(cluster_id, sender)?;
     let (mut received, mut next_answer) = (BytesMut::new(), Duration::ZERO);

@@ -50,10 +50,19 @@ impl World {
     async fn new() -> World {
         let home = tempfile::tempdir().expect("a temporary directory can be made");
         let store = empty_store(home.path(), 0);
-        let (resolver, space) = (Arc::new(Resolver::new(unreachable_scheduler())), DiskSpace::new(OWN));
+        let (resolver, space) =
+            (Arc::new(Resolver::new(unreachable_scheduler())), DiskSpace::new(OWN));
         let (stop, stopping) = watch::channel(false);
         let (ways, shared_space) = (Arc::clone(&resolver), Arc::clone(&space));
-        let receiver = RaftReceiver::new(CLUSTER, OWN, store.handle(), ways, shared_space, stopping, silence());
+        let receiver = RaftReceiver::new(
+            CLUSTER,
+            OWN,
+            store.handle(),
+            ways,
+            shared_space,
+            stopping,
+            silence(),
+        );
         let (listener, address) = port().await;
         let service = Server::builder().add_service(TikvServer::new(Service(receiver.clone())));
         let incoming = Security::default().accept(listener);

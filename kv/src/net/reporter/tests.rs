@@ -3,8 +3,8 @@
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_raftstore::config::RaftConfig;
-use skerry_raftstore::region_size::Estimate;
 use skerry_raftstore::outside::ReportSink;
+use skerry_raftstore::region_size::Estimate;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_raftstore::store::{Store, StoreParts};

@@ -1,7 +1,8 @@
 //! The messages that wait for one store.
 //!
-//! While a raft connection is open, the thread that offers messages also writes them to the socket, so no other thread is
-//! woken for them. What the socket does not take stays here, and the connection's task writes it when there is space.
+//! While a raft connection is open, the thread that offers messages also writes them to the socket, so no other thread
+//! is woken for them. What the socket does not take stays here, and the connection's task writes it when there is
+//! space.
 //!
 //! **Invariants.** Messages leave in the order of their arrival. No call waits for the network.
 
@@ -101,10 +102,14 @@ impl Queue {
     /// broken connection from its reading half, which also has the reason.
     pub(super) async fn write_to<Never>(&self, socket: impl AsyncWrite + Send + 'static) -> Never {
         let (socket, task) = (Box::pin(socket), Waker::noop().clone());
-        self.lock().connection = Some(RaftConnection { socket, frame: Vec::new(), written: 0, task });
+        self.lock().connection =
+            Some(RaftConnection { socket, frame: Vec::new(), written: 0, task });
         poll_fn(|context| {
             let mut state = self.lock();
-            state.connection.iter_mut().for_each(|connection| connection.task.clone_from(context.waker()));
+            state
+                .connection
+                .iter_mut()
+                .for_each(|connection| connection.task.clone_from(context.waker()));
             state.write();
             Poll::Pending
         })
@@ -114,7 +119,9 @@ impl Queue {
     /// Sends an empty batch, unless the connection is busy with another.
     pub(super) fn ping(&self) {
         let mut state = self.lock();
-        if let Some(connection) = state.connection.as_mut().filter(|connection| connection.frame.is_empty()) {
+        if let Some(connection) =
+            state.connection.as_mut().filter(|connection| connection.frame.is_empty())
+        {
             framing::encode(&BatchRaftMessage::default(), &mut connection.frame);
             state.write();
         }
@@ -125,7 +132,8 @@ impl State {
     /// Writes until the queue is empty or the socket is full.
     fn write(&mut self) {
         let State { waiting, connection: Some(connection) } = self else { return };
-        while matches!(connection.poll_frame(), Poll::Ready(Ok(()))) && !waiting.messages.is_empty() {
+        while matches!(connection.poll_frame(), Poll::Ready(Ok(()))) && !waiting.messages.is_empty()
+        {
             framing::encode(&waiting.take_batch(), &mut connection.frame);
         }
     }

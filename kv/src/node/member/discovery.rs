@@ -77,19 +77,25 @@ impl Members for Member {
         Ok(Response::new(self.hello(leads)))
     }
 
-    async fn join(&self, request: Request<HelloMessage>) -> tonic::Result<Response<MemberIdentity>> {
+    async fn join(
+        &self,
+        request: Request<HelloMessage>,
+    ) -> tonic::Result<Response<MemberIdentity>> {
         let newcomer = request.into_inner();
         // Call back. This proves that the newcomer is reachable, and that any earlier member at its address is gone.
         let there = self.probe(&newcomer.address).await;
-        if !there.is_some_and(|there| there.process == newcomer.process && there.identity.is_none()) {
+        if !there.is_some_and(|there| there.process == newcomer.process && there.identity.is_none())
+        {
             let reason = format!(
                 "the leader does not reach this process at {}; check --advertise-addr",
                 newcomer.address
             );
             return Err(Status::failed_precondition(reason));
         }
-        let leader_state =
-            self.gateway.leader_state().ok_or_else(|| Status::unavailable("the leader has changed"))?;
+        let leader_state = self
+            .gateway
+            .leader_state()
+            .ok_or_else(|| Status::unavailable("the leader has changed"))?;
         if leader_state.group().is_none() {
             self.grow.notify_one();
             return Err(Status::unavailable("the scheduler is becoming a group"));
@@ -121,7 +127,8 @@ impl Member {
 
     async fn probe(&self, address: &str) -> Option<HelloMessage> {
         let mut client = MembersClient::new(self.peers().channel(address)?);
-        let hello = self.hello(self.gateway.leader_state().is_some_and(|leader_state| !leader_state.is_over()));
+        let hello = self
+            .hello(self.gateway.leader_state().is_some_and(|leader_state| !leader_state.is_over()));
         Some(timeout(HELLO_TIMEOUT, client.hello(hello)).await.ok()?.ok()?.into_inner())
     }
 
@@ -138,8 +145,9 @@ impl Member {
     fn on_hello(&self, hello: &HelloMessage) {
         let mut peers = self.peers();
         let Some(own) = peers.identity else { return peers.known.learn(hello) };
-        let is_fellow =
-            |identity: &MemberIdentity| *identity != own && MemberIdentity { member_id: own.member_id, ..*identity } == own;
+        let is_fellow = |identity: &MemberIdentity| {
+            *identity != own && MemberIdentity { member_id: own.member_id, ..*identity } == own
+        };
         let (Some(MemberIdentity { member_id, .. }), Some(replica)) =
             (hello.identity.filter(is_fellow), self.replica.get())
         else {
@@ -178,7 +186,10 @@ impl Member {
         verdict
     }
 
-    pub(super) async fn ask_to_join(&self, leader: &str) -> std::result::Result<MemberIdentity, String> {
+    pub(super) async fn ask_to_join(
+        &self,
+        leader: &str,
+    ) -> std::result::Result<MemberIdentity, String> {
         let mut client = MembersClient::new(self.peers().channel(leader).expect("it has answered"));
         let answer = timeout(JOIN_TIMEOUT, client.join(self.hello(false))).await;
         let answer = answer.map_err(|_| format!("{leader} does not answer"))?;
@@ -220,7 +231,9 @@ impl Member {
 
     /// Returns a warning about another process, or an error if its answer shows that this member must stop.
     fn problem_with(&self, answer: &HelloMessage) -> Result<Option<&'static str>> {
-        let Some((own, other)) = self.peers().identity.zip(answer.identity) else { return Ok(None) };
+        let Some((own, other)) = self.peers().identity.zip(answer.identity) else {
+            return Ok(None);
+        };
         if other.cluster_id != own.cluster_id {
             return Ok(Some(
                 "another scheduler belongs to a different cluster; remove its data to let it join",
@@ -245,13 +258,8 @@ impl Member {
 
         let Peers { known, hellos, channels, .. } = &mut *self.peers();
         hellos.retain(|id, _| !member_list.has_removed(*id));
-        let mut addresses: Vec<String> = self
-            .config
-            .join
-            .iter()
-            .chain(hellos.values().map(|it| &it.address))
-            .cloned()
-            .collect();
+        let mut addresses: Vec<String> =
+            self.config.join.iter().chain(hellos.values().map(|it| &it.address)).cloned().collect();
         for (id, member) in &member_list.members {
             // A hello message is newer than the member list: the member may have moved.
             let address = hellos.get(id).map_or(&member.address, |hello| &hello.address);

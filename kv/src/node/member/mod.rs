@@ -32,7 +32,7 @@ use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Verdict;
 use skerry_scheduler::members::{Group, identity};
 use skerry_scheduler::persist::Storage;
-use skerry_scheduler::server::{Gateway, Scheduler, LeaderState};
+use skerry_scheduler::server::{Gateway, LeaderState, Scheduler};
 use skerry_security::Security;
 use slog::{Logger, debug, info, warn};
 use tokio::net::TcpListener;
@@ -178,8 +178,11 @@ impl Opened {
             };
             let serving = async {
                 let receiver = || member.replica.get().map(|replica| replica.receiver.clone());
-                let incoming =
-                    divert_raft_connections(member.security.accept(listener), RAFT_BYTES_MAX, receiver);
+                let incoming = divert_raft_connections(
+                    member.security.accept(listener),
+                    RAFT_BYTES_MAX,
+                    receiver,
+                );
                 let served = member.gateway.serve(incoming, routes, shutdown).await;
                 member.has_served.send_replace(true);
                 Ok(served?)
@@ -268,13 +271,20 @@ impl Member {
         let Scheduler { leader_state } =
             Scheduler::open_with_votes(config, self.engine.clone(), clock, self.logger.clone())?;
         let generation = leader_state.cluster().member_list().generation;
-        self.assume_identity(MemberIdentity { cluster_id: leader_state.id.get(), generation, member_id: 0 })?;
+        self.assume_identity(MemberIdentity {
+            cluster_id: leader_state.id.get(),
+            generation,
+            member_id: 0,
+        })?;
         Ok(Stage::Single(leader_state))
     }
 
     fn become_group(&self) -> Result<Stage> {
-        let identity =
-            identity::become_group(&*self.engine, &*open_log(&self.directory)?, &self.hello(false))?;
+        let identity = identity::become_group(
+            &*self.engine,
+            &*open_log(&self.directory)?,
+            &self.hello(false),
+        )?;
         info!(self.logger, "this scheduler is now the first member of a group");
         self.assume_identity(identity).map(|()| Stage::Member(identity))
     }
@@ -304,7 +314,8 @@ impl Member {
                     info!(self.logger, "this scheduler leads");
                     self.gateway.lead(&leader_state, self.tend_members(&leader_state, group)).await;
                     info!(self.logger, "this scheduler no longer leads");
-                    // Raft refuses writes throughout a transfer, so another leader state in this term would end at once.
+                    // Raft refuses writes throughout a transfer, so another leader state in this term would end at
+                    // once.
                     let _ = timeout(FOUNDING_PAUSE, self.news.notified()).await;
                 }
                 Err(skerry_scheduler::Error::NotLeader) => self.news.notified().await,
@@ -320,7 +331,8 @@ impl Member {
             let tended = async {
                 self.save_addresses(leader_state, group.member_id).await?;
                 let slow = self.peers().slow();
-                let Some((report, step)) = leader_state.next_group_step(|id| slow.contains(&id)) else {
+                let Some((report, step)) = leader_state.next_group_step(|id| slow.contains(&id))
+                else {
                     return Ok(());
                 };
                 group.change(&report, step).await
@@ -334,7 +346,9 @@ impl Member {
 
     /// Hands over, and waits until the requests that are held here can go to the successor.
     async fn hand_over(&self) {
-        let Some(leader_state) = self.gateway.leader_state().filter(|leader_state| leader_state.group().is_some()) else {
+        let Some(leader_state) =
+            self.gateway.leader_state().filter(|leader_state| leader_state.group().is_some())
+        else {
             return;
         };
         match leader_state.hand_over(None).await {

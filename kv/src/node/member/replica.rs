@@ -81,11 +81,17 @@ impl Replica {
         let Member { config, directory, engine, gateway, news, .. } = member;
         let (id, logger) =
             (StoreId::new(identity.member_id), member.logger.new(o!("group" => "schedulers")));
-        let store =
-            open_store(directory, engine.clone(), identity, config.strict_timestamps, logger.clone())?;
+        let store = open_store(
+            directory,
+            engine.clone(),
+            identity,
+            config.strict_timestamps,
+            logger.clone(),
+        )?;
         // Not the cluster id: messages of stores, or of members from before a recovery, must be refused.
         let group_id = splitmix64(identity.cluster_id).wrapping_add(identity.generation);
-        let (resolver, space) = (Arc::new(Resolver::kept(None, engine.clone())?), DiskSpace::new(id));
+        let (resolver, space) =
+            (Arc::new(Resolver::kept(None, engine.clone())?), DiskSpace::new(id));
         let transport = RaftTransport::new(
             group_id,
             (id, config.advertised()),

@@ -173,16 +173,17 @@ impl Wake for Looks {
 /// Otherwise a client would run into its own latches and in-memory locks.
 #[test]
 fn a_write_has_given_everything_back_when_its_client_is_answered() {
-    let has_space = |storage: Arc<dyn Storage>, context: RequestContext, write: &mut dyn FnMut()| {
-        let (permits, found_space) = (storage.permits().clone(), AtomicBool::new(false));
-        let looks = Arc::new(Looks { permits, found_space });
-        let waker = Waker::from(looks.clone());
-        let mut answer = storage.async_write(&context, WriteBatch::new(), permit(&*storage));
-        assert!(Pin::new(&mut answer).poll(&mut Context::from_waker(&waker)).is_pending());
-        write();
-        assert!(matches!(poll(answer), Some(Ok(()))));
-        looks.found_space.load(Ordering::Relaxed)
-    };
+    let has_space =
+        |storage: Arc<dyn Storage>, context: RequestContext, write: &mut dyn FnMut()| {
+            let (permits, found_space) = (storage.permits().clone(), AtomicBool::new(false));
+            let looks = Arc::new(Looks { permits, found_space });
+            let waker = Waker::from(looks.clone());
+            let mut answer = storage.async_write(&context, WriteBatch::new(), permit(&*storage));
+            assert!(Pin::new(&mut answer).poll(&mut Context::from_waker(&waker)).is_pending());
+            write();
+            assert!(matches!(poll(answer), Some(Ok(()))));
+            looks.found_space.load(Ordering::Relaxed)
+        };
     let (storage, worker) = setting();
     assert!(has_space(storage, context(), &mut || worker.written().done(WRITTEN)));
 }

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::oneshot;
-use skerry_client::transport::BoxFuture;
 use skerry_client::locks::TxnStatusClient;
+use skerry_client::transport::BoxFuture;
 use skerry_proto::kvrpcpb::{
     self, CheckSecondaryLocksResponse, CheckTxnStatusRequest, CheckTxnStatusResponse,
 };

@@ -24,7 +24,7 @@ use skerry_proto::types::Ts;
 use super::super::error::{AssertionFailed, Error, Reason, Result};
 use super::super::planted::planted;
 use super::{Change, Mutation, Prewrite};
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, WriteRecord, RecordKind, State};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, State, WriteRecord};
 
 /// The result for a key that passed the checks.
 pub(super) enum Checked {

@@ -33,7 +33,7 @@ use self::checks::Checked;
 use super::error::{Error, Result};
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::{Effect, WriteCommand};
-use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, WriteRecord, State};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, State, WriteRecord};
 use crate::storage::{RegionView, account};
 
 mod checks;

@@ -549,7 +549,7 @@ impl Bank {
 }
 
 /// One run from beginning to end.
-fn story(seed: u64, mistake: Option<Mistake>) -> Bank {
+fn scenario(seed: u64, mistake: Option<Mistake>) -> Bank {
     let mut bank = Bank::new(seed);
     bank.mistake = mistake;
     for _ in 0..250 {
@@ -565,7 +565,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
     #[test]
     fn money_is_neither_made_nor_lost(seed in any::<u64>()) {
-        story(seed, None);
+        scenario(seed, None);
     }
 }
 
@@ -578,7 +578,7 @@ fn seeds() -> impl Iterator<Item = u64> {
 fn mistakes_around_the_commands_are_noticed() {
     use Mistake::*;
     for mistake in [UnpreparedReads, LocksShownTooShort, NoLatches, RollbackForgotten] {
-        let goes_wrong = |seed| std::panic::catch_unwind(|| story(seed, Some(mistake))).is_err();
+        let goes_wrong = |seed| std::panic::catch_unwind(|| scenario(seed, Some(mistake))).is_err();
         assert!(seeds().take(300).any(goes_wrong), "no seed detects {mistake:?}");
     }
 }
@@ -588,7 +588,7 @@ fn mistakes_around_the_commands_are_noticed() {
 fn the_bank_is_busy() {
     let (mut committed, mut rolled_back, mut views) = (BTreeMap::new(), 0, 0);
     for seed in seeds().take(40) {
-        let bank = story(seed, None);
+        let bank = scenario(seed, None);
         views += bank.views.len();
         for transfer in &bank.transfers {
             match transfer.reported {

@@ -1,7 +1,7 @@
 //! Transactional reads are counted in the read flow of their view.
 
 use super::*;
-use crate::mvcc::{Changes, WriteRecord, RecordKind};
+use crate::mvcc::{Changes, RecordKind, WriteRecord};
 
 #[test]
 fn gets_and_scans_count_the_versions_that_they_answer() {

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::super::garbage::CollectGarbage;
 use super::*;
 use crate::mvcc::tests::drawing::records;
-use crate::mvcc::{Changes, WriteRecord, RecordKind};
+use crate::mvcc::{Changes, RecordKind, WriteRecord};
 
 const KEYS: [&str; 3] = ["a", "a1", "b"];
 /// Above all timestamps of the histories.

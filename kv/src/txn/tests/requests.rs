@@ -4,7 +4,7 @@ use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest};
 
 use super::*;
 use crate::mvcc::tests::drawing::{locks, records};
-use crate::mvcc::{Changes, Lock, LockKind, WriteRecord, RecordKind};
+use crate::mvcc::{Changes, Lock, LockKind, RecordKind, WriteRecord};
 
 /// A prewrite with defaults for all other fields.
 pub(super) fn prewrite(mutations: Vec<Mutation>, start_ts: Ts, way: CommitMode) -> Prewrite {
@@ -129,7 +129,11 @@ fn a_lock_beside_its_own_commit_does_not_roll_the_transaction_back() {
     let (start_ts, commit_ts) = (Ts::from(10), Ts::from(11));
     let with_stray = |kind| {
         let (world, mut changes) = (World::new(), Changes::new());
-        changes.put_record(&key("k"), commit_ts, &WriteRecord::new(RecordKind::Delete, start_ts, None));
+        changes.put_record(
+            &key("k"),
+            commit_ts,
+            &WriteRecord::new(RecordKind::Delete, start_ts, None),
+        );
         changes.put_lock(&key("k"), &Lock::new(kind, "k".into(), start_ts, 0));
         world.apply(changes.into_batch());
         world

@@ -7,7 +7,8 @@
 //! directory, and gets the file when next opened.
 //!
 //! One flipped bit can turn a store's id into another's. A checksum would make the file unreadable for the version
-//! before, so there is a copy beside it instead: a foreign subdirectory brings both files, and corruption hits only one.
+//! before, so there is a copy beside it instead: a foreign subdirectory brings both files, and corruption hits only
+//! one.
 //!
 //! What it does not do: the version before writes no copy. If its files are copied *over* this store's, and the two ids
 //! differ in one digit, that is taken for corruption too.

@@ -300,7 +300,10 @@ fn decode_entry(region: u64, index: u64, bytes: &[u8]) -> Result<Entry> {
     let entry = Entry::parse_from_bytes(bytes);
     let entry = entry.map_err(|error| corrupted(region, &format!("entry {index}: {error}")))?;
     if entry.index != index {
-        return Err(corrupted(region, &format!("entry {} is stored at index {index}", entry.index)));
+        return Err(corrupted(
+            region,
+            &format!("entry {} is stored at index {index}", entry.index),
+        ));
     }
     Ok(entry)
 }
@@ -343,7 +346,8 @@ mod tests {
         assert_eq!(second_block, entry_key(7, 65), "records fit");
         bytes[4096..8192].fill(0);
         std::fs::write(&own_log, bytes).expect("writes");
-        let log = RocksLog::open(&copy, &RocksConfig::small()).expect("power loss is no corruption");
+        let log =
+            RocksLog::open(&copy, &RocksConfig::small()).expect("power loss is no corruption");
         let bounds = log.bounds(7).expect("reads").expect("some");
         assert_eq!(bounds, LogBounds { first: 1, last: 8 });
         assert_eq!(log.entries(7, 1, 9, usize::MAX).expect("no gap").len(), 8);

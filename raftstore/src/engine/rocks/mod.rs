@@ -79,8 +79,8 @@ pub struct RocksEngine {
 
 impl RocksEngine {
     /// Opens the engine in `directory`, creating it if needed. With `raw_expiry`, compaction drops expired pairs of
-    /// family `raw`. A directory that is corrupted, in use, unreadable or from another engine gives a specific error and
-    /// is left unchanged. Writes torn by power loss do not count as corruption.
+    /// family `raw`. A directory that is corrupted, in use, unreadable or from another engine gives a specific error
+    /// and is left unchanged. Writes torn by power loss do not count as corruption.
     pub fn open(
         directory: &Path,
         config: &RocksConfig,

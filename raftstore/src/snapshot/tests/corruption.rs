@@ -136,12 +136,10 @@ fn a_file_of_the_sender_that_lost_its_end_is_named() {
     std::fs::write(&path, &bytes[..bytes.len() - 1]).expect("write");
     let error = copy(&sender.snapshots(), Store::new(Kind::Memory).home.path(), ID, &data);
     let error = error.expect_err("a short file").to_string();
-    assert!(
-        error.contains(&format!(
-            "gen_7_6_120_write.sst is corrupted: it has less than {}",
-            bytes.len()
-        ))
-    );
+    assert!(error.contains(&format!(
+        "gen_7_6_120_write.sst is corrupted: it has less than {}",
+        bytes.len()
+    )));
 }
 
 #[test]

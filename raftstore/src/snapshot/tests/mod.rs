@@ -18,8 +18,8 @@ use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, TableWriter, Vie
 use crate::{Error, Result};
 
 mod contents;
-mod crashes;
 mod corruption;
+mod crashes;
 mod registry;
 
 const ID: SnapshotId = SnapshotId { region_id: 7, term: 6, index: 120 };

@@ -128,8 +128,8 @@ fn a_data_engine_that_stalls_does_not_hold_up_the_log() {
     assert!(!cluster.machines[&4].store.inspect()[0].is_installing);
 }
 
-/// Found by simulator seed 22: stores that joined a region while it was awake exchanged no liveness heartbeats, so their disks
-/// counted as no better than a hung one.
+/// Found by simulator seed 22: stores that joined a region while it was awake exchanged no liveness heartbeats, so
+/// their disks counted as no better than a hung one.
 #[test]
 fn a_leader_whose_disk_hangs_hands_over_to_replicas_that_came_lately() {
     use ConfChangeType::{AddLearnerNode, AddNode, RemoveNode};

@@ -18,11 +18,11 @@ use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{KeyRange, WriteBatch};
-use crate::region_size::RegionSize;
 use crate::message::{
     Applied, ApplyMessage, ApplyTask, BackgroundTask, Command, CommandKind, LogTask, PeerSerial,
     Persisted, Proposal, RequestContext, StoreMessage, Waiters, WorkerMessage, Written,
 };
+use crate::region_size::RegionSize;
 use crate::reply::{Outcome, Refusal, Replies};
 use crate::store::StoreParts;
 use crate::time::{ManualClock, last_words};
@@ -252,7 +252,11 @@ fn what_is_told_from_outside_reaches_the_worker_that_owns_the_region_or_all() {
         ..ExtraMessage::default()
     };
     let from_peer = Some(metapb::Peer { store_id: 2, ..metapb::Peer::default() });
-    handle.receive([RaftMessage { from_peer, extra_msg: Some(liveness), ..RaftMessage::default() }]);
+    handle.receive([RaftMessage {
+        from_peer,
+        extra_msg: Some(liveness),
+        ..RaftMessage::default()
+    }]);
     for (queue, region) in router.workers.iter().zip(regions) {
         let told = queue.drain();
         let [

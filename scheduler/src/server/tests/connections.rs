@@ -103,7 +103,8 @@ async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
     let mut client = served.client().await;
     client.get_members(GetMembersRequest::default()).await.expect("it serves");
     // Every stream task subscribes to the stop signal.
-    let listening = || served.leader_state.stop.receiver_count() + served.gateway.stop.receiver_count();
+    let listening =
+        || served.leader_state.stop.receiver_count() + served.gateway.stop.receiver_count();
     let becomes = |wanted| {
         within_patience(async move {
             while listening() != wanted {

@@ -539,7 +539,11 @@ async fn reserved_labels_cannot_be_changed() {
     served.bootstrap().await;
     let label = StoreLabel { key: "skerry.own".to_string(), value: "x".to_string() };
     let labelled = Store { labels: vec![label], ..store(1) };
-    served.leader_state.decide(|it, now| it.put_store(Some(labelled), now)).await.expect("registered");
+    served
+        .leader_state
+        .decide(|it, now| it.put_store(Some(labelled), now))
+        .await
+        .expect("registered");
     let refusals = [
         ("POST", "/store/1/label", r#"{"skerry.api-version": "2"}"#, 400, "reserved"),
         ("DELETE", "/store/1/label", r#""skerry.own""#, 400, "reserved"),

@@ -21,7 +21,7 @@ use super::harness::{Served, region, store, within_patience};
 use crate::Result;
 use crate::config::SchedulerConfig;
 use crate::persist::{Change, Storage};
-use crate::server::{Scheduler, LeaderState};
+use crate::server::{LeaderState, Scheduler};
 
 type EngineResult<T> = skerry_raftstore::Result<T>;
 

@@ -19,7 +19,7 @@ use tonic::Streaming;
 
 use crate::Result;
 use crate::config::SchedulerConfig;
-use crate::server::{Gateway, Scheduler, LeaderState, advertised};
+use crate::server::{Gateway, LeaderState, Scheduler, advertised};
 
 /// The timeout that keeps tests from hanging.
 const PATIENCE: Duration = Duration::from_secs(20);
@@ -59,7 +59,8 @@ impl Served {
         let scheduler =
             Scheduler::open(config, Arc::clone(&engine) as Arc<_>, Arc::new(clock.clone()), logger)
                 .expect("open");
-        let (cluster_id, leader_state) = (scheduler.cluster_id().get(), Arc::clone(&scheduler.leader_state));
+        let (cluster_id, leader_state) =
+            (scheduler.cluster_id().get(), Arc::clone(&scheduler.leader_state));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
         let address = listener.local_addr().expect("bound");
         let (stop, stopped) = oneshot::channel();

@@ -53,7 +53,11 @@ async fn the_busiest_regions_are_shown_by_read_and_by_write() {
         interval: Some(TimeInterval { start_timestamp: 10, end_timestamp: 20 }),
         ..served.report(served.region("").await.region.expect("known"))
     };
-    served.leader_state.cluster().region_heartbeat(report, served.leader_state.now()).expect("accepted");
+    served
+        .leader_state
+        .cluster()
+        .region_heartbeat(report, served.leader_state.now())
+        .expect("accepted");
     let read = get(&served, "/hotspot/regions/read").await;
     assert_eq!(read["as_leader"]["1"]["statistics"][0]["flow_keys"], 4_000.0, "{read}");
     let written = get(&served, "/hotspot/regions/write?store_id=2").await;

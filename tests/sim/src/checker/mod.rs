@@ -92,7 +92,7 @@ pub struct Checked {
 pub struct Violation {
     pub key: Bytes,
     /// The explanation, one line per relevant operation.
-    pub story: String,
+    pub explanation: String,
 }
 
 impl History {
@@ -142,7 +142,7 @@ impl History {
         checked.keys = by_key.len();
         for (key, operations) in by_key {
             search::find_order(&operations)
-                .map_err(|story| Violation { key: key.clone(), story })?;
+                .map_err(|explanation| Violation { key: key.clone(), explanation })?;
         }
         Ok(checked)
     }
@@ -205,7 +205,7 @@ impl fmt::Display for Operation {
 impl fmt::Display for Violation {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = shown(Some(&self.key));
-        write!(formatter, "the history of key {key} has no order\n{}", self.story)
+        write!(formatter, "the history of key {key} has no order\n{}", self.explanation)
     }
 }
 

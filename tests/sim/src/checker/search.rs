@@ -16,7 +16,7 @@ use bytes::Bytes;
 use super::{Ending, Operation, shown};
 
 /// How many operations of the longest order a failure shows.
-const STORY_LINES: usize = 8;
+const EXPLANATION_LINES: usize = 8;
 
 /// A value, interned as a number that is cheap to compare and store.
 type Value = u32;
@@ -78,7 +78,7 @@ struct Longest {
 
 impl Longest {
     fn of(order: &[Which], position: Position) -> Longest {
-        let end = order[order.len().saturating_sub(STORY_LINES)..].to_vec();
+        let end = order[order.len().saturating_sub(EXPLANATION_LINES)..].to_vec();
         Longest { length: order.len(), end, position }
     }
 }
@@ -106,7 +106,7 @@ pub(super) fn find_order(operations: &[&Operation]) -> Result<(), String> {
         };
         forks.push(Fork { position, choices, length: order.len() });
         let Some((next, which)) = next_choice(&mut forks, &mut order) else {
-            return Err(search.story(&longest));
+            return Err(search.explanation(&longest));
         };
         position = search.after(next, which);
         order.push(which);
@@ -254,7 +254,7 @@ impl<'a> Search<'a> {
     }
 
     /// Describes the end of the longest order and the steps that cannot follow it.
-    fn story(&self, longest: &Longest) -> String {
+    fn explanation(&self, longest: &Longest) -> String {
         let position = &longest.position;
         let mut lines = Vec::new();
         let hidden = longest.length - longest.end.len();

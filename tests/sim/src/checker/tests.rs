@@ -40,9 +40,9 @@ fn good(operations: &[(u64, u64, Action, Ending)]) {
 }
 
 #[track_caller]
-fn bad(operations: &[(u64, u64, Action, Ending)], story: &str) {
+fn bad(operations: &[(u64, u64, Action, Ending)], explanation: &str) {
     let violation = history(operations).check().expect_err("a bad history");
-    assert_eq!(violation.story.trim(), story.trim());
+    assert_eq!(violation.explanation.trim(), explanation.trim());
 }
 
 const WRITTEN: Ending = Ending::Written;
@@ -78,45 +78,45 @@ fn a_read_during_a_write_may_see_it_or_not() {
 
 #[test]
 fn a_stale_read() {
-    let story = r#"
+    let explanation = r#"
   1..2 client 0: put "a"
   3..4 client 1: put "b"
 then the key holds "b", and none of these can be next:
   5..6 client 2: get -> "a""#;
     bad(
         &[(1, 2, put("a"), WRITTEN), (3, 4, put("b"), WRITTEN), (5, 6, Action::Get, found("a"))],
-        story,
+        explanation,
     );
 }
 
 #[test]
 fn a_lost_write() {
-    let story = r#"
+    let explanation = r#"
   1..2 client 0: put "a"
 then the key holds "a", and none of these can be next:
   3..4 client 1: get -> nothing"#;
-    bad(&[(1, 2, put("a"), WRITTEN), (3, 4, Action::Get, NOTHING)], story);
+    bad(&[(1, 2, put("a"), WRITTEN), (3, 4, Action::Get, NOTHING)], explanation);
 }
 
 #[test]
 fn a_read_of_a_value_that_was_never_written() {
-    let story = r#"
+    let explanation = r#"
   1..2 client 0: put "a"
 then the key holds "a", and none of these can be next:
   3..4 client 1: get -> "x", which no client wrote"#;
-    bad(&[(1, 2, put("a"), WRITTEN), (3, 4, Action::Get, found("x"))], story);
+    bad(&[(1, 2, put("a"), WRITTEN), (3, 4, Action::Get, found("x"))], explanation);
 }
 
 #[test]
 fn a_write_that_is_seen_and_then_not() {
-    let story = r#"
+    let explanation = r#"
   1..9 client 0: put "a"
   2..3 client 1: get -> "a"
 then the key holds "a", and none of these can be next:
   4..5 client 2: get -> nothing"#;
     bad(
         &[(1, 9, put("a"), WRITTEN), (2, 3, Action::Get, found("a")), (4, 5, Action::Get, NOTHING)],
-        story,
+        explanation,
     );
 }
 
@@ -137,7 +137,7 @@ fn an_unknown_write_may_show_late_or_never() {
 
 #[test]
 fn an_unknown_write_happens_at_most_once() {
-    let story = r#"
+    let explanation = r#"
   3..4 client 1: put "a"
   1.. client 0: put "late" -> unknown
   5..6 client 2: get -> "late"
@@ -152,30 +152,30 @@ then the key holds "b", and none of these can be next:
             (7, 8, put("b"), WRITTEN),
             (9, 10, Action::Get, found("late")),
         ],
-        story,
+        explanation,
     );
 }
 
 #[test]
 fn an_unknown_write_does_not_happen_before_it_began() {
-    let story = r#"
+    let explanation = r#"
 then the key holds nothing, and none of these can be next:
   1..2 client 0: get -> "early""#;
-    bad(&[(1, 2, Action::Get, found("early")), (3, 0, put("early"), Ending::Unknown)], story);
+    bad(&[(1, 2, Action::Get, found("early")), (3, 0, put("early"), Ending::Unknown)], explanation);
 }
 
 #[test]
 fn a_refused_write_leaves_no_trace() {
     good(&[(1, 2, put("no"), Ending::Refused), (3, 4, Action::Get, NOTHING)]);
-    let story = r#"
+    let explanation = r#"
 then the key holds nothing, and none of these can be next:
   3..4 client 1: get -> "no", which no client wrote"#;
-    bad(&[(1, 2, put("no"), Ending::Refused), (3, 4, Action::Get, found("no"))], story);
+    bad(&[(1, 2, put("no"), Ending::Refused), (3, 4, Action::Get, found("no"))], explanation);
 }
 
 #[test]
 fn a_write_that_is_applied_twice() {
-    let story = r#"
+    let explanation = r#"
   1..2 client 0: put "a"
   3..4 client 1: put "b"
   5..6 client 2: get -> "b"
@@ -188,13 +188,13 @@ then the key holds "b", and none of these can be next:
             (5, 6, Action::Get, found("b")),
             (7, 8, Action::Get, found("a")),
         ],
-        story,
+        explanation,
     );
 }
 
 #[test]
 fn a_delete_that_is_forgotten() {
-    let story = r#"
+    let explanation = r#"
   1..2 client 0: put "a"
   3..4 client 1: delete
 then the key holds nothing, and none of these can be next:
@@ -205,7 +205,7 @@ then the key holds nothing, and none of these can be next:
             (3, 4, Action::Delete, WRITTEN),
             (5, 6, Action::Get, found("a")),
         ],
-        story,
+        explanation,
     );
 }
 
@@ -216,11 +216,11 @@ fn of_two_that_compare_and_set_the_same_one_wins() {
         (2, 8, set(None, "b"), found("a")),
         (10, 11, Action::Get, found("a")),
     ]);
-    let story = r#"
+    let explanation = r#"
   1..9 client 0: set nothing to "a" -> nothing
 then the key holds "a", and none of these can be next:
   2..8 client 1: set nothing to "b" -> nothing"#;
-    bad(&[(1, 9, set(None, "a"), NOTHING), (2, 8, set(None, "b"), NOTHING)], story);
+    bad(&[(1, 9, set(None, "a"), NOTHING), (2, 8, set(None, "b"), NOTHING)], explanation);
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn a_long_history_of_one_key_is_checked() {
     let id = stale.begin(9, bytes("k"), Action::Get, u64::MAX / 2);
     stale.end(id, found("v0"), u64::MAX / 2 + 1);
     let violation = stale.check().expect_err("the first write was overwritten");
-    assert!(violation.story.contains("get -> \"v0\""), "{violation}");
+    assert!(violation.explanation.contains("get -> \"v0\""), "{violation}");
 }
 
 /// Overlapping operations of eight clients. One in ten has an unknown outcome, and half of those never happen.

@@ -85,7 +85,7 @@ pub struct Lab {
 }
 
 /// Runs a script with seed 1, or `LAB_SEED`, or all seeds up to `LAB_SEEDS`, and returns each run's summary.
-/// `LAB_TELLS=1` prints their story.
+/// `LAB_TELLS=1` prints their trace.
 pub fn run(setup: &Setup, script: impl AsyncFn(Lab)) -> Vec<Summary> {
     let seeds = match number_from_environment("LAB_SEEDS") {
         Some(last) => 1..=last,
@@ -120,7 +120,7 @@ fn must<T>(outcome: Result<T, Failure>) -> T {
     outcome.unwrap_or_else(|failure| {
         let seed = failure.seed;
         let replay = format!("LAB_TELLS=1 LAB_SEED={seed} make test FILTER=<this test>");
-        panic!("{failure}\nto replay it with its story: {replay}")
+        panic!("{failure}\nto replay it with its trace: {replay}")
     })
 }
 
@@ -150,7 +150,7 @@ impl Lab {
         self.world.borrow_mut().chance().pick(things)
     }
 
-    /// A line of the story.
+    /// A line of the trace.
     pub fn tell(&self, what: impl FnOnce() -> String) {
         self.world.borrow().tell(what);
     }

@@ -96,9 +96,11 @@ pub(super) fn request(
             .or_insert(value);
         ledger.trace.borrow_mut().mix(ledger.time(), counter as u64, value);
         if counter == Counter::SafePoint {
-            ledger.check(value <= read(&leader_state.cluster(), Counter::Barrier), STATE_KEPT, || {
-                "the safe point has passed the barrier".to_string()
-            });
+            ledger.check(
+                value <= read(&leader_state.cluster(), Counter::Barrier),
+                STATE_KEPT,
+                || "the safe point has passed the barrier".to_string(),
+            );
         } else if counter == Counter::Timestamp {
             ledger.keep(check_time(Ts::from(value), leader_state.now().wall_ms, ledger.time()));
             ledger.served_at.set(ledger.time());

@@ -99,11 +99,12 @@ impl Members {
         let removes = self.is_whole()
             && report.region.peers.iter().filter(|peer| !peer.is_learner()).count() > 3;
         self.machines[leader].spawn(async move {
-            let edited =
-                leader_state.edit_member_list(|member_list, report| match removes && member_list.members.len() > 3 {
+            let edited = leader_state.edit_member_list(|member_list, report| {
+                match removes && member_list.members.len() > 3 {
                     true => member_list.remove(group.member_id, report),
                     false => member_list.member(group.member_id).map(|member| member.priority -= 1),
-                });
+                }
+            });
             let _ = edited.await;
         });
         Some(if removes { "operator: remove the leader" } else { "operator: priority" })

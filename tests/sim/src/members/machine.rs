@@ -252,7 +252,9 @@ async fn lead(group: Group, clock: Arc<MajorityClock>, slot: Slot, ledger: Rc<Le
     };
     loop {
         pause(4 * MILLISECOND).await;
-        let Ok(leader_state) = LeaderState::open(&group, &config, &clock, &logger).await else { continue };
+        let Ok(leader_state) = LeaderState::open(&group, &config, &clock, &logger).await else {
+            continue;
+        };
         ledger.opened(&leader_state);
         slot.replace(Some(leader_state.clone()));
         loop {

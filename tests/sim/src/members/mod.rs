@@ -1,13 +1,14 @@
 //! Runs in which the nodes are the members of a scheduler group: `make sim KIND=member SEED=7`.
 //!
-//! Each `machine` runs the production raftstore, leader state, member list, clock, founding rule and conversion. Three start
-//! empty and found a cluster; in even seeds two more join, and members are removed again. Meanwhile `faults` kill,
-//! freeze, wipe and isolate them, mostly the leader. `clients` ask every leader state that exists, including deposed ones.
+//! Each `machine` runs the production raftstore, leader state, member list, clock, founding rule and conversion. Three
+//! start empty and found a cluster; in even seeds two more join, and members are removed again. Meanwhile `faults`
+//! kill, freeze, wipe and isolate them, mostly the leader. `clients` ask every leader state that exists, including
+//! deposed ones.
 //!
 //! Time advances in fixed steps, because a leader state's futures are polled rather than woken.
 //!
-//! What it does not do: it has no gateway, and hello messages are function calls. `tests/tests/drills/members.rs` covers
-//! those.
+//! What it does not do: it has no gateway, and hello messages are function calls. `tests/tests/drills/members.rs`
+//! covers those.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -165,7 +166,9 @@ impl Members {
 
     /// Whether there are at least three voters, and all members run with the same, final configuration.
     fn is_whole(&self) -> bool {
-        let Some(leader_state) = self.leader().and_then(|leader| self.machines[leader].leader_state()) else {
+        let Some(leader_state) =
+            self.leader().and_then(|leader| self.machines[leader].leader_state())
+        else {
             return false;
         };
         let report = leader_state.group().and_then(|(group, _)| group.report()).expect("it leads");

@@ -46,8 +46,8 @@ impl World {
         self.kill_until(node, self.troubled_at);
         let corrupted = &self.nodes[node];
         corrupted.disk().pull_plug_after(u64::MAX);
-        let regions =
-            repair::concerned(&*corrupted.disk().engine(), |it| it.id == id).expect("memory is read");
+        let regions = repair::concerned(&*corrupted.disk().engine(), |it| it.id == id)
+            .expect("memory is read");
         regions.iter().for_each(|region| self.scheduler.overseer.corrupted(region, corrupted.id));
         self.trace.tell(self.now, corrupted.id, || format!("finds r{id} corrupted"));
         self.healing = Some(Healing { node, life: corrupted.life, regions });
@@ -55,8 +55,9 @@ impl World {
 
     fn ask_for_release(&mut self, healing: Healing) {
         let (store, now) = (self.nodes[healing.node].id, reading(self.now));
-        let replicas =
-            Some(healing.regions.iter().map(|region| CorruptedReplica::of(region, store)).collect());
+        let replicas = Some(
+            healing.regions.iter().map(|region| CorruptedReplica::of(region, store)).collect(),
+        );
         let address = store_record(store.get()).address;
         let request = Request { cluster_id: 1, address, what: "a table".to_string(), replicas };
         if self.scheduler.decide(|cluster| cluster.release(store, &request, now)) != Release::Done {

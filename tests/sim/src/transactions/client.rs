@@ -17,12 +17,12 @@ use skerry_proto::types::Ts;
 use skerry_scheduler::backups::Status;
 use tokio_stream::StreamExt;
 
-use super::transport::Link;
 use super::deletions::Model;
 use super::dialect::Dialect;
 use super::mailbox::{Effect, Rpc, Slot};
 use super::raw_pairs::RawWrite;
 use super::server::{Message, context_of};
+use super::transport::Link;
 use crate::chance::Chance;
 use crate::checker::isolation::{self, Read, Write};
 use crate::trace::Moment;
@@ -175,7 +175,7 @@ impl Link {
         self.outbox.push(Effect::Count(event));
     }
 
-    /// Adds a line to the run's story.
+    /// Adds a line to the run's trace.
     pub(super) fn trace(&self, line: String) {
         self.outbox.push(Effect::Trace(line));
     }

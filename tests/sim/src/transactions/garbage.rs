@@ -15,9 +15,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_client::transport::BoxFuture;
 use skerry_client::locks::TxnStatusClient;
 use skerry_client::message::{Request, Response};
+use skerry_client::transport::BoxFuture;
 use skerry_kv::Error as Refused;
 use skerry_kv::mvcc::key::split_version;
 use skerry_kv::mvcc::{Key, RecordKind, RecordRef};
@@ -295,8 +295,10 @@ impl World {
                 }
             }
         }
-        let what =
-            format!("garbage collection does not end, or leaves garbage\n{}", self.describe_cluster());
+        let what = format!(
+            "garbage collection does not end, or leaves garbage\n{}",
+            self.describe_cluster()
+        );
         Err(Broken { invariant: "liveness", what })
     }
 }

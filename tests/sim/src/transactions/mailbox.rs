@@ -72,7 +72,7 @@ pub(super) enum Effect {
     Deletions(RangeDeletion, oneshot::Sender<Option<Vec<RangeDeletion>>>),
     /// Send a request.
     Send(Rpc),
-    /// Add a line to the story.
+    /// Add a line to the trace.
     Trace(String),
     /// Count an event.
     Count(&'static str),

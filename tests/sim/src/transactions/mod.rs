@@ -53,7 +53,6 @@ use super::world::World;
 use crate::checker::isolation::{Checked, check};
 
 mod backups;
-mod transport;
 mod client;
 mod deadlocks;
 pub(crate) mod deletions;
@@ -66,15 +65,16 @@ mod raw_pairs;
 pub mod server;
 mod stale_reads;
 mod stores;
+mod transport;
 mod trouble;
 mod workloads;
 
-use self::transport::{Link, SimTransport};
 use self::client::{App, Progress, Shared};
 use self::deadlocks::DetectorEvent;
 use self::garbage::Question;
 use self::mailbox::{Delivery, Effect, Outbox, Rpc, Slot};
 use self::server::StampRequest;
+use self::transport::{Link, SimTransport};
 use self::workloads::Profile;
 
 /// How long a connection may be silent before it breaks.
@@ -406,8 +406,8 @@ impl World {
         for effect in effects {
             self.run_effect(number, life, effect);
         }
-        let story = wrong.clone().unwrap_or_default();
-        hold(wrong.is_none(), CLIENTS_CONTENT, || story)
+        let trace = wrong.clone().unwrap_or_default();
+        hold(wrong.is_none(), CLIENTS_CONTENT, || trace)
     }
 
     fn run_effect(&mut self, client: usize, life: u64, effect: Effect) {

@@ -33,8 +33,8 @@ use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
 use skerry_kv::storage::answer::Sender;
 use skerry_kv::storage::{
-    Answer, ApiVersion, Permit, Permits, ReadPool, RegionView, ReplicatedStorage, RequestContext,
-    DiskSpace, Storage,
+    Answer, ApiVersion, DiskSpace, Permit, Permits, ReadPool, RegionView, ReplicatedStorage,
+    RequestContext, Storage,
 };
 use skerry_kv::txn::delete_range::DeletionLog;
 use skerry_kv::txn::lock_waits::Edge;
@@ -212,7 +212,8 @@ impl Server {
     /// The executor over a store that has just started.
     pub fn new(id: StoreId, store: &Store, clock: Arc<dyn Clock>, settings: &Settings) -> Server {
         let permits = Permits::new(WRITES_MAX, 1 << 20);
-        let storage = ReplicatedStorage::new(id, store.handle().clone(), permits, DiskSpace::new(id));
+        let storage =
+            ReplicatedStorage::new(id, store.handle().clone(), permits, DiskSpace::new(id));
         let gate = Arc::new(Gate { inner: storage.clone(), held: Mutex::default() });
         let stamps = Arc::new(Stamps { clock: clock.clone(), asked: Mutex::default() });
         let limits =

@@ -13,9 +13,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
-use skerry_client::transport::BoxFuture;
 use skerry_client::message::{Request, Response};
-use skerry_client::{Transport, Error, Result};
+use skerry_client::transport::BoxFuture;
+use skerry_client::{Error, Result, Transport};
 use skerry_proto::kvrpcpb::PrewriteRequest;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};

@@ -33,7 +33,8 @@ impl Port {
                 let mut answer = Vec::new();
                 if let Ok(mut line) = dialer.raft(&self.address.to_string()).await {
                     // A refused handshake fails either call.
-                    let _ = line.write_all(RAFT_CONNECTION.as_bytes()).await.and(line.flush().await);
+                    let _ =
+                        line.write_all(RAFT_CONNECTION.as_bytes()).await.and(line.flush().await);
                     let _ = line.read_to_end(&mut answer).await;
                 }
                 let answer = String::from_utf8_lossy(&answer);

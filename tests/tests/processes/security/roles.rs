@@ -1,7 +1,7 @@
 //! What each role may do, also inside a stream and through a follower; limited clients; the audit log.
 
 use futures_util::TryStreamExt;
-use skerry_client::grpc::{SchedulerClient, GrpcOptions};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Error, Scan};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd;

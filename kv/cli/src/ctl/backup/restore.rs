@@ -99,7 +99,8 @@ pub(super) async fn run(
     let (moment, began) = (Moment::new(&repository, &manifest, ts)?, SystemClock.monotonic());
     let workers = cluster.workers(&repository).await?;
     let written = with_gauge(is_json, async |meter| {
-        let meter = meter.limited(cluster.client.transport(), arguments.selection.bytes_per_second());
+        let meter =
+            meter.limited(cluster.client.transport(), arguments.selection.bytes_per_second());
         restore(&run, &workers, &moment, &arguments, &meter).await
     });
     let Restored { pairs, left_out, notes } = written.await?;

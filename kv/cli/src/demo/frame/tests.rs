@@ -5,8 +5,8 @@ use std::error::Error;
 use ratatui::Terminal;
 use ratatui::backend::TestBackend;
 
-use super::super::crowd::Check;
 use super::super::cluster_view::{Balancer, Replica};
+use super::super::crowd::Check;
 use super::*;
 
 #[derive(goldenscript::Command)]
@@ -135,8 +135,7 @@ impl goldenscript::Runner for Stand {
             }
             Command::Operator { region, name, why, done, ending, steps } => {
                 let ending = ending.clone();
-                let list =
-                    if ending.is_some() { &mut view.ended } else { &mut view.operators };
+                let list = if ending.is_some() { &mut view.ended } else { &mut view.operators };
                 let (name, why, steps) = (name.clone(), why.clone(), steps.clone());
                 list.push(Operator { region: *region, name, why, steps, done: *done, ending });
             }

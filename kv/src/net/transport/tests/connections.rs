@@ -23,7 +23,8 @@ impl Receiver {
 
     pub(super) async fn batch(&mut self) -> BatchRaftMessage {
         loop {
-            if let Some(batch) = framing::decode(&mut self.received, usize::MAX).expect("it is valid")
+            if let Some(batch) =
+                framing::decode(&mut self.received, usize::MAX).expect("it is valid")
             {
                 return batch;
             }

@@ -6,7 +6,7 @@ use skerry_proto::backuppb::{CutRequest, CutResponse, ExportRequest, ExportRespo
 use skerry_raftstore::engine::{Durability, Engine as _};
 
 use super::*;
-use crate::mvcc::{Changes, Key, Lock, LockKind, WriteRecord, RecordKind};
+use crate::mvcc::{Changes, Key, Lock, LockKind, RecordKind, WriteRecord};
 use crate::raw::cut::HOLD_MAX;
 
 async fn step(world: &World, step: Step) -> CutResponse {

@@ -153,7 +153,8 @@ async fn a_region_error_stands_in_its_own_answer() {
 #[tokio::test]
 async fn a_frame_that_is_none_ends_its_stream_and_no_other() {
     let world = World::new();
-    let (mut broken, mut other) = (TestStream::open(&world.service), TestStream::open(&world.service));
+    let (mut broken, mut other) =
+        (TestStream::open(&world.service), TestStream::open(&world.service));
     let frame = BatchCommandsRequest { request_ids: vec![1], ..Default::default() };
     broken.frames.send(Ok(frame)).await.expect("open");
     let end = broken.end().await.expect("an error");

@@ -16,8 +16,8 @@ use tonic::codec::CompressionEncoding;
 use super::*;
 use crate::config::{AnswerCompression, ServerConfig};
 use crate::metrics::Metrics;
-use crate::net::receiver::RaftReceiver;
 use crate::net::framing::{self, Answer};
+use crate::net::receiver::RaftReceiver;
 use crate::net::resolver::Resolver;
 use crate::net::stage::{
     CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
@@ -67,7 +67,8 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     let (own, resolver) = (StoreId::new(1), Arc::new(Resolver::new(unreachable_scheduler())));
     let (_end, stopping) = watch::channel(false);
     let handle = store.handle();
-    let receiver = RaftReceiver::new(CLUSTER, own, handle, resolver, DiskSpace::new(own), stopping, silence());
+    let receiver =
+        RaftReceiver::new(CLUSTER, own, handle, resolver, DiskSpace::new(own), stopping, silence());
     let service = world.service_in(|store| store.receiver = Some(receiver));
     let config = ServerConfig { request_size_max: ByteSize(1 << 10), ..ServerConfig::default() };
     let Served { address, mut client, stop: _stop, serving: _serving } =
@@ -89,7 +90,8 @@ async fn other_stores_may_send_more_at_once_than_clients() {
         vec![RaftMessage { to_peer, message: vec![0; 5 << 20].into(), ..Default::default() }];
     let (dialer, mut frame) = (Dialer::default(), Vec::new());
     framing::encode(&BatchRaftMessage { msgs, ..Default::default() }, &mut frame);
-    let (mut connection, _) = framing::open(&dialer, &address, CLUSTER, "").await.expect("it listens");
+    let (mut connection, _) =
+        framing::open(&dialer, &address, CLUSTER, "").await.expect("it listens");
     connection.write_all(&frame).await.and(connection.flush().await).expect("it reads");
     let mut answer = Some(Answer::Ok);
     while answer == Some(Answer::Ok) {

@@ -10,7 +10,7 @@ use skerry_raftstore::engine::{Durability, Engine};
 use super::*;
 use crate::gc::worker::{GcDeps, GcWorker};
 use crate::mvcc::tests::drawing::{locks, records};
-use crate::mvcc::{Changes, Lock, LockKind, WriteRecord, RecordKind};
+use crate::mvcc::{Changes, Lock, LockKind, RecordKind, WriteRecord};
 
 /// Sends all status checks to this store, treating each key as its own region.
 pub(super) struct Here(pub(super) Arc<TxnStore>);
@@ -237,8 +237,9 @@ fn a_store_tells_what_it_has_done_of_a_round_once_and_again_if_that_was_lost() {
     round.pass(&mut world);
     assert_eq!(round.reported_free(), (50, whole()), "the scheduler's leader may have changed");
 
-    let size =
-        |(user, ts, write): &(String, Ts, WriteRecord)| key(user).at(*ts).len() + write.encode().len();
+    let size = |(user, ts, write): &(String, Ts, WriteRecord)| {
+        key(user).at(*ts).len() + write.encode().len()
+    };
     let size: usize = records(&*world.engine).iter().map(size).sum();
     let order = ReportResponse { collect_to: 50, ..order };
     assert!(round.part.on_response(order.clone(), Duration::ZERO, None), "there is more work");

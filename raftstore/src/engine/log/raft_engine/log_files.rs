@@ -1,9 +1,9 @@
 //! Creates raft-engine's files and checks that they are complete and unchanged. [`super::RaftEngineLog`] does this
 //! before the crate opens them.
 //!
-//! The crate tolerates corruption that a store must not: it skips the files before a gap in their numbers, and truncates
-//! the newest file at the first unreadable record. Truncating is right after a crash, but wrong if the log was corrupted
-//! at rest. So a clean stop records the newest files, and the next start expects to find them unchanged.
+//! The crate tolerates corruption that a store must not: it skips the files before a gap in their numbers, and
+//! truncates the newest file at the first unreadable record. Truncating is right after a crash, but wrong if the log
+//! was corrupted at rest. So a clean stop records the newest files, and the next start expects to find them unchanged.
 
 use std::fs;
 use std::io;

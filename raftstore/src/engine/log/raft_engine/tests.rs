@@ -99,10 +99,7 @@ fn corruption_at_rest_is_found_after_a_clean_stop() {
         fs::write(copy.join(&name), bytes).expect("write");
         assert_refused(&copy, Path::new(&name), reason);
     }
-    assert_eq!(
-        reopened(&original).expect("intact").bounds(1).expect("read").expect("5").last,
-        5
-    );
+    assert_eq!(reopened(&original).expect("intact").bounds(1).expect("read").expect("5").last, 5);
 }
 
 #[test]
@@ -155,7 +152,10 @@ fn corruption_inside_an_entry_is_an_error_when_it_is_read() {
     bytes[inside + 10] ^= 1;
     fs::write(&file, bytes).expect("write");
     let refused = log.entries(1, 1, 5, usize::MAX).expect_err("corrupted").to_string();
-    assert!(refused.starts_with("the raft log of region 1 is corrupted: entries 1..5"), "{refused}");
+    assert!(
+        refused.starts_with("the raft log of region 1 is corrupted: entries 1..5"),
+        "{refused}"
+    );
 }
 
 #[test]

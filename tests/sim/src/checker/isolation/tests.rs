@@ -179,13 +179,13 @@ fn impossible_timestamps_are_found() {
 }
 
 #[test]
-fn a_violation_tells_its_story() {
+fn a_violation_tells_its_explanation() {
     let history = [
         beginning("a", "1"),
         transaction(3, 5).reads("a", "1").writes("a", "2"),
         transaction(4, 6).reads("a", "1").writes("a", "3"),
     ];
-    let story = check(&history).expect_err("an update is lost").to_string();
-    assert!(story.starts_with("lost update of \"a\""), "{story}");
-    assert!(story.contains("writes \"a\" = \"3\""), "{story}");
+    let explanation = check(&history).expect_err("an update is lost").to_string();
+    assert!(explanation.starts_with("lost update of \"a\""), "{explanation}");
+    assert!(explanation.contains("writes \"a\" = \"3\""), "{explanation}");
 }

@@ -15,7 +15,7 @@ use super::{MEMBERS, Member, Network, Result, lock};
 const PAUSE: Duration = Duration::from_millis(20);
 const POLLS_MAX: u32 = 3_000;
 
-struct Story {
+struct Scenario {
     directory: PathBuf,
     network: Arc<Network>,
     members: BTreeMap<u64, Member>,
@@ -23,7 +23,7 @@ struct Story {
     expected: BTreeMap<String, String>,
 }
 
-impl Story {
+impl Scenario {
     fn home(&self, id: u64) -> PathBuf {
         self.directory.join(format!("member-{id}"))
     }
@@ -87,40 +87,40 @@ impl Story {
 /// Elect, put, kill the leader, put, bring it back by a snapshot, stop all, start all, refuse a corrupted file.
 pub(super) fn tell() -> Result<()> {
     let directory = tempfile::tempdir()?;
-    let mut story = Story {
+    let mut scenario = Scenario {
         directory: directory.path().to_path_buf(),
         network: Arc::default(),
         members: BTreeMap::new(),
         expected: BTreeMap::new(),
     };
-    MEMBERS.into_iter().for_each(|id| story.start(id));
-    let leader = story.wait_for_leader();
-    story.put(0..10);
-    story.check_maps();
-    story.kill(leader);
+    MEMBERS.into_iter().for_each(|id| scenario.start(id));
+    let leader = scenario.wait_for_leader();
+    scenario.put(0..10);
+    scenario.check_maps();
+    scenario.kill(leader);
     println!("member {leader} is killed");
-    let heir = story.wait_for_leader();
+    let heir = scenario.wait_for_leader();
     assert_ne!(heir, leader);
-    story.put(10..70);
+    scenario.put(10..70);
     // By now the others have truncated the entries that the dead member lacks.
-    story.start(leader);
-    story.check_maps();
-    let received = story.members[&leader].status.snapshots_received.load(Ordering::Relaxed);
+    scenario.start(leader);
+    scenario.check_maps();
+    let received = scenario.members[&leader].status.snapshots_received.load(Ordering::Relaxed);
     assert!(received > 0, "it could only catch up by a snapshot");
     println!("member {leader} is back and has caught up by a snapshot");
-    MEMBERS.into_iter().for_each(|id| story.kill(id));
+    MEMBERS.into_iter().for_each(|id| scenario.kill(id));
     println!("all members are stopped");
-    MEMBERS.into_iter().for_each(|id| story.start(id));
-    story.wait_for_leader();
-    story.check_maps();
+    MEMBERS.into_iter().for_each(|id| scenario.start(id));
+    scenario.wait_for_leader();
+    scenario.check_maps();
     println!("all members are started again, and nothing is lost");
-    story.kill(1);
-    fs::write(story.home(1).join("log"), "this was never a log")?;
-    story.start(1);
-    let error = story.members[&1].errors.recv_timeout(PAUSE * POLLS_MAX)?;
+    scenario.kill(1);
+    fs::write(scenario.home(1).join("log"), "this was never a log")?;
+    scenario.start(1);
+    let error = scenario.members[&1].errors.recv_timeout(PAUSE * POLLS_MAX)?;
     assert!(error.to_string().contains("corrupted"), "{error}");
     println!("member 1 refuses a corrupted log and says so on its error channel");
-    MEMBERS.into_iter().for_each(|id| story.kill(id));
+    MEMBERS.into_iter().for_each(|id| scenario.kill(id));
     println!("kvstore: every step was checked");
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! The workloads (*stories*) of the soak test, and their checks.
+//! The workloads (*scenarios*) of the soak test, and their checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -23,7 +23,7 @@ const BALANCE: u64 = 100;
 const LARGE: u64 = 1_000;
 /// Concurrent transfer clients.
 const BANKERS: u64 = 3;
-/// Each story must get something done in this time when the storm is over.
+/// Each scenario must get something done in this time when the storm is over.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// A request that takes longer has failed.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -38,21 +38,21 @@ struct Counts {
     steps: AtomicU64,
     raw: AtomicU64,
     failures: AtomicU64,
-    /// The last failure of each story.
+    /// The last failure of each scenario.
     complaints: Mutex<BTreeMap<&'static str, String>>,
 }
 
 impl Counts {
-    /// Notes that a call of this story failed.
-    fn complain(&self, story: &'static str, error: &tikv_client::Error) {
+    /// Notes that a call of this scenario failed.
+    fn complain(&self, scenario: &'static str, error: &tikv_client::Error) {
         self.failures.fetch_add(1, Ordering::Relaxed);
         let mut complaints = self.complaints.lock().unwrap_or_else(PoisonError::into_inner);
-        complaints.insert(story, error.to_string());
+        complaints.insert(scenario, error.to_string());
     }
 }
 
-/// All stories of a round.
-pub(super) struct Stories {
+/// All scenarios of a round.
+pub(super) struct Scenarios {
     client: Arc<TransactionClient>,
     counts: Arc<Counts>,
     over: Arc<AtomicBool>,
@@ -82,7 +82,7 @@ impl fmt::Display for Told {
     }
 }
 
-/// The state that every story shares.
+/// The state that every scenario shares.
 #[derive(Clone)]
 struct Teller {
     client: Arc<TransactionClient>,
@@ -90,9 +90,9 @@ struct Teller {
     over: Arc<AtomicBool>,
 }
 
-impl Stories {
-    /// Opens the bank and starts all stories.
-    pub(super) async fn begin(scheduler: SocketAddr) -> Stories {
+impl Scenarios {
+    /// Opens the bank and starts all scenarios.
+    pub(super) async fn begin(scheduler: SocketAddr) -> Scenarios {
         let endpoints = || vec![scheduler.to_string()];
         let config = || Config::default().with_timeout(REQUEST_TIMEOUT);
         let client = TransactionClient::new_with_config(endpoints(), config()).await;
@@ -115,10 +115,10 @@ impl Stories {
         tasks.push(tokio::spawn(teller.clone().put_raw(raw)));
         let counter = tokio::spawn(teller.clone().count());
         let Teller { counts, over, .. } = teller;
-        Stories { client, counts, over, tasks, counter }
+        Scenarios { client, counts, over, tasks, counter }
     }
 
-    /// Waits until every story has made further progress.
+    /// Waits until every scenario has made further progress.
     pub(super) async fn get_on(&self) {
         let counts = &self.counts;
         let all = || {
@@ -135,7 +135,7 @@ impl Stories {
         let (before, watch) = (all(), Stopwatch::start());
         loop {
             let still = before.into_iter().zip(all()).filter(|(then, now)| then == now);
-            let still: Vec<&str> = still.map(|((story, _), _)| story).collect();
+            let still: Vec<&str> = still.map(|((scenario, _), _)| scenario).collect();
             if still.is_empty() {
                 return;
             }
@@ -166,13 +166,13 @@ impl Stories {
         found.unwrap_or_default().into_iter().map(tell).take(20).collect()
     }
 
-    /// Ends all stories, and checks what remains.
+    /// Ends all scenarios, and checks what remains.
     pub(super) async fn end(self) -> Told {
         self.over.store(true, Ordering::SeqCst);
         for task in self.tasks {
-            task.await.expect("a story that fails has said why");
+            task.await.expect("a scenario that fails has said why");
         }
-        let (done, unknown) = self.counter.await.expect("a story that fails has said why");
+        let (done, unknown) = self.counter.await.expect("a scenario that fails has said why");
         let found = until_async("the counter is read", async || {
             let mut now = snapshot(&self.client).await?;
             now.get(Key::from("counter".to_string())).await.ok()
@@ -196,15 +196,15 @@ impl Teller {
     /// Runs `work` and commits, without retrying. After a commit error the outcome is unknown.
     async fn change(
         &self,
-        story: &'static str,
+        scenario: &'static str,
         work: impl for<'a> FnOnce(&'a mut Transaction) -> Work<'a>,
     ) -> tikv_client::Result<()> {
-        self.change_as(story, TransactionOptions::new_optimistic(), work).await
+        self.change_as(scenario, TransactionOptions::new_optimistic(), work).await
     }
 
     async fn change_as(
         &self,
-        story: &'static str,
+        scenario: &'static str,
         options: TransactionOptions,
         work: impl for<'a> FnOnce(&'a mut Transaction) -> Work<'a>,
     ) -> tikv_client::Result<()> {
@@ -222,7 +222,7 @@ impl Teller {
             let _ = txn.rollback().await;
         }
         if let Err(error) = &done {
-            self.counts.complain(story, error);
+            self.counts.complain(scenario, error);
         }
         done
     }
@@ -412,6 +412,6 @@ fn large(number: u64) -> Key {
 fn number(text: &[u8]) -> u64 {
     match text {
         [] => 0,
-        text => String::from_utf8_lossy(text).parse().expect("these stories store numbers"),
+        text => String::from_utf8_lossy(text).parse().expect("these scenarios store numbers"),
     }
 }
