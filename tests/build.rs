@@ -47,6 +47,7 @@ fn over_shuttle(text: &str, name: &str) -> String {
         ("std::sync::", "shuttle::sync::"),
         ("std::thread::", "shuttle::thread::"),
         ("crate::", &format!("crate::{name}::")),
+        ("skerry_base::time", "crate::time"),
         ("skerry_raftstore::", "crate::raftstore::"),
     ];
     changes.iter().fold(code.to_string(), |code, (from, to)| code.replace(from, to))

@@ -18,11 +18,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::Parser;
+use skerry_base::metrics::process::{cpu_seconds, resident_bytes_of, written_bytes};
+use skerry_base::time::splitmix64;
 use skerry_benches::page::pictures::over_time;
 use skerry_benches::value;
 use skerry_client::{Client, Options, Result};
-use skerry_raftstore::metrics::process::{cpu_seconds, resident_bytes_of, written_bytes};
-use skerry_raftstore::time::splitmix64;
 use skerry_tests::process::{self, Ground, Process};
 use tokio::task::JoinSet;
 use tokio::time::{interval, sleep};

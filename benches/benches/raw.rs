@@ -5,8 +5,8 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
+use skerry_base::time::{Clock, SystemClock};
 use skerry_benches::{SyncProbe, VALUE_BYTES, in_parallel, key, plain_rocks, synced, value};
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_tests::client::{ApiVersion, RawClient};
 use skerry_tests::process::Ground;
 use tokio::runtime::{Builder, Runtime};

@@ -12,6 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use prost::Message as _;
+use skerry_base::time::{ManualClock, splitmix64};
 use skerry_benches::{VALUE_BYTES, put_into};
 use skerry_kv::metrics::cpu_seconds;
 use skerry_proto::metapb::Region;
@@ -27,7 +28,6 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::reply::{Outcome, Replies};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreParts};
-use skerry_raftstore::time::{ManualClock, splitmix64};
 use skerry_tests::local_cluster::even_regions;
 use slog::{Discard, Logger, o};
 

@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_kv::metrics::{cpu_seconds, resident_bytes};
 use skerry_proto::metapb::{self, Peer, Region, RegionEpoch};
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::{RegionHeartbeatRequest, RequestHeader, StoreStats, TsoRequest};
 use skerry_proto::types::{ClusterId, RegionId, StoreId};
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::Result;
 use skerry_scheduler::cluster::{Cluster, Decision};
 use skerry_scheduler::config::SchedulerConfig;

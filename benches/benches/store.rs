@@ -15,12 +15,12 @@ use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_benches::profile::{Profile, Watch};
 use skerry_benches::{SyncProbe, in_parallel, key, plain_rocks, put_into, synced, value};
 use skerry_proto::metapb::Region;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::reply::Outcome;
-use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 use skerry_tests::local_cluster::{Layout, LocalCluster};
 use skerry_tests::wait::until;
 

@@ -31,6 +31,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::config::ByteSize;
+use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_benches::profile::{Profile, Watch};
 use skerry_benches::{plain_rocks, value};
 use skerry_kv::mvcc::{Key, ReadRules};
@@ -48,8 +50,7 @@ use skerry_proto::kvrpcpb::AssertionLevel;
 use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, StoreId, Ts};
-use skerry_raftstore::config::{ByteSize, RaftConfig};
-use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
+use skerry_raftstore::config::RaftConfig;
 use skerry_tests::local_cluster::{Layout, LocalCluster};
 use skerry_tests::wait::until;
 use tokio::runtime::Builder;

@@ -16,13 +16,13 @@ use std::path::Path;
 use std::sync::Barrier;
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::RegionId;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::{Command, CommandKind, RequestContext, Written};
 use skerry_raftstore::reply::Reply;
-use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 
 /// The default value size.
 pub const VALUE_BYTES: usize = 100;

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::thread;
 
+use skerry_base::time::splitmix64;
 use skerry_kv::embedded::{Db, Error, Transaction};
-use skerry_raftstore::time::splitmix64;
 
 /// Calls per thread.
 const CALLS: u64 = 2_000;

@@ -44,6 +44,7 @@ use clap::Parser;
 use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded, never};
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
+use skerry_base::time::{Clock as _, SystemClock, spawn};
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{self, PeerRole};
 use skerry_proto::raft_cmdpb::{ChangePeerRequest, ChangePeerV2Request, admin_request};
@@ -61,7 +62,6 @@ use skerry_raftstore::reply::{Outcome, Refusal, Reply};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreParts};
-use skerry_raftstore::time::{Clock as _, SystemClock, spawn};
 use slog::{Discard, Logger, o};
 
 use crate::wire::{Kind, Wire, accept, read_frame, store_in, write_frame};

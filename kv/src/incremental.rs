@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
+use skerry_base::time::{SystemClock, splitmix64};
 use skerry_proto::backuppb::{ExportResponse, Position, Span};
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::region::KeyBounds;
@@ -13,7 +14,6 @@ use skerry_raftstore::Result;
 use skerry_raftstore::changes::ChangeLog;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::keys::{self, DataSpace};
-use skerry_raftstore::time::{SystemClock, splitmix64};
 
 use crate::raw::value::now_seconds;
 use crate::storage::RegionView;

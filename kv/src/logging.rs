@@ -177,7 +177,7 @@ impl<W: Write> Drain for JsonLines<W> {
 }
 
 fn wall_ms() -> u64 {
-    use skerry_raftstore::time::{Clock, SystemClock};
+    use skerry_base::time::{Clock, SystemClock};
     SystemClock.wall_ms()
 }
 

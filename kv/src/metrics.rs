@@ -12,13 +12,13 @@ use prometheus::core::Collector;
 use prometheus::{
     HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
 };
-use skerry_proto::kvrpcpb::KeyError;
-pub use skerry_raftstore::metrics::Reading;
-pub use skerry_raftstore::metrics::process::{
+pub use skerry_base::metrics::Reading;
+pub use skerry_base::metrics::process::{
     cpu_seconds, resident_bytes, resident_bytes_of, start_time_seconds, started, thread_seconds,
     written_bytes,
 };
-use skerry_raftstore::metrics::{process, render};
+use skerry_base::metrics::{process, render};
+use skerry_proto::kvrpcpb::KeyError;
 
 mod hot_keys;
 pub mod requests;

@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use skerry_base::time::{self, SystemClock};
 use skerry_client::grpc::{Grpc, GrpcOptions};
 use skerry_client::{Client, Options};
 use skerry_proto::metapb;
@@ -30,7 +31,6 @@ use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::time::{self, SystemClock};
 use skerry_security::{Scopes, Security};
 use slog::{Logger, info};
 use tokio::net::TcpListener;

@@ -11,6 +11,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use skerry_base::time::SystemClock;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::{DigestRequest, DigestResponse};
 use skerry_proto::types::RegionId;
@@ -18,7 +19,6 @@ use skerry_raftstore::Result;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
 use skerry_raftstore::keys::{DataSpace, RANGE_DESTROYED_AT};
 use skerry_raftstore::stored::StoredReplicas;
-use skerry_raftstore::time::SystemClock;
 
 use crate::raw::value::{expiry_of, now_seconds};
 

@@ -9,37 +9,26 @@
 
 use std::fmt;
 
-mod byte_size;
-mod check;
+use crate::{Error, Result};
+
 mod raft_engine;
 mod raft_reference;
 mod raftstore;
 mod rocks;
 mod small_disks;
-pub mod spelling;
 #[cfg(test)]
 mod tests;
 
-pub use byte_size::ByteSize;
-pub use check::Check;
 pub use raft_engine::RaftEngineConfig;
 pub use raftstore::RaftConfig;
 pub use rocks::{Compression, LEVELS, RocksConfig};
 
-/// One line of the configuration reference.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Knob {
-    /// The TOML table, such as `rocksdb`.
-    pub section: &'static str,
-    /// The key in that table.
-    pub name: &'static str,
-    /// The default as a TOML value.
-    pub default: String,
-    /// What it does and when to change it.
-    pub description: &'static str,
-}
-
 /// A TOML string.
 fn quoted(value: impl fmt::Display) -> String {
     format!("\"{value}\"")
+}
+
+/// Joins any problems into one error.
+fn refuse(problems: &[String]) -> Result<()> {
+    if problems.is_empty() { Ok(()) } else { Err(Error::Config(problems.join("; "))) }
 }

@@ -9,8 +9,9 @@
 use std::cell::Cell;
 use std::sync::OnceLock;
 
+use skerry_base::time::fatal;
+
 use crate::Error;
-use crate::time::fatal;
 
 /// In the text of the error of a replica that has what its region's leader has lost. It must never be given up.
 pub const DIVERGED: &str = "its leader lacks committed entries";

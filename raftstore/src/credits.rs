@@ -119,9 +119,9 @@ impl Drop for Credit {
 #[cfg(test)]
 mod tests {
     use raft::eraftpb::Entry;
+    use skerry_base::config::ByteSize;
 
     use super::*;
-    use crate::config::ByteSize;
 
     #[test]
     fn either_limit_ends_the_credit_until_a_task_is_done_or_dropped() {

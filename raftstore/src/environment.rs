@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, splitmix64};
 use skerry_proto::types::{RegionId, StoreId};
 use slog::Logger;
 
@@ -13,13 +14,12 @@ use crate::credits::Credits;
 use crate::disk::DiskHealth;
 use crate::engine::Engine;
 use crate::engine::log::LogEngine;
+use crate::latencies::Latencies;
 use crate::meta::StoreMeta;
-use crate::metrics::latencies::Latencies;
 use crate::outside::ReadGuard;
 use crate::region_size::FlowTally;
 use crate::registry::Registry;
 use crate::snapshot;
-use crate::time::{Clock, splitmix64};
 use crate::worker_ticks::WorkerTicks;
 
 /// Handles to a store's shared state. Cheap to clone.

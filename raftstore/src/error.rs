@@ -4,7 +4,7 @@
 //!   has not started and nothing was changed.
 //! * **Other store:** data that it sent was rejected and must be resent. This store is unharmed.
 //! * **Fatal:** a failed write or a corrupt file. Below raft, an error is either a deterministic refusal or fatal, and
-//!   engines never refuse. The caller exits (see [`crate::time::fatal`]); nothing is retried on a broken disk.
+//!   engines never refuse. The caller exits (see [`skerry_base::time::fatal`]); nothing is retried on a broken disk.
 
 use std::path::{Path, PathBuf};
 

@@ -45,9 +45,9 @@ pub mod environment;
 pub mod error;
 pub mod format;
 pub mod keys;
+pub mod latencies;
 pub mod message;
 pub mod meta;
-pub mod metrics;
 pub mod outside;
 pub mod peer;
 pub mod planted;
@@ -59,7 +59,6 @@ pub mod snapshot;
 pub mod state;
 pub mod store;
 pub mod stored;
-pub mod time;
 pub mod worker_ticks;
 
 pub use error::{Error, Result};

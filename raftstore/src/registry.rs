@@ -19,18 +19,17 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use dashmap::DashMap;
+use skerry_base::time::Clock;
 use skerry_proto::metapb;
 use skerry_proto::types::{PeerId, RegionId, Term};
 
-use crate::Result as EngineResult;
 use crate::changes::ChangeLog;
 use crate::engine::{ColumnFamily, Engine, View};
-use crate::keys;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted;
 use crate::region_size::FlowTally;
 use crate::reply::Refusal;
-use crate::time::Clock;
+use crate::{Result as EngineResult, keys};
 
 /// The leader state that a reader thread needs.
 #[derive(Debug)]

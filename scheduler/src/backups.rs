@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
-use skerry_raftstore::time::CLOCK_TOLERANCE_MS;
+use skerry_base::time::CLOCK_TOLERANCE_MS;
 
 use crate::cluster::Cluster;
 use crate::cluster::explain::short;

@@ -5,7 +5,7 @@ use std::fmt::Display;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skerry_raftstore::config::{ByteSize, Check, Knob};
+use skerry_base::config::{ByteSize, Check, Knob};
 
 use crate::gc::GcSchedule;
 use crate::names::PAIRS;

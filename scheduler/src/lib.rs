@@ -43,7 +43,6 @@ pub mod etcd_keys;
 pub mod filter;
 pub mod gc;
 pub mod health;
-mod hex;
 pub mod ids;
 pub mod keyspace;
 pub mod location;

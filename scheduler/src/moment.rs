@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use skerry_raftstore::time::Clock;
+use skerry_base::time::Clock;
 
 /// Both readings of a [`Clock`], taken together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

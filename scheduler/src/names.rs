@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use serde_json::Value;
-use skerry_raftstore::config::spelling::nearest;
+use skerry_base::config::spelling::nearest;
 
 use crate::config::SchedulerConfig;
 use crate::durations::{exact_duration, parse_duration};

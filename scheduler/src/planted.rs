@@ -1,6 +1,6 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! [`skerry_raftstore::planted`] explains the mechanism.
+//! [`skerry_base::planted`] explains the mechanism.
 //! `tests/tests/simulation/planted.rs` has the seed that finds each bug.
 
 #[cfg(feature = "planted-bugs")]
@@ -13,7 +13,7 @@ thread_local! {
 #[macro_export]
 macro_rules! planted_in_scheduler {
     ($($site:tt)+) => {
-        skerry_raftstore::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
+        skerry_base::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
     };
 }
 pub use planted_in_scheduler as planted;

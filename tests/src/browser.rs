@@ -12,7 +12,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
-use skerry_raftstore::time::spawn;
+use skerry_base::time::spawn;
 
 use crate::process::{Ground, install_lock, target_directory};
 use crate::wait::{PATIENCE, poll};

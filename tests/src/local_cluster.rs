@@ -6,13 +6,13 @@
 //!
 //! What it does not do: no faults. The simulator has them.
 
-use skerry_raftstore::engine::log::memory::MemoryLog;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, RwLock};
 
 use bytes::Bytes;
+use skerry_base::time::SystemClock;
 use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{BatchSplitRequest, SplitRequest, admin_request};
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -20,6 +20,7 @@ use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_raftstore::effects::{RegionReport, SplitAsk};
 use skerry_raftstore::engine::log::LogEngine;
+use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::log::rocks::RocksLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
@@ -31,7 +32,6 @@ use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreParts};
-use skerry_raftstore::time::SystemClock;
 use slog::{Discard, Logger, o};
 
 /// Ids that splits take begin here.

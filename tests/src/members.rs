@@ -7,9 +7,9 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use serde_json::Value;
+use skerry_base::time::spawn;
 use skerry_client::blocking::{Client, block_on};
 use skerry_client::grpc::SchedulerClient;
-use skerry_raftstore::time::spawn;
 
 use crate::process::{Ended, Ground, Launch, Process, ctl};
 use crate::wait::{Stopwatch, let_pass, until};

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 
 /// Compiles a library on first use and returns its path.
 pub fn compiled(name: &str, text: &str) -> Result<PathBuf, String> {

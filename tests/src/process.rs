@@ -30,7 +30,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use skerry_raftstore::time::{cores, spawn};
+use skerry_base::time::{cores, spawn};
 use tempfile::TempDir;
 
 use crate::wait::{self, PATIENCE, Stopwatch};

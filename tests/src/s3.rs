@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use skerry_raftstore::time::spawn;
+use skerry_base::time::spawn;
 
 use crate::wait::{Stopwatch, let_pass};
 

@@ -13,7 +13,7 @@ use std::thread::JoinHandle;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Termios, Winsize, tcgetattr, tcsetwinsize};
-use skerry_raftstore::time::spawn;
+use skerry_base::time::spawn;
 
 use crate::process::binary;
 use crate::wait;

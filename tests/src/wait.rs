@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 
 /// The timeout for anything that a process should do promptly, allowing for a machine busy with other tests.
 pub const PATIENCE: Duration = Duration::from_secs(60);

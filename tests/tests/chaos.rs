@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 use skerry_tests::chaos::{Cluster, Ledger, Load};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 use skerry_tests::{

@@ -68,18 +68,19 @@ mod raftstore {
             production!("raftstore/src/store/inbox.rs");
         }
     }
+}
 
-    pub mod time {
-        pub use skerry_raftstore::time::*;
+/// The real module, with the threads of `shuttle`.
+mod time {
+    pub(crate) use skerry_base::time::*;
 
-        /// A panic in any thread fails the test.
-        pub fn spawn<F, T>(_name: &str, body: F) -> shuttle::thread::JoinHandle<T>
-        where
-            F: FnOnce() -> T + Send + 'static,
-            T: Send + 'static,
-        {
-            shuttle::thread::spawn(body)
-        }
+    /// A panic in any thread fails the test.
+    pub(crate) fn spawn<F, T>(_name: &str, body: F) -> shuttle::thread::JoinHandle<T>
+    where
+        F: FnOnce() -> T + Send + 'static,
+        T: Send + 'static,
+    {
+        shuttle::thread::spawn(body)
     }
 }
 

@@ -54,8 +54,6 @@ mod txn_4b;
 #[path = "labs/txn_4c.rs"]
 mod txn_4c;
 
-use skerry_raftstore::store::threads::RunningStore;
-use skerry_tests::local_cluster::single_store;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::pin::Pin;
@@ -64,6 +62,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::time::ManualClock;
 use skerry_kv::raw::value::StoredValue;
 use skerry_kv::raw::{RawLimits, RawStore};
 use skerry_kv::server::kv_service::{KvService, StoreContext};
@@ -79,7 +78,8 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::keys;
-use skerry_raftstore::time::ManualClock;
+use skerry_raftstore::store::threads::RunningStore;
+use skerry_tests::local_cluster::single_store;
 use tonic::{Code, Request};
 
 /// The names of all labs, with the course's.

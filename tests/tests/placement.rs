@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 use serde_json::Value;
+use skerry_base::time::splitmix64;
 use skerry_proto::pdpb::{RequestHeader, TsoRequest};
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
 use skerry_proto::types::Ts;
@@ -20,7 +21,6 @@ use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
 use skerry_raftstore::keys;
-use skerry_raftstore::time::splitmix64;
 use skerry_tests::chaos::{
     Cluster, Outcome, PatientClient, Placement, WriteLoad, Writers, cut, get, value_of,
 };

@@ -4,7 +4,7 @@
 //! before. `make sim SEEDS=500 KIND=governed` runs that many of one kind, from `FIRST_SEED` or 1 on, and
 //! `make sim SEED=7 KIND=governed` replays one with its trace.
 
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 use skerry_sim::trace::SECOND;
 use skerry_sim::{Settings, Summary, lasting};
 

@@ -14,11 +14,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 use skerry_tests::chaos::Cluster;
-use skerry_tests::client;
-use skerry_tests::number_from_environment;
 use skerry_tests::wait::{Stopwatch, let_pass_async};
+use skerry_tests::{client, number_from_environment};
 
 #[path = "soak/scenarios.rs"]
 mod scenarios;

@@ -254,7 +254,7 @@ fn modules_inside_a_crate_keep_their_layers() {
     // (folder or file, modules of the same crate that it may not name)
     let rules: [(&str, &[&str]); 6] = [
         ("raftstore/src/keys.rs", &["crate::engine", "crate::config"]),
-        ("raftstore/src/time.rs", &["crate::engine", "crate::config", "crate::keys"]),
+        ("base/src/time/mod.rs", &["crate::engine", "crate::config", "crate::keys"]),
         ("kv/src/storage/", &["crate::raw", "crate::server", "crate::net", "crate::node"]),
         ("kv/src/raw/", &["crate::server", "crate::net", "crate::node"]),
         ("scheduler/src/cluster", &["crate::server", "crate::api"]),
@@ -297,6 +297,7 @@ fn documents_name_only_what_exists() {
 /// Paths from the root of the repository, as documents write them: they begin with one of its folders.
 fn looks_like_a_path(name: &str) -> bool {
     let folders = [
+        "base/",
         "kv/",
         "raftstore/",
         "scheduler/",

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use criterion::{BatchSize, Criterion};
+use skerry_base::time::ManualClock;
 use skerry_benches::{VALUE_BYTES, value};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, Term};
@@ -14,7 +15,6 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::RequestContext;
 use skerry_raftstore::registry::{LocalReader, ReadDelegate, Registry};
-use skerry_raftstore::time::ManualClock;
 use skerry_scheduler::region_tree::{RegionRecord, RegionTree};
 use skerry_tests::local_cluster::even_regions;
 

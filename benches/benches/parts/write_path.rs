@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use criterion::{Criterion, Throughput};
+use skerry_base::time::{Clock, ManualClock, SystemClock};
 use skerry_benches::{VALUE_BYTES, put_into};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
@@ -21,7 +22,6 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::reply::{Outcome, Replies};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreParts};
-use skerry_raftstore::time::{Clock, ManualClock, SystemClock};
 use skerry_tests::local_cluster::even_regions;
 use slog::{Discard, Logger, o};
 use tempfile::TempDir;

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{Args, Parser, Subcommand};
+use skerry_base::time::spawn;
 use skerry_benches::compare::{Options, Result, machine, run};
 use skerry_benches::page;
-use skerry_raftstore::time::spawn;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Compares Skerry with etcd and Redis, and writes docs/benchmarks.md.

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skerry_raftstore::time::{Clock, SystemClock, cores};
+use skerry_base::time::{Clock, SystemClock, cores};
 use skerry_tests::wait::let_pass;
 
 use super::Result;

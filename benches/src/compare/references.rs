@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
+use skerry_base::time::{Clock, SystemClock, splitmix64};
 
 use super::Result;
 use crate::{SyncProbe, in_parallel, key, plain_rocks, synced, value};

@@ -1,6 +1,6 @@
 //! Bugs that a test plants, to show that the simulator would find them.
 //!
-//! `raftstore/src/planted.rs` explains the mechanism. This crate does not depend on that one, and so has its own macro.
+//! `base/src/planted/mod.rs` explains the mechanism.
 
 #[cfg(feature = "planted-bugs")]
 thread_local! {
@@ -10,11 +10,8 @@ thread_local! {
 
 /// Marks the site of a planted bug.
 macro_rules! planted {
-    ($bug:ident, $mistake:expr) => {
-        #[cfg(feature = "planted-bugs")]
-        if $crate::planted::SWITCH.get() == Some($crate::planted::Planted::$bug) {
-            $mistake;
-        }
+    ($($site:tt)+) => {
+        skerry_base::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
     };
 }
 pub(crate) use planted;

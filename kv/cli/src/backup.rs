@@ -12,13 +12,13 @@ use skerry_backup::create::Cluster;
 use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::About;
 use skerry_backup::target::WallClock;
+use skerry_base::time::{Clock, ClusterClock, SystemClock};
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use skerry_raftstore::format;
-use skerry_raftstore::time::{Clock, ClusterClock, SystemClock};
 use skerry_security::Dialer;
 
 use crate::error::{Error, Result};

@@ -24,7 +24,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
 use self::bank::{Bank, Verdict};

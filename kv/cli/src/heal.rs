@@ -19,6 +19,7 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 use rustix::io::{FdFlags, fcntl_setfd};
+use skerry_base::time::{Clock as _, SystemClock};
 use skerry_kv::config::Config;
 use skerry_kv::net::scrub::OUTVOTED;
 use skerry_kv::node::opened::Opened;
@@ -30,7 +31,6 @@ use skerry_raftstore::Error as StoreError;
 use skerry_raftstore::corruption::{DIVERGED, raise_alarm, set_alarm};
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose, owner_of};
 use skerry_raftstore::engine::files::replace_file;
-use skerry_raftstore::time::{Clock as _, SystemClock};
 use skerry_scheduler::cluster::alarms::Alarm;
 use skerry_scheduler::cluster::corruption::{CorruptedReplica, Release, Request};
 use slog::{Logger, error, warn};

@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use skerry_base::time::{Clock, SystemClock, cores};
 use skerry_kv::config::address::{is_address, listed};
 use skerry_kv::config::load::{self, Loaded};
 use skerry_kv::config::{Config, StorageConfig};
 use skerry_kv::logging::{self, LogLevel, Logging};
 use skerry_kv::metrics;
 use skerry_kv::node::limits;
-use skerry_raftstore::time::{Clock, SystemClock, cores};
 use slog::Logger;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -7,7 +7,7 @@ use std::io::{IsTerminal, Write, stdout};
 use std::time::Duration;
 
 use ratatui::crossterm::terminal;
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 
 /// Columns of the bar.
 const BAR_WIDTH: u64 = 30;

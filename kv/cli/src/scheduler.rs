@@ -4,9 +4,9 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use futures_util::FutureExt;
+use skerry_base::time::fatal;
 use skerry_kv::node::member::{self, Opened};
 use skerry_kv::node::scheduler::bind;
-use skerry_raftstore::time::fatal;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -37,7 +37,7 @@ use crossbeam_channel::{Receiver, Sender, bounded, select, tick};
 use raft::eraftpb::{Entry, Message, MessageType, Snapshot};
 use raft::{RawNode, SnapshotStatus};
 use serde::{Deserialize, Serialize};
-use skerry_raftstore::time::{entropy, spawn};
+use skerry_base::time::{entropy, spawn};
 use slog::{Discard, Logger, o};
 
 mod disk;

@@ -17,13 +17,13 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
 use prost::Message as _;
+use skerry_base::time::spawn;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::PeerId;
 use skerry_raftstore::outside::Transport;
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::snapshot::{self, Activity, Incoming, Outgoing};
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
-use skerry_raftstore::time::spawn;
 
 use super::{Answer, Attempt, Forwarded, REGION, Result};
 

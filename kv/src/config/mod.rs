@@ -14,11 +14,11 @@
 //!
 //! What it does not do: it does not inspect the machine (files, memory); that happens at startup.
 
-use skerry_raftstore::config::{Knob, RaftConfig, RaftEngineConfig, RocksConfig};
+use serde::{Deserialize, Serialize};
+use skerry_base::config::Knob;
+use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_security::SecurityConfig;
-
-use serde::{Deserialize, Serialize};
 
 use crate::gc::GcConfig;
 use crate::logging::LogConfig;

@@ -3,7 +3,7 @@
 
 use std::fmt::Write;
 
-use skerry_raftstore::config::Knob;
+use skerry_base::config::Knob;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::names::{PAIRS, Pair, live_name};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skerry_raftstore::config::{ByteSize, Check, Knob};
+use skerry_base::config::{ByteSize, Check, Knob};
 
 use super::address::{host_of, is_address, is_every_interface, listed, port_of};
 use crate::raw::RawLimits;

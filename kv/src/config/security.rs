@@ -1,6 +1,6 @@
 //! Describes the keys of `[security]`, whose struct is in `security/src/config.rs`.
 
-use skerry_raftstore::config::Knob;
+use skerry_base::config::Knob;
 use skerry_security::SecurityConfig;
 
 pub(super) const ABOUT: &str = "TLS, roles and limits on connections, for all ports of a process. See \

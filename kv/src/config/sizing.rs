@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use skerry_raftstore::config::ByteSize;
+use skerry_base::config::ByteSize;
 
 use super::Config;
 use super::load::Loaded;

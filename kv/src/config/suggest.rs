@@ -1,6 +1,6 @@
 //! Suggests the closest known key for an unknown one.
 
-use skerry_raftstore::config::spelling::{edits, edits_max};
+use skerry_base::config::spelling::{edits, edits_max};
 use skerry_scheduler::names::{PAIRS, live_name};
 
 use super::Config;

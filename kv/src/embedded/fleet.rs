@@ -18,10 +18,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
+use skerry_base::config::ByteSize;
+use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_client::Client;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::config::ByteSize;
-use skerry_raftstore::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::server::Scheduler;
 use skerry_security::Security;

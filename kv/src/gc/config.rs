@@ -1,7 +1,7 @@
 //! `[gc]`: garbage collection settings of a store. The life time of old versions is set in `[scheduler]`.
 
 use serde::{Deserialize, Serialize};
-use skerry_raftstore::config::{ByteSize, Check, Knob};
+use skerry_base::config::{ByteSize, Check, Knob};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]

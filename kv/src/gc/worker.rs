@@ -17,11 +17,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use skerry_base::time::splitmix64;
 use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::metapb;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::time::splitmix64;
 
 use super::collect::collect_region;
 use super::resolve::resolve_region;

@@ -17,9 +17,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use prometheus::core::Metric as _;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, Registry};
+use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_proto::activitypb::{Activity, Bucket, HotKey, SlowRequest};
-use skerry_raftstore::metrics::latencies::BUCKETS;
-use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
+use skerry_raftstore::latencies::BUCKETS;
 use slog::{Logger, info};
 
 use super::hot_keys::HotKeys;

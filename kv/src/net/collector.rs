@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::IntCounter;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::snapshot::RateLimit;
-use skerry_raftstore::time::{Clock, SystemClock};
 use slog::{Logger, debug, info};
 use tokio::sync::Notify;
 

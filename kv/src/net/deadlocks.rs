@@ -12,10 +12,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::grpc::describe;
 use skerry_proto::deadlock::DeadlockRequest;
 use skerry_proto::deadlock::deadlock_client::DeadlockClient;
-use skerry_raftstore::time::{Clock, SystemClock};
 use slog::{Logger, debug};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
+use skerry_base::time::{Clock as _, SystemClock, fatal};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::corruption::raise_alarm;
-use skerry_raftstore::time::{Clock as _, SystemClock, fatal};
 use slog::{Logger, error, info, warn};
 use tokio::sync::mpsc;
 

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::grpc::{Grpc, describe};
 use skerry_proto::kvrpcpb::CheckLeaderRequest;
 use skerry_proto::types::StoreId;
-use skerry_raftstore::time::{Clock, SystemClock};
 use slog::{Logger, debug, warn};
 
 use super::scheduler_client::SchedulerClient;

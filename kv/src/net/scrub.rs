@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, fatal};
 use skerry_client::grpc::endpoint;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
@@ -19,7 +20,6 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::corruption::raise_alarm;
 use skerry_raftstore::snapshot::SLOWDOWN;
 use skerry_raftstore::store::threads::StoreHandle;
-use skerry_raftstore::time::{Clock, fatal};
 use skerry_raftstore::{Error, Result};
 use slog::{Logger, info, warn};
 use tokio::task::block_in_place;

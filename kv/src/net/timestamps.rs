@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
-use skerry_raftstore::time::{Clock as _, SystemClock};
 use slog::{Logger, warn};
 
 use super::scheduler_client::SchedulerClient;

@@ -22,11 +22,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::metapb::DiskUsage;
 use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::time::{Clock, SystemClock};
 use slog::{Logger, error, info, warn};
 use tokio::task::{JoinHandle, spawn_blocking};
 

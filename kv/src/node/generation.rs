@@ -7,9 +7,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use skerry_base::time::splitmix64;
 use skerry_proto::nodepb::Watermark;
 use skerry_raftstore::engine::files::replace_file;
-use skerry_raftstore::time::splitmix64;
 use tokio::sync::Notify;
 
 use crate::net::claim::GENERATION_FILE;

@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::blocking::{block_on, runtime};
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
 use skerry_client::{Client, Error, Result, Transport};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use crate::node::VIEWS_TIMEOUT;
 use crate::server::kv_service::KvService;

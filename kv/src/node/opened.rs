@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use skerry_base::time::{cores, side_by_side};
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::{RawExpiry, RocksEngine};
-use skerry_raftstore::time::{cores, side_by_side};
 use slog::{Logger, info};
 
 use super::report::ReportSources;

@@ -6,13 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_proto::pdpb::RegionHeartbeatRequest;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::environment::Counters;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreParts};
-use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
 use slog::Logger;
 use tokio::sync::{mpsc, watch};
 

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, entropy};
 use skerry_proto::nodepb::StoreReport;
 use skerry_proto::pdpb::StoreHeartbeatResponse;
 use skerry_raftstore::store::threads::StoreHandle;
-use skerry_raftstore::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, entropy};
 use skerry_scheduler::members::clock::node_report;
 use skerry_security::Dialer;
 
@@ -79,7 +79,7 @@ impl ReportSources {
 
 #[cfg(test)]
 mod tests {
-    use skerry_raftstore::time::ManualClock;
+    use skerry_base::time::ManualClock;
 
     use super::*;
 

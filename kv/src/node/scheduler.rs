@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hyper_util::rt::TokioIo;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, Identity};
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::members::identity;
 use skerry_scheduler::server::Scheduler;

@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::codec::{KeyMode, decode_bytes, keyspace_prefix};
 use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_proto::{metapb, pdpb};
@@ -13,7 +14,6 @@ use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
 use skerry_raftstore::format;
 use skerry_raftstore::store::threads::StoreHandle;
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::keyspace::VERSION_LABEL;
 
 use super::PROTOCOL_VERSION;
@@ -417,8 +417,7 @@ mod tests {
     use super::*;
     use crate::net::stage::{CLUSTER, silence, unreachable_scheduler};
     use crate::net::timestamps::PatientTimestamps;
-    use crate::node::VIEWS_TIMEOUT;
-    use crate::node::{Link, Opened};
+    use crate::node::{Link, Opened, VIEWS_TIMEOUT};
     use crate::raw::RawStore;
     use crate::storage::tests::two_regions;
 

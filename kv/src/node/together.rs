@@ -9,9 +9,9 @@
 use std::path::PathBuf;
 
 use futures_util::future::BoxFuture;
+use skerry_base::time::fatal;
 use skerry_proto::metapb::PeerRole;
 use skerry_proto::pdpb;
-use skerry_raftstore::time::fatal;
 use slog::Logger;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};

@@ -12,6 +12,7 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::codec::{
     KeyMode, decode_bytes, encode_bytes, keyspace_of, keyspace_prefix, next_prefix,
 };
@@ -23,7 +24,6 @@ use skerry_raftstore::Result;
 use skerry_raftstore::background::live_bytes;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
 use skerry_raftstore::keys::{self, DataSpace};
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_security::Scopes;
 use slog::{Logger, warn};
 use tokio::task::{block_in_place, yield_now};
@@ -220,9 +220,9 @@ fn overlapping<'a>(regions: &'a [Arc<Region>], range: &KeyRange) -> &'a [Arc<Reg
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use skerry_base::time::ManualClock;
     use skerry_raftstore::engine::memory::MemoryEngine;
     use skerry_raftstore::engine::{Durability, WriteBatch};
-    use skerry_raftstore::time::ManualClock;
 
     use super::*;
 

@@ -39,8 +39,8 @@
 
 use std::sync::Arc;
 
+use skerry_base::time::Clock;
 use skerry_raftstore::keys::DataSpace;
-use skerry_raftstore::time::Clock;
 
 use crate::error::Result;
 use crate::storage::{ApiVersion, Latches, Permits, ReadPool, RequestContext, Storage};
@@ -60,11 +60,10 @@ mod walk;
 
 pub use checksum::Checksum;
 pub use compare_and_swap::{CompareAndSwap, Swap, Swapped};
-pub use put::{Ordering, Put};
-pub use scan::Scan;
-
 use cut::Cuts;
 use key::KeyForm;
+pub use put::{Ordering, Put};
+pub use scan::Scan;
 
 /// The most keys to read on the caller's thread. More would delay that thread's other requests.
 pub const INLINE_KEYS_MAX: usize = 64;

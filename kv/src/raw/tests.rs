@@ -9,18 +9,16 @@ use std::fmt::Write as _;
 
 use bytes::Bytes;
 use futures_executor::block_on;
-use skerry_proto::codec;
+use skerry_base::time::ManualClock;
 use skerry_proto::kvrpcpb::{self, KvPair};
-use skerry_proto::metapb;
 use skerry_proto::types::StoreId;
+use skerry_proto::{codec, metapb};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use skerry_raftstore::keys;
-use skerry_raftstore::time::ManualClock;
 
 use super::*;
-use crate::error::Refusal;
-use crate::error::WireError;
+use crate::error::{Refusal, WireError};
 use crate::storage::Permit;
 use crate::storage::tests::LocalStorage;
 

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::time::Duration;
 
-use skerry_raftstore::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, SystemClock};
 use skerry_security::admission::Reservation;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;

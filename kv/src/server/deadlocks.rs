@@ -5,11 +5,11 @@
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::deadlock::deadlock_server::Deadlock;
 use skerry_proto::deadlock::{
     DeadlockRequest, DeadlockResponse, WaitForEntriesRequest, WaitForEntriesResponse,
 };
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_security::Scopes;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;

@@ -22,9 +22,9 @@ use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::metapb::{DiskUsage, Region};
 use skerry_proto::types::StoreId;
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use crate::error::{Error, Result};
 
@@ -133,8 +133,8 @@ impl DiskSpace {
 
 #[cfg(test)]
 mod tests {
+    use skerry_base::time::ManualClock;
     use skerry_proto::metapb::Peer;
-    use skerry_raftstore::time::ManualClock;
 
     use super::*;
 

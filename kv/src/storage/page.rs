@@ -1,8 +1,8 @@
 //! One page of a backup's read, as [`crate::raw::export`] and [`crate::txn::export`] fill it.
 
 use bytes::Bytes;
+use skerry_base::time::splitmix64;
 use skerry_proto::backuppb::{ExportResponse, Record, Sum};
-use skerry_raftstore::time::splitmix64;
 
 /// A page ends once this much was read for it, so that it takes a thread for milliseconds only.
 const READ_BYTES_MAX: u64 = 1 << 20;

@@ -16,8 +16,8 @@
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 
+use skerry_base::time;
 use skerry_raftstore::engine::cache_only;
-use skerry_raftstore::time;
 
 use super::account::{self, Account, Tenant};
 use super::answer::{Answer, Sender};

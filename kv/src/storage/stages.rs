@@ -15,8 +15,8 @@ use std::pin::{Pin, pin};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_raftstore::message::Written;
-use skerry_raftstore::time::{Clock, SystemClock};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
@@ -183,8 +183,8 @@ impl<C: Clock> Drop for Span<'_, C> {
 mod tests {
     use bytes::Bytes;
     use futures_util::FutureExt as _;
+    use skerry_base::time::ManualClock;
     use skerry_proto::types::Term;
-    use skerry_raftstore::time::ManualClock;
 
     use super::*;
     use crate::storage::{Answer, Latches, Permits};

@@ -1,6 +1,6 @@
 //! Transaction bugs that tests plant, to show that the simulator would find them.
 //!
-//! [`skerry_raftstore::planted`] explains the mechanism.
+//! [`skerry_base::planted`] explains the mechanism.
 //! `tests/tests/simulation/planted.rs` has the seed that finds each bug.
 
 #[cfg(feature = "planted-bugs")]
@@ -13,7 +13,7 @@ thread_local! {
 #[macro_export]
 macro_rules! planted_in_txn {
     ($($site:tt)+) => {
-        skerry_raftstore::planted_site!($crate::txn::planted::SWITCH, $crate::txn::planted::Planted, $($site)+);
+        skerry_base::planted_site!($crate::txn::planted::SWITCH, $crate::txn::planted::Planted, $($site)+);
     };
 }
 pub use planted_in_txn as planted;

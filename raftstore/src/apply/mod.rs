@@ -23,6 +23,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use raft::eraftpb::Entry;
+use skerry_base::time::splitmix64;
 use skerry_proto::mergepb::step::Kind;
 use skerry_proto::types::RegionId;
 
@@ -38,7 +39,6 @@ use crate::message::{
 };
 use crate::planted::planted;
 use crate::snapshot::SnapshotId;
-use crate::time::splitmix64;
 use crate::{Result, keys};
 
 mod admin;

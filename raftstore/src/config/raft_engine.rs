@@ -1,8 +1,9 @@
 //! `[raft-engine]`: the storage of log entries and raft states.
 
 use serde::{Deserialize, Serialize};
+use skerry_base::config::{ByteSize, Check, Knob, check};
 
-use super::{ByteSize, Check, Knob, check, quoted};
+use super::quoted;
 use crate::Result;
 
 /// `[raft-engine]`: the raft log.

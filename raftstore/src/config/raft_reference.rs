@@ -1,6 +1,8 @@
 //! The reference text for `[raftstore]`.
 
-use super::{Knob, RaftConfig, quoted};
+use skerry_base::config::Knob;
+
+use super::{RaftConfig, quoted};
 
 impl RaftConfig {
     /// One line for every field that a file may set, in order.

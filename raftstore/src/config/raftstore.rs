@@ -1,8 +1,8 @@
 //! `[raftstore]`: replication. Its reference text is in `raft_reference.rs`.
 
 use serde::{Deserialize, Serialize};
+use skerry_base::config::{ByteSize, Check, check};
 
-use super::{ByteSize, Check, check};
 use crate::Result;
 use crate::region_size::RegionSize;
 

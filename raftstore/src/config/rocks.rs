@@ -3,8 +3,9 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use skerry_base::config::{ByteSize, Check, Knob, check};
 
-use super::{ByteSize, Check, Knob, check, quoted};
+use super::quoted;
 use crate::Result;
 
 /// How blocks of table files are compressed.

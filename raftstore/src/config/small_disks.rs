@@ -3,7 +3,9 @@
 //!
 //! **Invariant.** A disk of [`ORDINARY`] or more changes nothing, and no setting is ever increased.
 
-use super::{ByteSize, RaftEngineConfig, RocksConfig};
+use skerry_base::config::ByteSize;
+
+use super::{RaftEngineConfig, RocksConfig};
 
 /// The smallest disk that has space for the defaults.
 const ORDINARY: u64 = 4 << 30;

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::io::Errno;
+use skerry_base::time::splitmix64;
 
 use super::files;
-use crate::time::splitmix64;
 
 /// Name of the reserve in a data directory.
 const RESERVE: &str = "reserve";

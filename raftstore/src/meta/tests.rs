@@ -1,7 +1,8 @@
 //! Tests range queries against a brute-force check of every key, and removal, reservation and parking.
 
+use skerry_base::time::splitmix64;
+
 use super::*;
-use crate::time::splitmix64;
 
 /// The number of distinct keys, and the end of the last region.
 const KEYS: u8 = 12;

@@ -30,6 +30,7 @@ use std::time::Duration;
 
 use raft::eraftpb::{HardState, Message};
 use raft::{RawNode, StateRole};
+use skerry_base::time::splitmix64;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
@@ -54,7 +55,6 @@ use crate::region_size::{Estimate, FlowTally, RegionSize};
 use crate::registry::ReadDelegate;
 use crate::reply::Refusal;
 use crate::state::conf_state;
-use crate::time::splitmix64;
 
 mod cache;
 mod catch_up;

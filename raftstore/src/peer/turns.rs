@@ -7,9 +7,8 @@
 //! The first slot starts one tick late. A voter ignores candidates for the shortest timeout after it last heard from
 //! the leader, and its ticks may trail the candidate's by almost a whole one.
 
+use skerry_base::time::splitmix64;
 use skerry_proto::metapb::Region;
-
-use crate::time::splitmix64;
 
 /// Returns the member's election timeout in ticks. `own` is the member's own random number.
 pub(super) fn election_timeout(

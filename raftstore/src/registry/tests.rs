@@ -2,11 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
+use skerry_base::time::ManualClock;
+
 use super::*;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{Durability, KeyRange, TableWriter, WriteBatch};
 use crate::keys::data_key;
-use crate::time::ManualClock;
 
 const REGION: RegionId = RegionId::new(1);
 const FAMILY: ColumnFamily = ColumnFamily::Raw;

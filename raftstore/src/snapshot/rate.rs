@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use crate::time::Clock;
+use skerry_base::time::Clock;
 
 /// The burst allowed after an idle period, as time at the full rate.
 const BURST: Duration = Duration::from_millis(100);
@@ -102,8 +102,9 @@ impl RateLimits {
 
 #[cfg(test)]
 mod tests {
+    use skerry_base::time::ManualClock;
+
     use super::*;
-    use crate::time::ManualClock;
 
     const SECOND: Duration = Duration::from_secs(1);
 

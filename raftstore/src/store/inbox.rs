@@ -354,7 +354,7 @@ mod tests {
         inbox.expect(2);
         let owner = inbox.clone();
         let (taken, batches) = crossbeam_channel::bounded(2);
-        let thread = crate::time::spawn("inbox-owner", move || {
+        let thread = skerry_base::time::spawn("inbox-owner", move || {
             while let Some(batch) = owner.take(&mut None, 9) {
                 taken.send(batch).expect("the receiver is alive");
             }
@@ -377,7 +377,7 @@ mod tests {
     fn no_message_is_left_lying_while_its_owner_sleeps() {
         let inbox = Arc::new(Inbox::new(Capacity::INTERNAL));
         let owner = inbox.clone();
-        let thread = crate::time::spawn("inbox-owner", move || {
+        let thread = skerry_base::time::spawn("inbox-owner", move || {
             let mut seen = 0;
             while seen < 4_000 {
                 seen += owner.take(&mut None, 7).expect("it is not closed").len();
@@ -386,7 +386,7 @@ mod tests {
         let senders: Vec<_> = (0..4)
             .map(|_| {
                 let inbox = inbox.clone();
-                crate::time::spawn("inbox-sender", move || {
+                skerry_base::time::spawn("inbox-sender", move || {
                     (0..1_000).for_each(|number| inbox.push([number]));
                 })
             })

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::{Sender, bounded};
+use skerry_base::time::Clock;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
 use slog::Logger;
@@ -42,7 +43,6 @@ use crate::meta::StoreMeta;
 use crate::peer::PeerStatus;
 use crate::planted::planted;
 use crate::registry::Registry;
-use crate::time::Clock;
 use crate::worker_ticks::WorkerTicks;
 use crate::{Result, snapshot};
 
@@ -102,7 +102,7 @@ impl Store {
     pub fn open(parts: StoreParts) -> Result<Store> {
         parts.config.validate()?;
         // Only a store that has its machine to itself gets more workers, from its configuration.
-        let config = parts.config.for_cores(crate::time::cores().min(4));
+        let config = parts.config.for_cores(skerry_base::time::cores().min(4));
         let incarnation = recover::next_incarnation(parts.engine.as_ref())?;
         let snapshots = snapshot::SnapManager::open(&parts.snapshots, snapshot_limits(&config))?;
         let rate = config.snapshot_bytes_per_second.bytes();

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::time::Duration;
 
+use skerry_base::time::ManualClock;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{self, PeerRole};
 use skerry_proto::raft_cmdpb::{
@@ -23,7 +24,6 @@ use crate::message::{
 };
 use crate::reply::{Outcome, Refusal, Replies};
 use crate::snapshot::{Activity, Registration, SnapshotId};
-use crate::time::ManualClock;
 
 mod abandoned;
 mod born;

@@ -23,22 +23,21 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{RecvTimeoutError, Sender};
+use skerry_base::time::{fatal, spawn};
 
-use super::Store;
 pub use super::handle::{StoreHandle, WeakStoreHandle};
 use super::inbox::{Hold, Inbox};
-use super::log_writer;
 use super::raft_worker::RaftWorker;
 use super::router::Router;
 use super::store_worker::StoreWorker;
 use super::watchdog::Watchdog;
+use super::{Store, log_writer};
 use crate::apply::{self, ApplyWorker};
 use crate::background::{Background, SnapshotBuilder};
 use crate::corruption;
 use crate::effects::Effects;
 use crate::message::{ApplyMessage, LogTask, WorkerMessage};
 use crate::outside::{ReportSink, Transport};
-use crate::time::{fatal, spawn};
 
 /// Owns a store's threads, and is used to stop them.
 pub struct RunningStore {

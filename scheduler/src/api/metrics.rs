@@ -6,8 +6,8 @@
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use skerry_base::metrics::{Reading, process, render};
 use skerry_proto::types::Ts;
-use skerry_raftstore::metrics::{Reading, process, render};
 
 use super::Api;
 use crate::Result;

@@ -1,7 +1,7 @@
 //! How the JSON interface writes sizes, dates and keys. Used by the shapes and the router.
 
-use crate::hex::digit;
-pub(super) use crate::hex::{from_hexadecimal, hexadecimal};
+use skerry_base::hex::digit;
+pub(super) use skerry_base::hex::{from_hexadecimal, hexadecimal};
 
 /// Decodes escapes such as `%7A`. A percent sign without two hex digits after it is kept as is.
 pub(super) fn percent_decoded(text: &str) -> Vec<u8> {

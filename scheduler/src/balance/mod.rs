@@ -21,8 +21,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use skerry_base::time::splitmix64;
 use skerry_proto::types::{RegionId, StoreId};
-use skerry_raftstore::time::splitmix64;
 
 use crate::cluster_view::ClusterView;
 use crate::moment::Moment;

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use skerry_base::hex::hexadecimal;
 use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
 
 use super::{Cluster, invalid};
-use crate::hex::hexadecimal;
 use crate::region_tree::RegionRecord;
 use crate::{Error, Result};
 

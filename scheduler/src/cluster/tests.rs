@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use goldenscript::Context;
+use skerry_base::time::ManualClock;
 use skerry_proto::metapb::{Peer, PeerRole, RegionEpoch, Store, StoreLabel};
 use skerry_proto::pdpb::PeerStats;
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::ManualClock;
 
 use super::*;
 use crate::persist::Storage;

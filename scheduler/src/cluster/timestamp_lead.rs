@@ -1,7 +1,7 @@
 //! Remembers when timestamps were ahead of the cluster's time, as they are after a start with a wrong clock. A time of
 //! day in that period does not tell a timestamp, so `restore --at` must refuse it.
 
-use skerry_raftstore::time::CLOCK_TOLERANCE_MS;
+use skerry_base::time::CLOCK_TOLERANCE_MS;
 
 use super::Cluster;
 use crate::moment::Moment;

@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::nodepb::NodeReport;
-use skerry_raftstore::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use skerry_security::Dialer;
 
 use crate::planted::planted;

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skerry_base::time::CLOCK_TOLERANCE_MS;
 use skerry_proto::memberpb::HelloMessage;
-use skerry_raftstore::time::CLOCK_TOLERANCE_MS;
 
 use crate::planted::planted;
 

@@ -5,10 +5,11 @@
 use std::sync::{Arc, Mutex};
 
 use futures_channel::oneshot;
+use skerry_base::config::ByteSize;
 use skerry_proto::metapb::RegionEpoch;
 use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::types::{RegionId, Term};
-use skerry_raftstore::config::{ByteSize, RaftConfig};
+use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::effects::RegionReport;
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};
 use skerry_raftstore::registry::LocalReader;

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::time::{Clock, ManualClock};
 use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::metapb::{self, Peer, PeerRole, Region};
 use skerry_proto::pdpb::StoreStats;
@@ -12,7 +13,6 @@ use skerry_proto::types::{ClusterId, PeerId, StoreId};
 use skerry_raftstore::effects::RegionReport;
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::{Clock, ManualClock};
 
 use super::MemberList;
 use super::clock::MajorityClock;

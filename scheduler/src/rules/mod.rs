@@ -20,9 +20,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use skerry_base::hex::hexadecimal;
 use skerry_proto::region::{KeyBounds, is_before_end};
 
-use crate::hex::hexadecimal;
 use crate::settings::Settings;
 use crate::{Error, Result};
 

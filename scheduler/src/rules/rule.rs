@@ -4,10 +4,10 @@ use std::fmt;
 
 use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize};
+use skerry_base::hex::hexadecimal;
 use skerry_proto::codec::{decode_bytes, encode_bytes};
 use skerry_proto::region::KeyBounds;
 
-use crate::hex::hexadecimal;
 use crate::location::Topology;
 use crate::stores::StoreRecord;
 
@@ -76,10 +76,10 @@ pub struct Rule {
     #[serde(rename = "override", skip_serializing_if = "is_unset")]
     pub overrides: bool,
     /// The first key, as a region boundary.
-    #[serde(with = "crate::hex")]
+    #[serde(with = "skerry_base::hex")]
     pub start_key: Bytes,
     /// The exclusive end; empty if unbounded.
-    #[serde(with = "crate::hex")]
+    #[serde(with = "skerry_base::hex")]
     pub end_key: Bytes,
     pub role: Role,
     /// Parsed only to be rejected.

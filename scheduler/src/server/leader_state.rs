@@ -18,9 +18,9 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, fatal};
 use skerry_proto::types::{ClusterId, Term};
 use skerry_raftstore::engine::Durability;
-use skerry_raftstore::time::{Clock, fatal};
 use slog::{Logger, warn};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;

@@ -48,11 +48,10 @@ mod streams;
 mod tests;
 mod timestamps;
 
-use skerry_security::Security;
 use std::future::{Future, pending};
 use std::sync::Arc;
-use tokio::sync::oneshot;
 
+use skerry_base::time::{Clock, entropy};
 use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
 use skerry_proto::etcdserverpb::kv_server::KvServer;
 use skerry_proto::gcpb::gc_server::GcServer;
@@ -61,10 +60,11 @@ use skerry_proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use skerry_proto::pdpb::pd_server::PdServer;
 use skerry_proto::types::{ClusterId, Ts};
 use skerry_raftstore::engine::{Durability, Engine};
-use skerry_raftstore::time::{Clock, entropy};
+use skerry_security::Security;
 use slog::{Logger, info, warn};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
+use tokio::sync::oneshot;
 use tokio_stream::Stream;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
@@ -75,9 +75,8 @@ pub use self::guard::refusing_foreign_sites;
 use self::leader_state::Home;
 pub use self::leader_state::LeaderState;
 pub(crate) use self::reply::COMPATIBLE_VERSION;
-use crate::members::clock::MajorityClock;
-
 use crate::config::SchedulerConfig;
+use crate::members::clock::MajorityClock;
 use crate::names::Pair;
 use crate::persist::{self, Change, Storage};
 use crate::{Error, Result, api};

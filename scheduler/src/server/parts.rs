@@ -57,10 +57,10 @@ impl LeaderState {
 
 #[cfg(test)]
 mod tests {
+    use skerry_base::time::ManualClock;
     use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
     use skerry_proto::types::ClusterId;
     use skerry_raftstore::engine::memory::MemoryEngine;
-    use skerry_raftstore::time::ManualClock;
     use slog::{Discard, Logger, o};
 
     use super::*;

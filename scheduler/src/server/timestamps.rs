@@ -11,9 +11,9 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
+use skerry_base::time::fatal;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Durability;
-use skerry_raftstore::time::fatal;
 
 use super::leader_state::{LeaderState, every};
 use crate::persist::Change;

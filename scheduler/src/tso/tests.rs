@@ -4,7 +4,7 @@ use std::error::Error;
 
 use goldenscript::Context;
 use proptest::prelude::*;
-use skerry_raftstore::time::ManualClock;
+use skerry_base::time::ManualClock;
 
 use super::*;
 

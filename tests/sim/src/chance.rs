@@ -1,6 +1,6 @@
 //! The simulator's only source of randomness: a counter that is hashed for each draw.
 
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 
 /// A deterministic random number generator.
 #[derive(Clone, Debug)]

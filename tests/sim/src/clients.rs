@@ -12,10 +12,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use skerry_base::time::splitmix64;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::reply::Refusal;
-use skerry_raftstore::time::splitmix64;
 
 use super::chance::Chance;
 use super::lasting;

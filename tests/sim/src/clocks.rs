@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
+use skerry_base::time::Clock;
 use skerry_proto::types::Ts;
-use skerry_raftstore::time::Clock;
 
 use crate::chance::Chance;
 use crate::invariants::{Broken, TIME_IS_SANE, hold};

@@ -12,8 +12,9 @@
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
+use skerry_base::config::ByteSize;
 use skerry_proto::metapb::Peer;
-use skerry_raftstore::config::{ByteSize, RaftConfig};
+use skerry_raftstore::config::RaftConfig;
 
 use super::chance::Chance;
 use super::clients::{Request, Way};

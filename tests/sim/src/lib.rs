@@ -47,8 +47,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use skerry_base::planted::plant;
 use skerry_kv::txn::planted::Planted as TxnPlanted;
-use skerry_raftstore::planted::{Planted, plant};
+use skerry_raftstore::planted::Planted;
 
 use self::checker::{Checked, isolation};
 use self::trace::{Moment, SECOND};

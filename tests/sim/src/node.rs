@@ -7,12 +7,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use skerry_base::time::Clock;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::format;
 use skerry_raftstore::reply::Replies;
 use skerry_raftstore::store::{Store, StoreParts};
-use skerry_raftstore::time::Clock;
 
 use super::Settings;
 use super::chance::Chance;

@@ -1,8 +1,9 @@
 //! Snapshot transfers between stores. A byte may be corrupted or the tail may be missing, and the receiver has to
 //! notice. It may also lose power midway and find a torn file after the restart.
 
+use skerry_base::planted::plant;
 use skerry_proto::raft_serverpb::RaftMessage;
-use skerry_raftstore::planted::{SWITCH, plant};
+use skerry_raftstore::planted::SWITCH;
 use skerry_raftstore::snapshot::{Incoming, Outgoing, of_message};
 use skerry_raftstore::{Error, Result};
 

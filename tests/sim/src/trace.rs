@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 
 /// Simulated microseconds since the start of the run.
 pub type Moment = u64;

@@ -8,9 +8,10 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
+use skerry_base::config::ByteSize;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
-use skerry_raftstore::config::{ByteSize, RaftConfig};
+use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::effects::{RegionReport, SplitAsk};
 use skerry_raftstore::store::bootstrap;
 

@@ -16,13 +16,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
+use skerry_base::config::ByteSize;
+use skerry_base::time::splitmix64;
 use skerry_proto::raft_serverpb::RaftLocalState;
-use skerry_raftstore::config::{ByteSize, RaftEngineConfig, RocksConfig};
+use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::directory::{DataDirectory, Identity, LogKind, Purpose};
 use skerry_raftstore::engine::log::{LogEngine, LogOperation};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use skerry_raftstore::time::splitmix64;
 
 /// Concurrent writers, so that syncs are shared.
 const THREADS: u64 = 3;

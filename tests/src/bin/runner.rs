@@ -20,7 +20,7 @@ use std::sync::Mutex;
 
 use clap::Parser;
 use serde_json::Value;
-use skerry_raftstore::time::cores;
+use skerry_base::time::cores;
 use skerry_tests::wait::Stopwatch;
 use skerry_tests::{SKIPPED, text_from_environment};
 

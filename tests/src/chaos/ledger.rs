@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use bytes::Bytes;
+use skerry_base::time::splitmix64;
 use skerry_proto::kvrpcpb::{Context, RawBatchGetRequest};
-use skerry_raftstore::time::splitmix64;
+use skerry_sim::checker::{Action, Ending};
 
 use super::{Cluster, RoutingClient};
 use crate::client;
 use crate::wait::until_async;
-use skerry_sim::checker::{Action, Ending};
 
 /// For API V1 clusters.
 #[derive(Debug, Default)]

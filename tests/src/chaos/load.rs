@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
+use skerry_sim::checker::{Action, Checked, Ending, History};
 use tokio::task::JoinHandle;
 
 use super::client::RoutingClient;
 use crate::wait::{Stopwatch, let_pass_async};
-use skerry_sim::checker::{Action, Checked, Ending, History};
 
 /// Few enough that clients contend on each.
 const KEYS: u64 = 24;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hdrhistogram::Histogram;
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 use tokio::task::JoinHandle;
 
 use super::patient::PatientClient;

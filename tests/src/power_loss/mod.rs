@@ -36,12 +36,11 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use skerry_raftstore::time::splitmix64;
-
-use image::after_power_loss;
-use names::{Inode, Journal, Names, Node};
+use skerry_base::time::splitmix64;
 
 use crate::preload;
+use image::after_power_loss;
+use names::{Inode, Journal, Names, Node};
 
 mod image;
 mod names;

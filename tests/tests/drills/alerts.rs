@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
+use skerry_base::time::{Clock, SystemClock, spawn};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::disk::Disk;
-use skerry_raftstore::time::{Clock, SystemClock, spawn};
 use skerry_tests::chaos::{Cluster, WriteLoad, Writers};
 use skerry_tests::members::Members;
 use skerry_tests::process::{Ground, Launch, ctl};

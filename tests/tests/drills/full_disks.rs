@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 use skerry_tests::chaos::value_of;
 use skerry_tests::client::{Answer, Failure, RawClient};
 use skerry_tests::process::{Ground, Launch, Process, ctl};

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skerry_raftstore::time::spawn;
+use skerry_base::time::spawn;
 use skerry_tests::members::{Members, Witness};
 use skerry_tests::process::Ground;
 use skerry_tests::slow_disk::SlowDisk;

@@ -18,7 +18,7 @@ use crate::raftstore::engine::{
 use crate::raftstore::keys::data_key;
 use crate::raftstore::message::RequestContext;
 use crate::raftstore::registry::{LocalReader, ReadDelegate, Registry};
-use crate::raftstore::time::ManualClock;
+use crate::time::ManualClock;
 
 const REGION: RegionId = RegionId::new(1);
 /// How long the lease is.

@@ -10,7 +10,7 @@ use skerry_proto::types::Ts;
 
 use crate::in_any_order;
 use crate::kv::txn::timestamps::safe_points::SafePoints;
-use crate::raftstore::time::{Clock, ManualClock};
+use crate::time::{Clock, ManualClock};
 
 const LEASE_MS: u64 = 10;
 const LEASE: Option<Duration> = Some(Duration::from_millis(LEASE_MS));

@@ -14,8 +14,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use skerry_base::config::ByteSize;
 use skerry_proto::eraftpb::ConfChangeType;
-use skerry_raftstore::config::{ByteSize, RaftConfig};
+use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::planted::Planted;
 use skerry_sim::Summary;
 use skerry_sim::lab::inspect::SOON;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::time::ManualClock;
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::*;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::ManualClock;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::server::Scheduler;
 use slog::{Discard, Logger, o};

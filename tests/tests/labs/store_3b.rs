@@ -5,8 +5,9 @@
 //! when it has caught up.
 
 use bytes::Bytes;
+use skerry_base::config::ByteSize;
 use skerry_proto::eraftpb::ConfChangeType;
-use skerry_raftstore::config::{ByteSize, RaftConfig};
+use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::{Consistency, RequestContext};

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::sync_channel;
 
 use bytes::Bytes;
+use skerry_base::config::ByteSize;
 use skerry_proto::metapb::Region;
-use skerry_proto::raft_cmdpb::TransferLeaderRequest;
-use skerry_proto::raft_cmdpb::admin_request;
-use skerry_raftstore::config::{ByteSize, RaftConfig};
+use skerry_proto::raft_cmdpb::{TransferLeaderRequest, admin_request};
+use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};

@@ -3,8 +3,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use skerry_base::time::splitmix64;
 use skerry_client::Client;
-use skerry_raftstore::time::splitmix64;
 use skerry_tests::client::http;
 use skerry_tests::process::{Ground, Process, ctl};
 use skerry_tests::slow_disk::SlowDisk;

@@ -89,7 +89,7 @@ async fn contents(client: &Client) -> String {
 /// Writes `count` transactional pairs of a kilobyte that does not compress, spread over the alphabet.
 async fn fill(client: &Client, count: u64) {
     let pair = |number: u64| {
-        let words = (0..128).map(|word| skerry_raftstore::time::splitmix64(number << 8 | word));
+        let words = (0..128).map(|word| skerry_base::time::splitmix64(number << 8 | word));
         let key = format!("{}-fill-{number}", char::from(b'a' + (number % 26) as u8));
         (key, Vec::from_iter(words.flat_map(u64::to_le_bytes)))
     };

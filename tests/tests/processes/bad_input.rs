@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use bytes::Bytes;
+use skerry_base::time::splitmix64;
 use skerry_proto::kvrpcpb;
-use skerry_raftstore::time::splitmix64;
 use skerry_tests::client::{self, ApiVersion, RawClient};
 use skerry_tests::process::{Addresses, Ground, Process};
 use skerry_tests::wait;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 use skerry_tests::client::{ApiVersion, RawClient};
 use skerry_tests::power_loss::{Chance, PowerCut, points};
 use skerry_tests::process::{Ground, Launch, Process};

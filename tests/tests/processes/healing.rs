@@ -154,7 +154,7 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
     let client = skerry_client::Client::connect(&scenario.cluster.scheduler().to_string())
         .await
         .expect("a client");
-    let value = Vec::from_iter((0..50_000).map(|it| skerry_raftstore::time::splitmix64(it) as u8));
+    let value = Vec::from_iter((0..50_000).map(|it| skerry_base::time::splitmix64(it) as u8));
     let mut txn = client.begin().await.expect("a timestamp");
     txn.put("key 000000", &value[..]).expect("a key");
     txn.commit().await.expect("a commit");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 
-use skerry_raftstore::time::cores;
+use skerry_base::time::cores;
 use skerry_sim::trace::SECOND;
 use skerry_sim::{Settings, Summary};
 use skerry_tests::{number_from_environment, text_from_environment};

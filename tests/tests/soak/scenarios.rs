@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 use tikv_client::{
     CheckLevel, Config, Key, KvPair, ProtoLockInfo, RawClient, Snapshot, Transaction,

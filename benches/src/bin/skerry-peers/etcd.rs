@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_cli::peers::{Error, Peer, Result};
-use skerry_raftstore::time::{Clock, SystemClock};
 use tonic::client::Grpc;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};

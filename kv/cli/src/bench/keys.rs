@@ -8,7 +8,7 @@
 //! Keys are numbered. Their bytes are a hash of the number, so consecutive keys are not adjacent in the store.
 
 use clap::ValueEnum;
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 
 /// How skewed the choice is: YCSB's constant.
 const SKEW: f64 = 0.99;

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Pair;
 use skerry_kv::metrics::cpu_seconds;
-use skerry_raftstore::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
 use super::RunParams;

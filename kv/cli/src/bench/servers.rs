@@ -17,8 +17,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_kv::net::SchedulerClient;
-use skerry_raftstore::time::{Clock, SystemClock};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 

@@ -17,10 +17,10 @@ use skerry_backup::range::describe;
 use skerry_backup::repository::folder_of;
 use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
 use skerry_raftstore::format;
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::backups::Schedule;
 
 use super::gauge::{MIB, size, with_gauge};

@@ -13,8 +13,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use skerry_backup::repository::{folder_of, sha256};
 use skerry_backup::target::{Checkpoint, Scheduler};
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::grpc::scheduler::Failure;
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::selection::{Destination, Selection};
 use crate::backup::{Connected, time_of};

@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use skerry_backup::meter::{Meter, Progress as Reading};
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 
 use crate::progress::{Part, Progress};
 use crate::say;

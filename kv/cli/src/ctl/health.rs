@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use clap::Subcommand;
 use serde_json::{Map, Value, json};
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::metapb::Store;
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::health::CERTIFICATE_DAYS_MIN;
 use skerry_security::authority::DAY_S;
 

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
-use skerry_raftstore::config::ByteSize;
+use skerry_base::config::ByteSize;
 
 use super::gauge::size;
 use super::http::Http;

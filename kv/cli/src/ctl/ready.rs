@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::{Answer, REGIONS_MAX};
 use crate::error::{Error, Result};

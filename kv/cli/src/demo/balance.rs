@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use skerry_raftstore::time::splitmix64;
+use skerry_base::time::splitmix64;
 
 use super::REPLICAS;
 use super::cluster_view::{ClusterView, Region};

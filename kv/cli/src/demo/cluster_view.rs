@@ -4,7 +4,7 @@
 //! counts are derived from the regions, which keeps the display consistent.
 
 use serde_json::{Value, json};
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 
 use crate::error::Result;
 use crate::http::Http;

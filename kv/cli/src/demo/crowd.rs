@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_raftstore::time::{Clock, SystemClock, splitmix64};
+use skerry_base::time::{Clock, SystemClock, splitmix64};
 use tokio::task::JoinSet;
 
 use crate::bench::keys::{Rng, value_bytes};

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use serde_json::{Map, Value, json};
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::super::{StopSignals, say};

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::balance::begin;
 use super::director::{Director, Stop};

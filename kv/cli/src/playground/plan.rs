@@ -7,11 +7,11 @@
 
 use std::path::Path;
 
+use skerry_base::config::ByteSize;
 use skerry_kv::config::Config;
 use skerry_kv::config::address::{host_of, is_loopback, port_of};
 use skerry_kv::logging::LogLevel;
 use skerry_kv::storage::ApiVersion;
-use skerry_raftstore::config::ByteSize;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_security::authority::{Folder, NODE};
 

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use skerry_base::config::ByteSize;
+use skerry_base::time::{Clock, ManualClock, SystemClock};
 use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::tikvpb::tikv_server::Tikv;
-use skerry_raftstore::config::ByteSize;
-use skerry_raftstore::time::{Clock, ManualClock, SystemClock};
 
 use super::*;
 use crate::gc::GcConfig;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::{Stream, TryStreamExt as _, future};
-use skerry_raftstore::time::{Clock as _, SystemClock};
+use skerry_base::time::{Clock as _, SystemClock};
 use skerry_security::{Connection, Protocol};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::time::timeout;

@@ -1,5 +1,6 @@
 //! Tests a store's reports to the scheduler, and how it carries out instructions.
 
+use skerry_base::time::ManualClock;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
 use skerry_raftstore::config::RaftConfig;
@@ -8,7 +9,6 @@ use skerry_raftstore::region_size::Estimate;
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_raftstore::store::{Store, StoreParts};
-use skerry_raftstore::time::ManualClock;
 use tempfile::TempDir;
 
 use super::super::stage::{Alone, StandIn, silence, store_parts, until};

@@ -6,6 +6,7 @@ use std::thread::JoinHandle;
 
 use prost::Message as _;
 use protobuf::Message as _;
+use skerry_base::time::spawn;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
@@ -15,7 +16,6 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use skerry_raftstore::keys::data_key;
 use skerry_raftstore::snapshot::SnapshotId;
 use skerry_raftstore::store::threads::RunningStore;
-use skerry_raftstore::time::spawn;
 use tempfile::TempDir;
 use tonic::transport::Server;
 use tonic::transport::server::TcpIncoming;

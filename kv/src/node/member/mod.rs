@@ -20,13 +20,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use skerry_base::time::{SystemClock, entropy};
 use skerry_proto::memberpb::MemberIdentity;
 use skerry_proto::memberpb::members_server::MembersServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::directory::{DataDirectory, Identity, Purpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::time::{SystemClock, entropy};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Verdict;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_raftstore::engine::directory::MANIFEST;
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::members::MemberList;
 use skerry_scheduler::members::group::REGION;

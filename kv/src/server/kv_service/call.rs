@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::{errorpb, kvrpcpb};
-use skerry_raftstore::time::{Clock as _, SystemClock};
 use skerry_security::Peer;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};

@@ -18,6 +18,7 @@
 
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::BatchCommandsEmptyResponse;
@@ -25,7 +26,6 @@ use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_proto::tikvpb::batch_commands_response::Response;
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as Answer;
 use skerry_proto::tikvpb::tikv_server::Tikv;
-use skerry_raftstore::time::{Clock, SystemClock};
 use tonic::{Code, Request, Status};
 
 use super::{KvService, Reply};

@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::deadlock::WaitForEntry;
 use skerry_proto::types::Ts;
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use crate::mvcc::Key;
 use crate::txn::error::Error;

@@ -4,19 +4,17 @@
 use std::pin::Pin;
 use std::time::Duration;
 
+use skerry_base::time::ManualClock;
 use skerry_proto::kvrpcpb::Context;
 use skerry_proto::metapb::{Peer, RegionEpoch};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::ManualClock;
 use tonic::Code;
 
 use super::*;
 use crate::raw::RawLimits;
 use crate::storage::ApiVersion;
-use crate::storage::tests::LocalStorage;
-use crate::storage::tests::Writer;
-use crate::storage::tests::two_regions;
+use crate::storage::tests::{LocalStorage, Writer, two_regions};
 use crate::txn::{Timestamps, TxnLimits};
 
 mod backups;

@@ -10,18 +10,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::REQUEST_SOURCE;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
-use skerry_raftstore::time::{Clock, SystemClock};
 use tonic::{Request, Response};
 
-use super::Reply;
 use super::call::{Call, CallSetup, finish, finish_txn};
 use super::past_waits::PastWaits;
 use super::scope::InScope;
-use super::txn_wire as wire;
+use super::{Reply, txn_wire as wire};
 use crate::error::Refusal;
 use crate::mvcc::{Key, Lock, Version};
 use crate::raw::INLINE_KEYS_MAX;

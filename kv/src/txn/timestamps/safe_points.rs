@@ -19,8 +19,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use futures_channel::oneshot;
+use skerry_base::time::{Clock, ManualClock};
 use skerry_proto::types::Ts;
-use skerry_raftstore::time::{Clock, ManualClock};
 
 use crate::txn::error::{Error, Result};
 

@@ -4,15 +4,16 @@ use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 use proptest::prelude::*;
+use skerry_base::config::ByteSize;
+use skerry_base::time::splitmix64;
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::{ByteSize, RocksConfig};
+use crate::config::RocksConfig;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::rocks::RocksEngine;
 use crate::engine::{Durability, WriteBatch};
 use crate::keys::data_key;
-use crate::time::splitmix64;
 
 const MIB: u64 = 1 << 20;
 const FAMILY: ColumnFamily = ColumnFamily::Default;

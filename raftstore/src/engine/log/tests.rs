@@ -8,15 +8,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
+use skerry_base::config::ByteSize;
+use skerry_base::time::splitmix64;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::memory::MemoryLog;
 use super::raft_engine::RaftEngineLog;
 use super::rocks::RocksLog;
 use super::{LogEngine, LogOperation};
-use crate::config::{ByteSize, RaftEngineConfig, RocksConfig};
+use crate::config::{RaftEngineConfig, RocksConfig};
 use crate::engine::Durability;
-use crate::time::splitmix64;
 
 /// Files so small that a few dozen writes fill one, and a purge has something to do.
 pub(super) fn small_files() -> RaftEngineConfig {

@@ -15,8 +15,7 @@ use std::sync::Arc;
 use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
-
-use crate::time::Clock;
+use skerry_base::time::Clock;
 
 /// How to tell that a stored value of family `raw` has expired.
 #[derive(Clone)]

@@ -4,10 +4,11 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, LogLevel,
     Options, SliceTransform, WriteBufferManager,
 };
+use skerry_base::config::ByteSize;
 
 use super::blobs;
 use super::expiry::{ExpiryFilters, RawExpiry};
-use crate::config::{ByteSize, Compression, RocksConfig};
+use crate::config::{Compression, RocksConfig};
 use crate::engine::{ColumnFamily, TIMESTAMP_BYTES};
 
 /// Limits for RocksDB's info log (`LOG`): enough for the last few days.

@@ -5,11 +5,11 @@ use std::fs;
 
 use proptest::prelude::*;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
+use skerry_base::time::{ManualClock, last_words};
 use tempfile::TempDir;
 
 use super::*;
 use crate::engine::Cursor;
-use crate::time::{ManualClock, last_words};
 
 mod age;
 mod blobs;
@@ -513,8 +513,10 @@ fn a_key_without_versions_is_not_searched_for() {
 /// Twenty thousand keys in the last level, on an engine whose cache has space for all of them.
 fn holding_much() -> (TempDir, RocksEngine) {
     let home = tempfile::tempdir().expect("temporary directory");
-    let config =
-        RocksConfig { block_cache_size: crate::config::ByteSize::mib(32), ..RocksConfig::small() };
+    let config = RocksConfig {
+        block_cache_size: skerry_base::config::ByteSize::mib(32),
+        ..RocksConfig::small()
+    };
     let engine = RocksEngine::open(home.path(), &config, None).expect("open");
     let mut batch = WriteBatch::new();
     for number in 0..20_000 {

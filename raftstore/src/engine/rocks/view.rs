@@ -9,17 +9,17 @@ use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::thread::Thread;
 use std::time::Duration;
 
-use crate::engine::empty_ranges::ViewRanges;
 use bytes::Bytes;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{
     ColumnFamily as Handle, DB, DBRawIterator, ErrorKind, ReadOptions, ReadTier, Snapshot,
 };
 use self_cell::self_cell;
+use skerry_base::time::fatal;
 
 use crate::corruption::raise_alarm;
+use crate::engine::empty_ranges::ViewRanges;
 use crate::engine::{ColumnFamily, Cursor, KeyRange, View, cache_only};
-use crate::time::fatal;
 use crate::{Error, Result};
 
 /// The tombstones that a move may pass on a thread that must not wait: a few hundred microseconds.

@@ -1,8 +1,9 @@
 //! Runs one random sequence of operations on two engines and compares the results. The memory engine is the model,
 //! being small enough to trust.
 
+use skerry_base::time::splitmix64;
+
 use super::*;
-use crate::time::splitmix64;
 
 /// Few keys, so that operations collide.
 const KEYS: u64 = 300;

@@ -3,12 +3,13 @@
 
 use std::path::{Path, PathBuf};
 
+use skerry_base::config::ByteSize;
 use tempfile::TempDir;
 
 use super::memory::MemoryEngine;
 use super::rocks::RocksEngine;
 use super::*;
-use crate::config::{ByteSize, RocksConfig};
+use crate::config::RocksConfig;
 
 mod mirror;
 mod runner;

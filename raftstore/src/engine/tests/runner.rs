@@ -286,7 +286,7 @@ fn range(start: &str, end: &str) -> KeyRange {
 
 /// Bytes that do not compress.
 fn noise(seed: u64, count: usize) -> Vec<u8> {
-    let words = (0..).map(|word| crate::time::splitmix64(seed * 1_000_003 + word));
+    let words = (0..).map(|word| skerry_base::time::splitmix64(seed * 1_000_003 + word));
     words.flat_map(u64::to_le_bytes).take(count).collect()
 }
 

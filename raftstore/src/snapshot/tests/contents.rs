@@ -75,7 +75,7 @@ fn a_large_region_travels_in_chunks_and_its_progress_is_told() {
         // Hard to compress, so that the file is as large as the data.
         let mut state = u64::from(number);
         word.iter_mut().for_each(|byte| {
-            state = crate::time::splitmix64(state);
+            state = skerry_base::time::splitmix64(state);
             *byte = state as u8;
         });
         ((ColumnFamily::Raw, format!("zk{number:05}").into()), Bytes::from(word))

@@ -2,8 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
+use skerry_base::config::ByteSize;
+
 use super::*;
-use crate::config::ByteSize;
 
 /// A small limit on in-flight bytes.
 const LIMIT: ByteSize = ByteSize::kib(16);

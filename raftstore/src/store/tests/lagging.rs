@@ -1,7 +1,8 @@
 //! A follower that lags far behind but can still catch up from the log.
 
+use skerry_base::config::ByteSize;
+
 use super::*;
-use crate::config::ByteSize;
 
 const MESSAGE: ByteSize = ByteSize::kib(16);
 const VALUE: ByteSize = ByteSize::kib(4);

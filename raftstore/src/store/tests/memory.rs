@@ -2,8 +2,9 @@
 
 use std::sync::atomic::Ordering;
 
+use skerry_base::config::ByteSize;
+
 use super::*;
-use crate::config::ByteSize;
 
 fn cached(cluster: &Cluster) -> Vec<u64> {
     let of_store =

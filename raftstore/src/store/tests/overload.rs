@@ -1,7 +1,8 @@
 //! What a store does when others are too slow, too fast or gone.
 
+use skerry_base::config::ByteSize;
+
 use super::*;
-use crate::config::ByteSize;
 use crate::engine::log::LogOperation;
 
 impl Cluster {

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
+use skerry_base::config::ByteSize;
+
 use super::overload::about_to_append;
 use super::*;
-use crate::config::ByteSize;
 use crate::message::{PeerSerial, SnapshotOrder};
 use crate::snapshot::Side;
 

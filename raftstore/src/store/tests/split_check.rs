@@ -3,9 +3,9 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use skerry_base::config::ByteSize;
 
 use super::*;
-use crate::config::ByteSize;
 
 impl Cluster {
     fn reopen_with_limits(&mut self, split_check: ByteSize, size_max: ByteSize, keys_max: u64) {

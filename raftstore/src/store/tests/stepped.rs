@@ -14,11 +14,11 @@ use std::sync::atomic::Ordering;
 
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
+use skerry_base::time::splitmix64;
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
 
 use super::*;
 use crate::engine::log::LogEngine;
-use crate::time::splitmix64;
 
 /// The fuzzed region, and the one that must be unaffected.
 const FUZZED: u64 = 1;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use skerry_base::time::spawn;
+
 use super::*;
 use crate::outside::{ReportSink, Transport};
-use crate::time::spawn;
 
 /// A stub for the network and the scheduler.
 struct Alone;

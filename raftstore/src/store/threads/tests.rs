@@ -5,6 +5,8 @@ use std::sync::Mutex;
 use std::sync::mpsc::sync_channel;
 
 use crossbeam_channel::bounded;
+use skerry_base::config::ByteSize;
+use skerry_base::time::{ManualClock, last_words};
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
@@ -12,7 +14,7 @@ use slog::Logger;
 
 use super::super::router::MESSAGES_WAITING_MAX;
 use super::*;
-use crate::config::{ByteSize, RaftConfig};
+use crate::config::RaftConfig;
 use crate::credits::Credit;
 use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use crate::engine::log::memory::MemoryLog;
@@ -25,7 +27,6 @@ use crate::message::{
 use crate::region_size::RegionSize;
 use crate::reply::{Outcome, Refusal, Replies};
 use crate::store::StoreParts;
-use crate::time::{ManualClock, last_words};
 use crate::{Error, apply, background};
 
 /// The number of raft workers, and of apply workers.

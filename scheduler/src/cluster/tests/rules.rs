@@ -2,11 +2,11 @@
 
 use proptest::prelude::*;
 use serde_json::json;
+use skerry_base::hex::hexadecimal;
 use skerry_proto::codec::encode_bytes;
 
 use super::world::World;
 use super::*;
-use crate::hex::hexadecimal;
 use crate::rules::{Edit, Role, Rule};
 
 /// `app/near` and `2 voter zone=a,b disk!=hdd from:k to:m apart:zone isolated:zone index:1 override`, or `delete`.

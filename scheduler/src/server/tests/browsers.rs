@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use skerry_base::time::ManualClock;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::ManualClock;
 use tonic::transport::Channel;
 
 use super::harness::Served;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use skerry_base::time::{Clock, ManualClock};
 use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::pdpb::*;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::{Clock, ManualClock};
 use tonic::Code;
 
 use super::harness::Served;

@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::config::ByteSize;
+use skerry_base::time::ManualClock;
 use skerry_proto::gcpb::ReportRequest;
 use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::health::HealthCheckRequest;
@@ -11,9 +13,7 @@ use skerry_proto::keyspacepb::GetAllKeyspacesRequest;
 use skerry_proto::meta_storagepb::WatchRequest;
 use skerry_proto::meta_storagepb::meta_storage_client::MetaStorageClient;
 use skerry_proto::pdpb::*;
-use skerry_raftstore::config::ByteSize;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::ManualClock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;

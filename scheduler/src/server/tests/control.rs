@@ -3,9 +3,9 @@
 //! Scheduling is halted in these tests, so every change comes from a request.
 
 use serde_json::{Value, json};
+use skerry_base::time::Clock;
 use skerry_proto::metapb::{Peer, Store, StoreLabel};
 use skerry_proto::pdpb::*;
-use skerry_raftstore::time::Clock;
 
 use super::harness::{Served, region, store, within_patience};
 use super::http::{get, tell, whole_state};

@@ -6,13 +6,13 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::time::ManualClock;
 use skerry_proto::metapb::{self, Store};
 use skerry_proto::types::{ClusterId, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{
     ColumnFamily, Durability, Engine, KeyRange, TableWriter, View, WriteBatch,
 };
-use skerry_raftstore::time::ManualClock;
 use slog::{Discard, Logger, o};
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, yield_now};

@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::time::ManualClock;
 use skerry_proto::keyspacepb::keyspace_client::KeyspaceClient;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::*;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::ManualClock;
 use slog::{Discard, Logger, o};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};

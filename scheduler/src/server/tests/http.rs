@@ -313,7 +313,7 @@ async fn garbage_does_not_affect_other_clients() {
         [head.as_bytes(), body].concat()
     };
     let random: Vec<u8> =
-        (0..64).flat_map(|seed| skerry_raftstore::time::splitmix64(seed).to_le_bytes()).collect();
+        (0..64).flat_map(|seed| skerry_base::time::splitmix64(seed).to_le_bytes()).collect();
     let garbage: Vec<Vec<u8>> = vec![
         vec![],
         vec![0; 4_096],

@@ -3,21 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_base::time::ManualClock;
+use skerry_proto::eraftpb::ConfChangeType;
+use skerry_proto::metapb::{Peer, PeerRole, RegionEpoch};
 use skerry_proto::pdpb::*;
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::time::ManualClock;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use skerry_proto::eraftpb::ConfChangeType;
-use skerry_proto::metapb::{Peer, PeerRole, RegionEpoch};
-
-use crate::config::SchedulerConfig;
-
 use super::control::cluster_of_four;
 use super::harness::{Served, region, store, within_patience};
 use super::http::tell;
+use crate::config::SchedulerConfig;
 
 /// The smallest and the largest version of an answer.
 fn versions(answer: &TsoResponse) -> (i64, i64) {

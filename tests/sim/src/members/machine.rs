@@ -7,13 +7,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use skerry_base::time::Clock;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::Durability;
-use skerry_raftstore::time::Clock;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Known;

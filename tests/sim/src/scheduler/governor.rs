@@ -15,8 +15,8 @@
 
 use std::sync::Arc;
 
+use skerry_base::planted::plant;
 use skerry_raftstore::engine::Durability;
-use skerry_raftstore::planted::plant;
 use skerry_scheduler::balance::Name;
 use skerry_scheduler::persist::Change;
 

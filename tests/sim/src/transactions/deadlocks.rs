@@ -14,6 +14,7 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use skerry_base::time::Clock;
 use skerry_kv::storage::answer::{Answer, Sender};
 use skerry_kv::txn::deadlock::Detector;
 use skerry_kv::txn::deadlock_reporter::{
@@ -22,7 +23,6 @@ use skerry_kv::txn::deadlock_reporter::{
 use skerry_kv::txn::lock_waits::{DeadlockWatcher, Edge, Waiting, Watch};
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::keys::region_key;
-use skerry_raftstore::time::Clock;
 use skerry_security::Scopes;
 
 use super::TxnEvent;

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
+use skerry_base::time::Clock;
 use skerry_client::message::{Request, Response};
 use skerry_kv::gc::worker::{GcDeps, GcWorker};
 use skerry_kv::mvcc::{Key, Reader};
@@ -52,7 +53,6 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View, WriteBatch, cache_only};
 use skerry_raftstore::registry::UnconfirmedView;
 use skerry_raftstore::store::Store;
-use skerry_raftstore::time::Clock;
 use tokio::sync::oneshot;
 
 use super::deadlocks::{Deadlocks, Outgoing};

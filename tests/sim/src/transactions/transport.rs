@@ -13,13 +13,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
+use skerry_base::time::splitmix64;
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
 use skerry_client::{Error, Result, Transport};
 use skerry_proto::kvrpcpb::PrewriteRequest;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::time::splitmix64;
 use tokio::sync::oneshot;
 
 use super::client::Shared;

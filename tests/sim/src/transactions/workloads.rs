@@ -21,8 +21,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::time::splitmix64;
 use skerry_client::{CommitMode, Error, Options, Result};
-use skerry_raftstore::time::splitmix64;
 
 use super::client::{App, Txn};
 use super::dialect::Dialect;

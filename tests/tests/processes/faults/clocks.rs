@@ -1,8 +1,8 @@
 //! One wall clock is wrong: by a step, or from the start.
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::types::Ts;
-use skerry_raftstore::time::{Clock, SystemClock};
 use skerry_tests::client::RawClient;
 use skerry_tests::members::Members;
 use skerry_tests::process::{Ground, Launch, ctl};

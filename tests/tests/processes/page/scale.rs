@@ -7,12 +7,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::json;
+use skerry_base::time::splitmix64;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
 use skerry_proto::pdpb::{
     BootstrapRequest, PutStoreRequest, RegionHeartbeatRequest, RequestHeader,
     StoreHeartbeatRequest, StoreStats, TimeInterval,
 };
-use skerry_raftstore::time::splitmix64;
 use skerry_tests::browser::Browser;
 use skerry_tests::client::{cluster_id, http, scheduler};
 use skerry_tests::number_from_environment;

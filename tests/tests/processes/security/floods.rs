@@ -46,8 +46,8 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     let (client, node) = (certs.dialer("client"), certs.dialer("node"));
     let mut load = Load::start(scheduler, client.clone()).await;
     let mut report = async |when: &str| {
-        let mib = skerry_raftstore::metrics::process::resident_bytes_of(process.id())
-            .map(|bytes| bytes >> 20);
+        let mib =
+            skerry_base::metrics::process::resident_bytes_of(process.id()).map(|bytes| bytes >> 20);
         println!("{when}: {:?} rounds a second, {mib:?} MiB", rate(&mut load).await);
     };
     report("before").await;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
 use crate::bench::keys::{Rng, key_at, key_bytes, value_bytes};

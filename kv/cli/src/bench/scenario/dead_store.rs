@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use skerry_base::time::{Clock, SystemClock};
 use skerry_kv::net::SchedulerClient;
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::clients::{Background, put_everywhere};
 use super::{Report, Scene};

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use futures_util::TryStreamExt as _;
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::{Client, Scan};
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::{Report, Scene};
 use crate::bench::run::Run;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use serde_json::json;
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 
 use super::clients::Background;
 use super::dead_store::leading_store;

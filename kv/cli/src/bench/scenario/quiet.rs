@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
 use super::{Report, Scene};

@@ -1,6 +1,6 @@
 //! Kills and restarts a store, and measures the time until it reports ready and until its regions accept writes.
 
-use skerry_raftstore::time::{Clock, SystemClock};
+use skerry_base::time::{Clock, SystemClock};
 
 use super::clients::put_everywhere;
 use super::{Report, Scene};

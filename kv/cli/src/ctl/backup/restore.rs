@@ -13,10 +13,10 @@ use skerry_backup::range::{Keyspace, describe};
 use skerry_backup::restore::{Checked, Contents, PREFIX_BYTES, Restore};
 use skerry_backup::target::{Checkpoint, Keys, Target};
 use skerry_backup::{Manifest, Meter, Moment, Repository};
+use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::time::{Clock, SystemClock};
 
 use super::{Place, keys_of, some_of, with_jobs};
 use crate::backup::{Connected, time_of, ts_before};

@@ -1,11 +1,11 @@
 //! Tests the service over a real port: message size limits for clients and stores, and shutdown.
 
 use futures_util::FutureExt as _;
+use skerry_base::config::ByteSize;
 use skerry_proto::metapb::Peer;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
-use skerry_raftstore::config::ByteSize;
 use skerry_security::Dialer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;

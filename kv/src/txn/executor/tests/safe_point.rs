@@ -1,6 +1,6 @@
 //! The safe point as requests see it: nothing is read or locked below it, and its lease expires.
 
-use skerry_raftstore::time::{Clock, ManualClock};
+use skerry_base::time::{Clock, ManualClock};
 
 use super::*;
 

@@ -5,12 +5,12 @@
 //! truncates the newest file at the first unreadable record. Truncating is right after a crash, but wrong if the log
 //! was corrupted at rest. So a clean stop records the newest files, and the next start expects to find them unchanged.
 
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use skerry_base::time::entropy;
 
 use crate::engine::files;
-use crate::time::entropy;
 use crate::{Error, Result};
 
 /// Name of the record that a clean stop leaves: one line for each queue, *file length checksum*.

@@ -116,7 +116,7 @@ fn after_a_crash_a_torn_end_is_forgiven_and_nothing_before_it_is_lost() {
         let mut bytes = bytes.clone();
         let mut garbage = 1;
         for byte in &mut bytes[tear..] {
-            garbage = crate::time::splitmix64(garbage);
+            garbage = skerry_base::time::splitmix64(garbage);
             *byte = garbage as u8;
         }
         fs::write(copy.join(file.file_name().expect("a name")), bytes).expect("write");

@@ -1,7 +1,9 @@
 //! Data that is deleted, expired or not in the cache: what reads pay for it, and when its space returns.
 
+use skerry_base::config::ByteSize;
+
 use super::*;
-use crate::config::{ByteSize, Compression};
+use crate::config::Compression;
 use crate::engine::cache_only;
 use crate::engine::empty_ranges::{SkippingCursor, Subject};
 

@@ -1,7 +1,9 @@
 //! Large values in blob files: their sizes, their space, and their corruption.
 
+use skerry_base::config::ByteSize;
+
 use super::*;
-use crate::config::{ByteSize, Compression};
+use crate::config::Compression;
 use crate::engine::cache_only;
 
 const VALUES: ColumnFamily = ColumnFamily::Default;

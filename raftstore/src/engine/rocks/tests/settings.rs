@@ -1,7 +1,9 @@
 //! Checks that settings reach RocksDB, by reading the options it records.
 
+use skerry_base::config::ByteSize;
+
 use super::*;
-use crate::config::{ByteSize, Compression};
+use crate::config::Compression;
 
 /// A configuration with distinctive values.
 fn unusual() -> RocksConfig {

@@ -1,9 +1,9 @@
 //! Commands are validated before they take effect, and executed as requested.
 
+use skerry_base::config::ByteSize;
 use skerry_proto::types::Term;
 
 use super::*;
-use crate::config::ByteSize;
 use crate::engine::{Durability, KeyRange};
 use crate::keys::DataSpace;
 

@@ -2,9 +2,9 @@
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
+use skerry_base::config::ByteSize;
 
 use super::*;
-use crate::config::ByteSize;
 
 fn is_log_writer(actor: Actor) -> bool {
     matches!(actor, Actor::LogWriter)

@@ -4,28 +4,28 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serializer, de};
 
 /// Bytes as upper-case hexadecimal digits.
-pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
+pub fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
 /// Decodes digits of either case.
-pub(crate) fn from_hexadecimal(text: &str) -> Option<Vec<u8>> {
+pub fn from_hexadecimal(text: &str) -> Option<Vec<u8>> {
     let pairs = text.as_bytes().chunks(2);
     pairs.map(|pair| Some(digit(*pair.first()?)? << 4 | digit(*pair.get(1)?)?)).collect()
 }
 
 /// The value of one digit.
-pub(crate) fn digit(byte: u8) -> Option<u8> {
+pub fn digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
 /// Writes lower case, like the tools that set rules: they read rules back and compare them as text.
-pub(crate) fn serialize<S: Serializer>(key: &Bytes, to: S) -> Result<S::Ok, S::Error> {
+pub fn serialize<S: Serializer>(key: &Bytes, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(&hexadecimal(key).to_lowercase())
 }
 
 /// Reads either case.
-pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
+pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Bytes, D::Error> {
     let text = String::deserialize(from)?;
     let wrong = || de::Error::custom(format!("{text:?} is not a key in hexadecimal"));
     from_hexadecimal(&text).map(Bytes::from).ok_or_else(wrong)

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 mod cluster_clock;
 
-pub use cluster_clock::{CLOCK_TOLERANCE_MS, ClusterClock};
+pub use self::cluster_clock::{CLOCK_TOLERANCE_MS, ClusterClock};
 
 /// The store's source of monotonic and wall-clock time.
 pub trait Clock: Send + Sync {
@@ -182,8 +182,7 @@ pub fn fatal(message: &str) -> ! {
 }
 
 /// Runs a test in a child process, asserts that it exits with code 1, and returns its stderr.
-#[cfg(test)]
-pub(crate) fn last_words(test: &str) -> String {
+pub fn last_words(test: &str) -> String {
     let program = std::env::current_exe().expect("a running test knows its own path");
     let alone = ["--ignored", "--exact", "--nocapture", test];
     let ended = std::process::Command::new(program).args(alone).output().expect("it runs again");

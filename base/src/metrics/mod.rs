@@ -1,5 +1,5 @@
-//! What the `/metrics` pages of stores and schedulers have in common: [`Reading`]s and their text format, the
-//! statistics of the [`process`], and the [`latencies`] of a write.
+//! What the `/metrics` pages of stores and schedulers have in common: [`Reading`]s and their text format, and the
+//! statistics of the [`process`].
 //!
 //! A reading is a value that its component keeps anyway. It is read only when the page is requested, so it costs
 //! nothing in between.
@@ -8,7 +8,6 @@ use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{CounterVec, GaugeVec, Opts, TextEncoder};
 
-pub mod latencies;
 pub mod process;
 
 /// The current value of a metric.

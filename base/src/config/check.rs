@@ -3,8 +3,6 @@
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 
-use crate::{Error, Result};
-
 /// Collects a section's problems, each as one sentence that begins with the key.
 #[derive(Debug)]
 pub struct Check {
@@ -63,9 +61,4 @@ impl Check {
         let problem = format!("{section}.{name} is {value}; it must be from {low} to {high}");
         self.problems.push(problem);
     }
-}
-
-/// Joins any problems into one error.
-pub(super) fn refuse(problems: &[String]) -> Result<()> {
-    if problems.is_empty() { Ok(()) } else { Err(Error::Config(problems.join("; "))) }
 }

@@ -1,0 +1,17 @@
+//! The few utilities that several crates need. Nothing here knows of regions, raft or the network.
+//!
+//! Layers, from the bottom:
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `time` | the only access to clocks, randomness and threads |
+//! | `hex` | keys as hexadecimal text |
+//! | `planted` | the mechanism of the bugs that a test plants |
+//! | `config` | what all sections of the configuration are made of |
+//! | `metrics` | the parts of `/metrics` that stores and schedulers share |
+
+pub mod config;
+pub mod hex;
+pub mod metrics;
+pub mod planted;
+pub mod time;
