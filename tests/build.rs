@@ -9,7 +9,7 @@ use std::{env, fs};
 
 /// From the root of the repository, by crate.
 const FILES: [&str; 11] = [
-    "raftstore/src/registry.rs",
+    "raftstore/src/shared/local_reader.rs",
     "raftstore/src/store/inbox.rs",
     "kv/src/txn/timestamps/safe_points.rs",
     "kv/src/storage/latches.rs",

@@ -25,7 +25,7 @@ use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::reply::{Outcome, Replies};
+use skerry_raftstore::message::reply::{Outcome, Replies};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreParts};
 use skerry_tests::local_cluster::even_regions;

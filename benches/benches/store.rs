@@ -20,7 +20,7 @@ use skerry_benches::profile::{Profile, Watch};
 use skerry_benches::{SyncProbe, in_parallel, key, plain_rocks, put_into, synced, value};
 use skerry_proto::metapb::Region;
 use skerry_raftstore::config::RaftConfig;
-use skerry_raftstore::reply::Outcome;
+use skerry_raftstore::message::reply::Outcome;
 use skerry_tests::local_cluster::{Layout, LocalCluster};
 use skerry_tests::wait::until;
 

@@ -19,10 +19,10 @@ use std::time::Duration;
 use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::RegionId;
+use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
-use skerry_raftstore::keys::data_key;
+use skerry_raftstore::message::reply::Reply;
 use skerry_raftstore::message::{Command, CommandKind, RequestContext, Written};
-use skerry_raftstore::reply::Reply;
 
 /// The default value size.
 pub const VALUE_BYTES: usize = 100;

@@ -51,14 +51,13 @@ use skerry_proto::raft_cmdpb::{ChangePeerRequest, ChangePeerV2Request, admin_req
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
-use skerry_raftstore::effects::{RegionReport, SplitAsk};
 use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::engine::{ColumnFamily, Engine as _, WriteBatch};
-use skerry_raftstore::keys;
+use skerry_raftstore::engine::{ColumnFamily, Engine as _, WriteBatch, keys};
+use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::message::outside::ReportSink;
+use skerry_raftstore::message::reply::{Outcome, Refusal, Reply};
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RequestContext};
-use skerry_raftstore::outside::ReportSink;
-use skerry_raftstore::reply::{Outcome, Refusal, Reply};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreParts};

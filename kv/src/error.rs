@@ -14,7 +14,7 @@
 use std::sync::Arc;
 
 use skerry_proto::{errorpb, metapb};
-pub use skerry_raftstore::reply::Refusal;
+pub use skerry_raftstore::message::reply::Refusal;
 
 pub type Result<T> = std::result::Result<T, Error>;
 

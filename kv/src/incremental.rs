@@ -11,9 +11,9 @@ use skerry_proto::backuppb::{ExportResponse, Position, Span};
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::Result;
-use skerry_raftstore::changes::ChangeLog;
+use skerry_raftstore::engine::keys::{self, DataSpace};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
-use skerry_raftstore::keys::{self, DataSpace};
+use skerry_raftstore::shared::changes::ChangeLog;
 
 use crate::raw::value::now_seconds;
 use crate::storage::RegionView;

@@ -16,9 +16,9 @@ use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::{DigestRequest, DigestResponse};
 use skerry_proto::types::RegionId;
 use skerry_raftstore::Result;
+use skerry_raftstore::engine::keys::{DataSpace, RANGE_DESTROYED_AT};
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
-use skerry_raftstore::keys::{DataSpace, RANGE_DESTROYED_AT};
-use skerry_raftstore::stored::StoredReplicas;
+use skerry_raftstore::store::stored::StoredReplicas;
 
 use crate::raw::value::{expiry_of, now_seconds};
 

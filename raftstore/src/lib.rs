@@ -32,33 +32,16 @@
 
 pub mod apply;
 pub mod background;
-pub mod behind;
-pub mod changes;
 pub mod config;
-mod context;
 pub mod corruption;
-pub mod credits;
-pub mod disk;
-pub mod effects;
 pub mod engine;
-pub mod environment;
 pub mod error;
-pub mod format;
-pub mod keys;
-pub mod latencies;
 pub mod message;
-pub mod meta;
-pub mod outside;
 pub mod peer;
 pub mod planted;
 pub mod region;
-pub mod region_size;
-pub mod registry;
-pub mod reply;
+pub mod shared;
 pub mod snapshot;
-pub mod state;
 pub mod store;
-pub mod stored;
-pub mod worker_ticks;
 
 pub use error::{Error, Result};

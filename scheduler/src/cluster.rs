@@ -35,7 +35,6 @@
 //! [`steps`] turns the plans of [`crate::checkers`] and [`crate::balance`] into instructions for leaders; [`explain`]
 //! gives the reasons.
 
-use crate::members::MemberList;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +44,7 @@ use skerry_proto::metapb::{self, NodeState, Peer, Region};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, SplitId, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use crate::balance::Balancers;
 use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
@@ -53,6 +52,7 @@ use crate::etcd_keys::EtcdKeys;
 use crate::gc::{Collection, GcSchedule};
 use crate::ids::IdAllocator;
 use crate::keyspace::{Keyspaces, default_keyspace};
+use crate::members::MemberList;
 use crate::moment::Moment;
 use crate::operator::Operators;
 use crate::operator::limits::StoreLimits;

@@ -47,10 +47,6 @@
 //! **Invariant.** Every row but `r` is synced before the response is sent. Losing the last second of region rows is
 //! harmless: the next heartbeat has a newer epoch and replaces the old row.
 
-use crate::cluster::failover::Temporary;
-use crate::members::MemberList;
-use skerry_proto::gcpb::RangeDeletion;
-use skerry_raftstore::{format, keys};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -58,15 +54,20 @@ use prost::Message;
 use serde::Serialize;
 use serde_json::{Map, Value};
 use skerry_proto::etcdserverpb::KeyValue;
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::keyspacepb::KeyspaceMeta;
 use skerry_proto::metapb::{Cluster, Region, Store};
 use skerry_proto::types::{ClusterId, RegionId, StoreId, Ts};
 use skerry_raftstore::Error as EngineError;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
+use skerry_raftstore::engine::{
+    ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch, format, keys,
+};
 
 use crate::Result;
 use crate::balance::Spec;
+use crate::cluster::failover::Temporary;
 use crate::gc::{Barrier, BarrierName, Points};
+use crate::members::MemberList;
 use crate::rules::{Book, Rules};
 use crate::stores::StoreTuning;
 

@@ -29,14 +29,14 @@ mod horizon;
 mod inbox;
 #[path = "interleavings/latches.rs"]
 mod latches;
+#[path = "interleavings/local_reader.rs"]
+mod local_reader;
 #[path = "interleavings/lock_waits.rs"]
 mod lock_waits;
 #[path = "interleavings/permits.rs"]
 mod permits;
 #[path = "interleavings/read_pool.rs"]
 mod read_pool;
-#[path = "interleavings/registry.rs"]
-mod registry;
 #[path = "interleavings/safe_points.rs"]
 mod safe_points;
 
@@ -59,8 +59,12 @@ macro_rules! production {
 mod raftstore {
     pub use skerry_raftstore::*;
 
-    pub mod registry {
-        production!("raftstore/src/registry.rs");
+    pub mod shared {
+        pub use skerry_raftstore::shared::*;
+
+        pub mod local_reader {
+            production!("raftstore/src/shared/local_reader.rs");
+        }
     }
 
     pub mod store {

@@ -19,8 +19,7 @@ use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
 use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
-use skerry_raftstore::keys;
+use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, keys};
 use skerry_tests::chaos::{
     Cluster, Outcome, PatientClient, Placement, WriteLoad, Writers, cut, get, value_of,
 };

@@ -253,7 +253,7 @@ fn only_the_edge_knows_the_wire() {
 fn modules_inside_a_crate_keep_their_layers() {
     // (folder or file, modules of the same crate that it may not name)
     let rules: [(&str, &[&str]); 6] = [
-        ("raftstore/src/keys.rs", &["crate::engine", "crate::config"]),
+        ("raftstore/src/engine/keys.rs", &["crate::engine", "crate::config"]),
         ("base/src/time/mod.rs", &["crate::engine", "crate::config", "crate::keys"]),
         ("kv/src/storage/", &["crate::raw", "crate::server", "crate::net", "crate::node"]),
         ("kv/src/raw/", &["crate::server", "crate::net", "crate::node"]),

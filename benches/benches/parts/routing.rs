@@ -10,11 +10,11 @@ use skerry_base::time::ManualClock;
 use skerry_benches::{VALUE_BYTES, value};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, Term};
+use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
-use skerry_raftstore::keys::data_key;
 use skerry_raftstore::message::RequestContext;
-use skerry_raftstore::registry::{LocalReader, ReadDelegate, Registry};
+use skerry_raftstore::shared::local_reader::{LocalReader, ReadDelegate, Registry};
 use skerry_scheduler::region_tree::{RegionRecord, RegionTree};
 use skerry_tests::local_cluster::even_regions;
 

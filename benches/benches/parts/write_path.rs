@@ -19,7 +19,7 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::config::{RaftConfig, RocksConfig};
 use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_raftstore::reply::{Outcome, Replies};
+use skerry_raftstore::message::reply::{Outcome, Replies};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreParts};
 use skerry_tests::local_cluster::even_regions;

@@ -18,7 +18,7 @@ use skerry_client::{Client, Options};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 use skerry_security::Dialer;
 
 use crate::error::{Error, Result};

@@ -20,8 +20,8 @@ use prost::Message as _;
 use skerry_base::time::spawn;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::PeerId;
-use skerry_raftstore::outside::Transport;
-use skerry_raftstore::reply::Replies;
+use skerry_raftstore::message::outside::Transport;
+use skerry_raftstore::message::reply::Replies;
 use skerry_raftstore::snapshot::{self, Activity, Incoming, Outgoing};
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 

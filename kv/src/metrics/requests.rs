@@ -19,7 +19,7 @@ use prometheus::core::Metric as _;
 use prometheus::{Histogram, HistogramOpts, HistogramVec, Registry};
 use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_proto::activitypb::{Activity, Bucket, HotKey, SlowRequest};
-use skerry_raftstore::latencies::BUCKETS;
+use skerry_raftstore::shared::latencies::BUCKETS;
 use slog::{Logger, info};
 
 use super::hot_keys::HotKeys;

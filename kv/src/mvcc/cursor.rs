@@ -11,7 +11,7 @@ use std::marker::PhantomData;
 use std::ops::DerefMut;
 
 use skerry_raftstore::engine::Cursor;
-use skerry_raftstore::region_size::FlowTally;
+use skerry_raftstore::region::size::FlowTally;
 
 use crate::error::Result;
 

@@ -13,8 +13,7 @@ use bytes::Bytes;
 use skerry_proto::codec;
 use skerry_proto::redaction::Redacted;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::KeyRange;
-use skerry_raftstore::keys;
+use skerry_raftstore::engine::{KeyRange, keys};
 
 use crate::error::Result;
 

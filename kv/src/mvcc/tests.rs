@@ -6,9 +6,9 @@ use std::error::Error as StdError;
 use std::fmt::Write as _;
 use std::sync::Arc;
 
+use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Cursor, Durability, Engine, KeyRange, View};
-use skerry_raftstore::keys::data_range;
 
 use super::*;
 use crate::error::Result;

@@ -14,8 +14,7 @@ use std::time::Duration;
 
 use skerry_proto::metapb::NodeState;
 use skerry_proto::types::StoreId;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use skerry_raftstore::keys;
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 use tokio::runtime::Handle;
 
 use super::scheduler_client::{Failure, Outcome, SchedulerClient};

@@ -23,7 +23,7 @@ use skerry_client::grpc::describe;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
-use skerry_raftstore::outside::Transport;
+use skerry_raftstore::message::outside::Transport;
 use skerry_raftstore::snapshot::is_snapshot;
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
 use skerry_security::Dialer;

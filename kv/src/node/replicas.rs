@@ -10,7 +10,7 @@ use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_proto::pdpb::RegionHeartbeatRequest;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::log::LogEngine;
-use skerry_raftstore::environment::Counters;
+use skerry_raftstore::shared::environment::Counters;
 use skerry_raftstore::store::threads::{RunningStore, StoreHandle};
 use skerry_raftstore::store::{Store, StoreParts};
 use slog::Logger;

@@ -11,8 +11,8 @@ use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::disk::{Disk, Reserve};
+use skerry_raftstore::engine::format;
 use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
-use skerry_raftstore::format;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_scheduler::keyspace::VERSION_LABEL;
 

@@ -34,7 +34,7 @@ use futures_util::stream::{self, Stream, StreamExt};
 use skerry_proto::metapb::Region;
 use skerry_proto::region::compare_ends;
 use skerry_proto::types::{StoreId, Term};
-use skerry_raftstore::registry::UnconfirmedView;
+use skerry_raftstore::shared::local_reader::UnconfirmedView;
 
 use super::RawStore;
 use crate::error::{Error, Result};

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::backuppb::{ExportRequest, ExportResponse, Position, Record, Space};
 use skerry_proto::region::KeyBounds;
-use skerry_raftstore::changes::ChangeLog;
+use skerry_raftstore::engine::keys::{DataSpace, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
-use skerry_raftstore::keys::{DataSpace, region_key};
+use skerry_raftstore::shared::changes::ChangeLog;
 
 use super::key::KeyForm;
 use super::{RawStore, value};

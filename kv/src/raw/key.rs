@@ -17,7 +17,7 @@ use bytes::Bytes;
 use skerry_proto::codec::{self, KeyMode};
 use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
-use skerry_raftstore::keys::{self, DataSpace};
+use skerry_raftstore::engine::keys::{self, DataSpace};
 
 use crate::error::{Error, Result};
 use crate::storage::ApiVersion;

@@ -40,7 +40,7 @@
 use std::sync::Arc;
 
 use skerry_base::time::Clock;
-use skerry_raftstore::keys::DataSpace;
+use skerry_raftstore::engine::keys::DataSpace;
 
 use crate::error::Result;
 use crate::storage::{ApiVersion, Latches, Permits, ReadPool, RequestContext, Storage};

@@ -14,8 +14,7 @@ use skerry_proto::kvrpcpb::{self, KvPair};
 use skerry_proto::types::StoreId;
 use skerry_proto::{codec, metapb};
 use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use skerry_raftstore::keys;
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 
 use super::*;
 use crate::error::{Refusal, WireError};

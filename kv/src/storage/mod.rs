@@ -38,10 +38,10 @@ use bytes::Bytes;
 use skerry_proto::metapb;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::changes::ChangeLog;
+use skerry_raftstore::engine::keys::{self, DataSpace};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
-use skerry_raftstore::keys::{self, DataSpace};
-use skerry_raftstore::registry::UnconfirmedView;
+use skerry_raftstore::shared::changes::ChangeLog;
+use skerry_raftstore::shared::local_reader::UnconfirmedView;
 
 use crate::error::{Error, Refusal, Result};
 
@@ -60,6 +60,8 @@ pub mod stages;
 #[cfg(test)]
 pub(crate) mod tests;
 
+pub use skerry_raftstore::message::{RegionView, RequestContext};
+
 pub use answer::Answer;
 pub use api_version::ApiVersion;
 pub use disk_space::DiskSpace;
@@ -68,7 +70,6 @@ pub use permits::{Permit, Permits};
 pub use quotas::Quotas;
 pub use read_pool::ReadPool;
 pub use replicated::ReplicatedStorage;
-pub use skerry_raftstore::message::{RegionView, RequestContext};
 pub use stages::Submitted;
 
 /// See the contract above. Shared by all threads; no call blocks on anything but the engine's own

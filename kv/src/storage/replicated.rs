@@ -24,11 +24,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::changes::ChangeLog;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
+use skerry_raftstore::message::reply::{Outcome, Replies};
 use skerry_raftstore::message::{Command, CommandKind, Consistency};
-use skerry_raftstore::registry::{LocalReader, UnconfirmedView};
-use skerry_raftstore::reply::{Outcome, Replies};
+use skerry_raftstore::shared::changes::ChangeLog;
+use skerry_raftstore::shared::local_reader::{LocalReader, UnconfirmedView};
 use skerry_raftstore::store::threads::StoreHandle;
 
 use super::disk_space::DiskSpace;

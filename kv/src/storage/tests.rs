@@ -6,7 +6,7 @@ use crossbeam_channel::{Receiver, Sender};
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::{StoreId, Term};
 use skerry_raftstore::engine::{Durability, Engine, Operation};
-use skerry_raftstore::region_size::FlowTally;
+use skerry_raftstore::region::size::FlowTally;
 
 use super::*;
 

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
+use skerry_raftstore::engine::keys::DataSpace;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
-use skerry_raftstore::keys::DataSpace;
 
 use super::error::{Error, Result};
 use super::{encode_bound, range_in, range_of};

@@ -51,7 +51,7 @@ use skerry_client::locks::TxnStatusClient;
 use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
-use skerry_raftstore::stored::StoredReplicas;
+use skerry_raftstore::store::stored::StoredReplicas;
 
 use super::contention::Contention;
 use super::delete_range::DeletionLog;

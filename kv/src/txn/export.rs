@@ -14,9 +14,9 @@ use bytes::Bytes;
 use skerry_proto::backuppb::{self, ExportResponse, Position, Span};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
-use skerry_raftstore::changes::ChangeLog;
+use skerry_raftstore::engine::keys::{DataSpace, data_key, data_range, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
-use skerry_raftstore::keys::{DataSpace, data_key, data_range, region_key};
+use skerry_raftstore::shared::changes::ChangeLog;
 
 use super::ReadCommand;
 use super::error::{Result, lock_infos};

@@ -50,8 +50,8 @@ use std::sync::Arc;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
+use skerry_raftstore::engine::keys::{DataSpace, data_range};
 use skerry_raftstore::engine::{KeyRange, WriteBatch};
-use skerry_raftstore::keys::{DataSpace, data_range};
 
 use crate::mvcc::{Key, Mvcc, ReadRules};
 pub use crate::mvcc::{Released, error};
@@ -88,6 +88,7 @@ pub mod scan_lock;
 pub mod timestamps;
 
 pub use error::{Error, Result};
+
 pub use executor::{LockOutcome, TxnLimits, TxnStore};
 pub use timestamps::concurrency::{Concurrency, Published};
 pub use timestamps::horizon::Timestamps;

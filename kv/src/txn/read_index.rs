@@ -11,8 +11,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::ColumnFamily;
-use skerry_raftstore::keys;
+use skerry_raftstore::engine::{ColumnFamily, keys};
 
 use super::error::Result;
 use super::timestamps::concurrency::Concurrency;

@@ -16,12 +16,12 @@ use skerry_proto::raft_serverpb::RaftTruncatedState;
 use super::Region;
 use super::applier::{Applier, EntryResult};
 use crate::engine::WriteBatch;
-use crate::environment::Environment;
 use crate::message::Change;
+use crate::message::reply::Refusal;
 use crate::planted::planted;
 use crate::region;
-use crate::reply::Refusal;
-use crate::state::{normal, put_new_region, put_region_state, region_state, tombstone};
+use crate::region::state::{normal, put_new_region, put_region_state, region_state, tombstone};
+use crate::shared::environment::Environment;
 
 pub(super) fn change_peers(
     applier: &mut Applier,

@@ -10,8 +10,8 @@ use std::time::Duration;
 use raft::eraftpb::Entry;
 use skerry_proto::types::{RegionId, Term};
 
+use crate::message::reply::Refusal;
 use crate::message::{AdminDone, Proposal, Waiters, Written};
-use crate::reply::Refusal;
 
 /// The reply that an entry has earned. `None` if it wrote data or was empty.
 type Settled = Result<Option<AdminDone>, Refusal>;
@@ -103,7 +103,7 @@ mod tests {
     use std::sync::mpsc::{Receiver, sync_channel};
 
     use super::*;
-    use crate::reply::{Outcome, Replies};
+    use crate::message::reply::{Outcome, Replies};
 
     const REGION: RegionId = RegionId::new(1);
     const COMMITTED_AT: Duration = Duration::from_secs(1);

@@ -8,16 +8,15 @@ use skerry_proto::raft_cmdpb::{self, RaftRequestHeader, Request, admin_request, 
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::{mergepb, metapb};
 
-use super::Region;
 use super::decode::decode;
-use super::{admin, merge};
+use super::{Region, admin, merge};
 use crate::Result;
 use crate::engine::{ColumnFamily, KeyRange, WriteBatch};
-use crate::environment::Environment;
+use crate::message::reply::Refusal;
 use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
 use crate::planted::planted;
-use crate::region_size::RegionSize;
-use crate::reply::Refusal;
+use crate::region::size::RegionSize;
+use crate::shared::environment::Environment;
 
 /// What an entry did: changed the region, wrote data or nothing (`None`), or was refused on every replica.
 pub(super) type EntryResult = std::result::Result<Option<Change>, Refusal>;

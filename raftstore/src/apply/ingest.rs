@@ -25,7 +25,7 @@ use skerry_proto::types::RegionId;
 use slog::warn;
 
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, Operation, WriteBatch};
-use crate::environment::{Counters, Environment};
+use crate::shared::environment::{Counters, Environment};
 use crate::{Error, Result};
 
 /// A table is named by this, its region, its entry's index and its family. It lies beside the snapshots.

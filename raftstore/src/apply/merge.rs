@@ -11,13 +11,12 @@ use skerry_proto::raft_cmdpb::RaftRequestHeader;
 use skerry_proto::raft_serverpb::PeerState;
 
 use super::applier::{Applier, EntryResult};
-use crate::Result;
 use crate::engine::WriteBatch;
-use crate::environment::Environment;
 use crate::message::Change;
-use crate::region;
-use crate::reply::Refusal;
-use crate::state::{gone, normal, put_region_state, region_state};
+use crate::message::reply::Refusal;
+use crate::region::state::{gone, normal, put_region_state, region_state};
+use crate::shared::environment::Environment;
+use crate::{Result, region};
 
 pub(super) fn step(
     applier: &mut Applier,

@@ -29,17 +29,17 @@ use skerry_proto::types::RegionId;
 
 use self::answers::PendingReplies;
 use self::applier::Applier;
-use crate::changes::ChangeLog;
-use crate::credits::Credit;
-use crate::effects::Effects;
-use crate::engine::{ColumnFamily, Durability, WriteBatch};
-use crate::environment::Environment;
+use crate::Result;
+use crate::engine::{ColumnFamily, Durability, WriteBatch, keys};
+use crate::message::credits::Credit;
+use crate::message::effects::Effects;
 use crate::message::{
     AdminDone, Applied, ApplyMessage, ApplyTask, Change, PeerSerial, Registration, SnapshotOrder,
 };
 use crate::planted::planted;
+use crate::shared::changes::ChangeLog;
+use crate::shared::environment::Environment;
 use crate::snapshot::SnapshotId;
-use crate::{Result, keys};
 
 mod admin;
 mod answers;

@@ -6,11 +6,11 @@ use prost::Message as _;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::collection::discard;
-use crate::effects::Effects;
-use crate::environment::Environment;
+use crate::message::effects::Effects;
 use crate::message::{BackgroundTask, SnapshotOrder, WorkerMessage};
+use crate::region::state::conf_state;
+use crate::shared::environment::Environment;
 use crate::snapshot::{self, Activity, Side};
-use crate::state::conf_state;
 
 pub struct SnapshotBuilder {
     environment: Environment,

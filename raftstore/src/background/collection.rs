@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use skerry_proto::types::RegionId;
 use slog::{info, warn};
 
-use crate::environment::Environment;
+use crate::shared::environment::Environment;
 use crate::snapshot::{Side, SnapshotId};
 
 /// Tracks the age of snapshot files, and periodically removes unneeded ones.

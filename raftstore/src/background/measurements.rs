@@ -9,9 +9,9 @@ use skerry_proto::metapb;
 use super::TICKS;
 use super::split_check::SplitCheck;
 use crate::Result;
-use crate::effects::Effects;
-use crate::environment::{Counters, Environment};
 use crate::message::WorkerMessage;
+use crate::message::effects::Effects;
+use crate::shared::environment::{Counters, Environment};
 
 /// The least that a region counts for: even an empty one costs a dozen seeks.
 const COST_MIN: u64 = 16 << 10;

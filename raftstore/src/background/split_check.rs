@@ -13,16 +13,15 @@
 //!    all versions of a key stay together.
 
 use bytes::Bytes;
-use skerry_proto::codec;
-use skerry_proto::metapb;
+use skerry_proto::{codec, metapb};
 
 use self::outline::Outline;
 use crate::Result;
 use crate::config::RaftConfig;
+use crate::engine::keys::{self, DataSpace};
 use crate::engine::{ColumnFamily, Cursor, Engine, KeyRange, View};
-use crate::environment::Counters;
-use crate::keys::{self, DataSpace};
-use crate::region_size::{Estimate, RegionSize};
+use crate::region::size::{Estimate, RegionSize};
+use crate::shared::environment::Counters;
 
 mod outline;
 mod samples;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, Check, check};
 
 use crate::Result;
-use crate::region_size::RegionSize;
+use crate::region::size::RegionSize;
 
 /// `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

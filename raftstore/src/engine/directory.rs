@@ -33,8 +33,8 @@ use super::disk::{Disk, Reserve};
 use super::files;
 use super::log::LogEngine;
 use crate::config::{RaftEngineConfig, RocksConfig};
-use crate::{Error, Result, format};
-
+use crate::engine::format;
+use crate::{Error, Result};
 pub use manifest::Manifest;
 pub use owner::owner_of;
 

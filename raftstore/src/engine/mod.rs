@@ -38,6 +38,8 @@ pub mod directory;
 pub mod disk;
 pub mod empty_ranges;
 pub mod files;
+pub mod format;
+pub mod keys;
 pub mod log;
 pub mod memory;
 pub mod rocks;
@@ -47,7 +49,7 @@ mod torn_manifest;
 mod torn_wal;
 
 /// Sorts after every key, and stands for *no upper bound* where RocksDB needs a real key. All stored keys begin with a
-/// prefix from [`crate::keys`] or a letter, so no client key can reach it.
+/// prefix from [`keys`] or a letter, so no client key can reach it.
 pub const KEYS_END: &[u8] = &[0xFF; 8];
 
 /// Bytes at the end of a key of family `write` that are its timestamp.

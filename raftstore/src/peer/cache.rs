@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use raft::eraftpb::Entry;
 
-use crate::environment::Counters;
+use crate::shared::environment::Counters;
 
 /// The memory an entry uses in addition to its data.
 const OVERHEAD_BYTES: usize = 64;

@@ -1,7 +1,7 @@
 //! Flow control for catching up lagging followers from the log on disk.
 //!
-//! 1. Raft sends the entries that a follower lacks. Reading uncached ones costs credit ([`crate::credits`]), which all
-//!    regions of a raft worker share.
+//! 1. Raft sends the entries that a follower lacks. Reading uncached ones costs credit ([`crate::message::credits`]),
+//!    which all regions of a raft worker share.
 //! 2. A batch holds its credit until the follower acknowledges it, or an election timeout passes.
 //! 3. Reads deferred for lack of credit are retried when credit is released, one region at a time.
 //!
@@ -12,7 +12,7 @@
 use raft::eraftpb::Message;
 
 use super::Peer;
-use crate::credits::Credit;
+use crate::message::credits::Credit;
 
 /// A batch of old entries in flight to a follower.
 #[derive(Debug)]

@@ -19,13 +19,12 @@ use skerry_proto::types::PeerId;
 use slog::info;
 
 use super::Peer;
-use crate::effects::{Effects, OrphanedPeer};
 use crate::engine::log::LogOperation;
-use crate::engine::{ColumnFamily, WriteBatch};
-use crate::keys;
+use crate::engine::{ColumnFamily, WriteBatch, keys};
+use crate::message::effects::{Effects, OrphanedPeer};
 use crate::message::{ApplyMessage, BackgroundTask, LogTask};
 use crate::planted::planted;
-use crate::state::{gone, put_new_region, put_region_state, tombstone};
+use crate::region::state::{gone, put_new_region, put_region_state, tombstone};
 
 /// How many times a replica asks its peers about its membership before it asks the scheduler.
 const PEER_CHECKS_MAX: u64 = 3;

@@ -1,8 +1,8 @@
 //! Leader transfers that a replica starts itself, without an instruction from the scheduler.
 //!
-//! 1. **The disk hangs, or is much slower than others** ([`crate::disk`]), so writes complete late or never. The worker
-//!    identifies healthier stores, and the leader transfers to the most up-to-date follower on one of them. While the
-//!    disk hangs, the replica neither campaigns nor accepts a transfer.
+//! 1. **The disk hangs, or is much slower than others** ([`crate::shared::disk_health`]), so writes complete late or
+//!    never. The worker identifies healthier stores, and the leader transfers to the most up-to-date follower on one of
+//!    them. While the disk hangs, the replica neither campaigns nor accepts a transfer.
 //! 2. **A transfer failed.** Its target may still take over later in this term, so the leader has no lease
 //!    ([`super::lease`]) and every read needs a quorum. A successful transfer starts a new term, in which leases work
 //!    again, so the leader retries with any eligible follower.
@@ -12,7 +12,7 @@ use skerry_proto::types::StoreId;
 use slog::info;
 
 use super::Peer;
-use crate::environment::Counters;
+use crate::shared::environment::Counters;
 
 /// Election timeouts between attempts to leave a term that has no lease.
 const TIMEOUTS_WITHOUT_LEASE: u64 = 5;

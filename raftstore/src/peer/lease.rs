@@ -6,11 +6,11 @@
 //! **Invariant.** Once a leader has sent `MsgTimeoutNow`, it has no lease for the rest of its term: the message may be
 //! delayed indefinitely, and its receiver campaigns without waiting for an election timeout.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Peer;
-use crate::registry::ReadDelegate;
-use std::sync::Arc;
+use crate::shared::local_reader::ReadDelegate;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderLease {

@@ -73,7 +73,7 @@ use super::cache::EntryCache;
 use crate::Result;
 use crate::corruption::fail;
 use crate::engine::log::{LogEngine, LogOperation};
-use crate::state::{corrupted, local_state};
+use crate::region::state::{corrupted, local_state};
 
 /// The raft log and hard state of one replica.
 pub(super) struct ReplicaLog {

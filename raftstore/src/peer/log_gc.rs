@@ -17,11 +17,11 @@ use raft::ProgressState;
 use skerry_proto::raft_cmdpb::{CompactLogRequest, admin_request};
 
 use super::Peer;
-use crate::behind::{self, Lag};
-use crate::environment::Environment;
+use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, Waiters};
 use crate::planted::planted;
-use crate::reply::{Refusal, Reply};
+use crate::shared::behind::{self, Lag};
+use crate::shared::environment::Environment;
 
 impl Peer {
     /// Periodically frees an idle cache and, on a leader, proposes compaction if it is due.

@@ -8,9 +8,9 @@ use std::time::Duration;
 use skerry_proto::metapb;
 
 use super::Peer;
-use crate::effects::Effects;
 use crate::message::BackgroundTask;
-use crate::region_size::{Estimate, RegionSize};
+use crate::message::effects::Effects;
+use crate::region::size::{Estimate, RegionSize};
 
 /// The age at which a measurement is repeated.
 const AGE_MAX: Duration = Duration::from_secs(3_600);

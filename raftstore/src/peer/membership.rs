@@ -11,17 +11,17 @@ use std::sync::Arc;
 
 use raft::ProgressState;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
+use skerry_proto::eraftpb;
 use skerry_proto::metapb::{self, PeerRole};
-use skerry_proto::raft_cmdpb::{ChangePeerV2Request, TransferLeaderRequest, admin_request};
-use skerry_proto::{eraftpb, raft_cmdpb};
+use skerry_proto::raft_cmdpb::{self, ChangePeerV2Request, TransferLeaderRequest, admin_request};
 use slog::info;
 
 use super::{Peer, assert_same_configuration, epoch_not_match};
-use crate::effects::Effects;
+use crate::message::effects::Effects;
+use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, Waiters};
 use crate::planted::planted;
 use crate::region::{change_peers, knows_changes};
-use crate::reply::{Refusal, Reply};
 
 /// How many entries the target of a leader transfer may lag.
 const TRANSFER_LAG_MAX: u64 = 128;

@@ -33,13 +33,13 @@ use skerry_proto::types::PeerId;
 use slog::info;
 
 use super::{Peer, epoch_not_match};
-use crate::effects::Effects;
+use crate::message::effects::Effects;
+use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, Waiters, WorkerMessage};
 use crate::planted::planted;
 use crate::region::check_merge;
-use crate::region_size::Estimate;
-use crate::reply::{Refusal, Reply};
-use crate::state::region_state;
+use crate::region::size::Estimate;
+use crate::region::state::region_state;
 
 /// How many entries a replica may lag when its region is frozen. Clients wait until it has caught up.
 const LAG_MAX: u64 = 128;

@@ -44,17 +44,17 @@ use self::peer_storage::PeerStorage;
 use self::propose::Writes;
 use self::read::ReadIndexQueue;
 use crate::Result;
-use crate::effects::Effects;
-use crate::environment::{Counters, Environment};
+use crate::message::effects::Effects;
+use crate::message::reply::Refusal;
 use crate::message::{
     Applied, ApplyMessage, BackgroundTask, Change, Command, CommandKind, NewPeer, Origin,
     PeerSerial, Proposal, Registration, RequestContext,
 };
 use crate::planted::planted;
-use crate::region_size::{Estimate, FlowTally, RegionSize};
-use crate::registry::ReadDelegate;
-use crate::reply::Refusal;
-use crate::state::conf_state;
+use crate::region::size::{Estimate, FlowTally, RegionSize};
+use crate::region::state::conf_state;
+use crate::shared::environment::{Counters, Environment};
+use crate::shared::local_reader::ReadDelegate;
 
 mod cache;
 mod catch_up;

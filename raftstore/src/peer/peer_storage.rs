@@ -23,9 +23,9 @@ use self::catch_up::CatchUpReads;
 use self::outgoing::OutgoingSnapshot;
 use super::log::ReplicaLog;
 use super::log_size::LogSize;
-use crate::credits::Credits;
 use crate::engine::log::LogOperation;
-use crate::state::conf_state;
+use crate::message::credits::Credits;
+use crate::region::state::conf_state;
 
 pub(super) struct PeerStorage {
     region: Arc<metapb::Region>,

@@ -3,9 +3,8 @@
 use raft::eraftpb::ConfChangeV2;
 
 use super::Peer;
-use crate::engine::{ColumnFamily, WriteBatch};
-use crate::keys;
-use crate::reply::Refusal;
+use crate::engine::{ColumnFamily, WriteBatch, keys};
+use crate::message::reply::Refusal;
 
 pub(super) fn delete_state(region_id: u64) -> WriteBatch {
     let mut batch = WriteBatch::new();

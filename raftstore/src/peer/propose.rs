@@ -14,19 +14,18 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{
-    AdminRequest, DeleteRangeRequest, DeleteRequest, PutRequest, RaftCmdRequest, RaftRequestHeader,
-    Request, admin_request, request,
+    self, AdminRequest, DeleteRangeRequest, DeleteRequest, PutRequest, RaftCmdRequest,
+    RaftRequestHeader, Request, admin_request, request,
 };
-use skerry_proto::{metapb, raft_cmdpb};
 
 use super::{Peer, check_context, epoch_not_match};
-use crate::effects::Effects;
-use crate::engine::{ColumnFamily, Operation, WriteBatch};
-use crate::keys;
+use crate::engine::{ColumnFamily, Operation, WriteBatch, keys};
+use crate::message::effects::Effects;
+use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, Proposal, RequestContext, Waiters, Written};
 use crate::planted::planted;
-use crate::reply::{Refusal, Reply};
 
 /// The approximate overhead of an entry.
 const HEADER_BYTES: usize = 128;

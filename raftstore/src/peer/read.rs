@@ -9,8 +9,8 @@
 //! A follower forwards its round to the leader, which handles it the same way.
 //!
 //! A round with transactional reads appends their highest timestamp to its context. The leader passes the timestamp to
-//! [`crate::outside::ReadGuard`], and holds the round back while a write that may commit below it is in flight. Once
-//! that write is applied, raft's read index covers it.
+//! [`crate::message::outside::ReadGuard`], and holds the round back while a write that may commit below it is in
+//! flight. Once that write is applied, raft's read index covers it.
 //!
 //! **Invariants.**
 //!
@@ -29,9 +29,9 @@ use raft::{INVALID_ID, ReadState, StateRole};
 use skerry_proto::types::Term;
 
 use super::{Peer, check_context, epoch_not_match};
+use crate::message::reply::{Refusal, Reply};
 use crate::message::{Consistency, RegionView, RequestContext};
 use crate::planted::planted;
-use crate::reply::{Refusal, Reply};
 
 /// Bytes of a round's context without a timestamp.
 const CONTEXT_BYTES: usize = 32;

@@ -28,7 +28,7 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage, S
 use skerry_proto::types::PeerId;
 
 use super::Peer;
-use crate::effects::Effects;
+use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, ApplyTask, LogTask, Proposal};
 use crate::planted::planted;
 

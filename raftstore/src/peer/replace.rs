@@ -14,7 +14,7 @@ use slog::warn;
 use super::Peer;
 use crate::Result;
 use crate::apply::uncommitted_writes;
-use crate::effects::Effects;
+use crate::message::effects::Effects;
 use crate::message::{NewPeer, Origin, WorkerMessage};
 use crate::region::next_version;
 

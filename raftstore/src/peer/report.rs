@@ -9,8 +9,8 @@ use skerry_proto::metapb::PeerRole;
 use skerry_proto::types::PeerId;
 
 use super::Peer;
-use crate::effects::{Effects, RegionReport};
-use crate::region_size::RegionSize;
+use crate::message::effects::{Effects, RegionReport};
+use crate::region::size::RegionSize;
 
 /// Ticks between reports during a membership change, whose next step may be waiting for one.
 const UNSETTLED_REPORT_TICKS: u64 = 10;

@@ -32,9 +32,9 @@ use skerry_proto::raft_serverpb::{ExtraMessageType, SleepPoint};
 use skerry_proto::types::{PeerId, StoreId};
 
 use super::Peer;
-use crate::effects::Effects;
+use crate::message::effects::Effects;
 use crate::planted::planted;
-use crate::region_size::RegionSize;
+use crate::region::size::RegionSize;
 
 /// If nothing has changed, a sleeping leader reports to the scheduler only once in this many report intervals.
 const IDLE_REPORT_EVERY: u32 = 5;

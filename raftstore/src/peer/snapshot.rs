@@ -26,15 +26,14 @@ use skerry_proto::{mergepb, metapb};
 use slog::{info, warn};
 
 use super::Peer;
-use crate::effects::Effects;
 use crate::engine::log::LogOperation;
-use crate::engine::{ColumnFamily, WriteBatch};
-use crate::keys;
+use crate::engine::{ColumnFamily, WriteBatch, keys};
+use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted;
-use crate::region_size::Estimate;
+use crate::region::size::Estimate;
+use crate::region::state::{gone, local_state, normal, put_region_state};
 use crate::snapshot::{Side, SnapshotId};
-use crate::state::{gone, local_state, normal, put_region_state};
 
 /// An accepted snapshot on its way into the data engine.
 #[derive(Debug)]

@@ -15,10 +15,10 @@ use skerry_proto::types::RegionId;
 use slog::info;
 
 use super::{Peer, epoch_not_match};
-use crate::effects::{Effects, SplitAsk};
+use crate::message::effects::{Effects, SplitAsk};
+use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, BackgroundTask, NewPeer, Origin, Waiters, WorkerMessage};
-use crate::region_size::{Estimate, RegionSize};
-use crate::reply::{Refusal, Reply};
+use crate::region::size::{Estimate, RegionSize};
 
 impl Peer {
     pub(super) fn propose_split(

@@ -22,9 +22,9 @@ use slog::debug;
 
 use super::Peer;
 use crate::corruption::DIVERGED;
-use crate::effects::Effects;
-use crate::environment::Counters;
-use crate::state::corrupted;
+use crate::message::effects::Effects;
+use crate::region::state::corrupted;
+use crate::shared::environment::Counters;
 use crate::{Error, Result};
 
 /// The most sender addresses to remember. A region has far fewer members.

@@ -1,8 +1,8 @@
 //! Messages that are sent even when the worker has no credit.
 //!
-//! While the disk cannot keep up, no entries are taken from raft ([`crate::credits`]). Leadership must not depend on
-//! that: without heartbeats, heartbeat responses and votes, a store would lose all its leaders at once, to stores under
-//! the same load. So:
+//! While the disk cannot keep up, no entries are taken from raft ([`crate::message::credits`]). Leadership must not
+//! depend on that: without heartbeats, heartbeat responses and votes, a store would lose all its leaders at once, to
+//! stores under the same load. So:
 //!
 //! 1. A Ready with no entries to write or apply is taken as usual. Most regions need nothing more.
 //! 2. Otherwise messages and ReadIndex results are taken directly from raft. A leader sends all its messages at once,
@@ -20,8 +20,8 @@ use raft::eraftpb::Message;
 
 use super::Peer;
 use super::ready::{Unpersisted, is_urgent_response};
-use crate::effects::Effects;
 use crate::message::LogTask;
+use crate::message::effects::Effects;
 
 /// How many full-size messages of entries may wait in raft while there is no credit.
 const MESSAGES_WAITING_MAX: usize = 4;

@@ -23,8 +23,8 @@ use skerry_proto::raft_serverpb::{RaftSnapshotData, SnapshotCfFile, SnapshotMeta
 
 use super::{Side, SnapshotId, disk};
 use crate::engine::files::unfinished;
+use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange};
-use crate::keys::DataSpace;
 use crate::{Error, Result};
 
 /// The format version. Other versions are refused, since their tables might not clear their ranges.

@@ -16,9 +16,8 @@ use prost::Message as _;
 use skerry_proto::metapb;
 
 use crate::engine::log::{LogEngine, LogOperation};
-use crate::engine::{ColumnFamily, Durability, Engine, WriteBatch};
-use crate::keys;
-use crate::state::{INITIAL_INDEX, initial_hard_state, local_state, put_new_region};
+use crate::engine::{ColumnFamily, Durability, Engine, WriteBatch, keys};
+use crate::region::state::{INITIAL_INDEX, initial_hard_state, local_state, put_new_region};
 use crate::{Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;

@@ -11,15 +11,15 @@ use skerry_proto::types::{PeerId, RegionId, Term};
 use super::inbox::Urgency;
 use super::router::{Router, bytes_waiting};
 use super::{Offer, offered, raft_worker};
-use crate::behind::LagTracker;
-use crate::environment::{Counters, Environment};
+use crate::message::outside::ReadGuard;
+use crate::message::reply::Refusal;
 use crate::message::{BackgroundTask, Command, CommandKind, WorkerMessage};
-use crate::outside::ReadGuard;
-use crate::region_size::{Estimate, RegionSize};
-use crate::registry::LocalReader;
-use crate::reply::Refusal;
+use crate::region::size::{Estimate, RegionSize};
+use crate::shared::behind::LagTracker;
+use crate::shared::environment::{Counters, Environment};
+use crate::shared::local_reader::LocalReader;
 use crate::snapshot;
-use crate::stored::StoredReplicas;
+use crate::store::stored::StoredReplicas;
 
 /// The interface to a running store. Cheap to clone.
 #[derive(Clone)]

@@ -10,11 +10,11 @@
 //! to be. The effects of a round leave when it is over.
 
 use crate::Result;
-use crate::effects::Effects;
 use crate::engine::Durability;
-use crate::environment::{Counters, Environment};
+use crate::message::effects::Effects;
 use crate::message::{LogTask, Persisted};
 use crate::planted::planted;
+use crate::shared::environment::{Counters, Environment};
 
 /// Persists the tasks in one write.
 pub(super) fn round(

@@ -5,7 +5,7 @@
 //! 2. A store that sends no liveness heartbeat for an election timeout is *silent*, even if other messages arrive from
 //!    it. A liveness heartbeat with a higher incarnation means that the store has restarted.
 //! 3. A liveness heartbeat also carries the sender's election timeout, which should be the same on all stores, and its
-//!    disk latency ([`crate::disk`]).
+//!    disk latency ([`crate::shared::disk_health`]).
 //! 4. A waking replica is given the time since *any* message came from a store. A leader on that store has been quiet
 //!    for at least that long.
 //!
@@ -22,8 +22,8 @@ use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType, RaftMessage};
 use skerry_proto::types::StoreId;
 use slog::warn;
 
-use crate::environment::{Counters, Environment};
 use crate::planted::planted;
+use crate::shared::environment::{Counters, Environment};
 
 /// The last known state of another store.
 #[derive(Debug, Default)]

@@ -10,8 +10,8 @@ use skerry_proto::types::RegionId;
 
 use super::recover::stored_apply_state;
 use crate::Result;
-use crate::environment::Environment;
-use crate::state::hard_state;
+use crate::region::state::hard_state;
+use crate::shared::environment::Environment;
 
 /// The verdict on an offered snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +41,7 @@ pub(super) fn judge(environment: &Environment, offered: &RaftMessage) -> Result<
     }
     let is_initialised = environment
         .engine
-        .get(crate::engine::ColumnFamily::Raft, &crate::keys::apply_state(region_id.get()))?
+        .get(crate::engine::ColumnFamily::Raft, &crate::engine::keys::apply_state(region_id.get()))?
         .is_some();
     if !is_initialised {
         return Ok(Offer::Wanted);

@@ -4,8 +4,8 @@ use std::sync::{Mutex, MutexGuard};
 
 use skerry_proto::raft_serverpb::RaftMessage;
 
-use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
-use crate::outside::{ReportSink, Transport};
+use crate::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
+use crate::message::outside::{ReportSink, Transport};
 
 #[derive(Default)]
 pub(super) struct Outbox(Mutex<Output>);

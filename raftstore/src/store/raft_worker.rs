@@ -5,8 +5,8 @@
 //! 1. Deliver a batch of messages. Each goes to its replica, which steps raft, proposes, replies or refuses, and is
 //!    marked dirty. Results of other actors may instead wait for the replica's next visit
 //!    ([`super::deferred_results`]).
-//! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::credits`]). Replicas
-//!    that got no credit stay dirty, and the next round starts with the first of them.
+//! 2. Turn each dirty replica's `Ready` into effects, as long as the worker has credit ([`crate::message::credits`]).
+//!    Replicas that got no credit stay dirty, and the next round starts with the first of them.
 //!
 //! Sleeping replicas are not ticked. One wakes when a message arrives for it, or when a store it depends on goes silent
 //! or restarts ([`super::neighbours`]). So that sleeping leaders still report, a sweep visits a few replicas per tick
@@ -29,18 +29,18 @@ use slog::{info, warn};
 use super::deferred_results::{DeferredResult, DeferredResults};
 use super::neighbours::{Neighbours, liveness_of};
 use crate::Result;
-use crate::credits::Credits;
-use crate::disk::{ProgressWatch, is_slow};
-use crate::effects::Effects;
 use crate::engine::log::LogOperation;
-use crate::environment::{Counters, Environment};
+use crate::message::credits::Credits;
+use crate::message::effects::Effects;
+use crate::message::reply::Refusal;
 use crate::message::{
     Command, CommandKind, LogTask, NewPeer, Origin, PeerSerial, StoreMessage, WorkerMessage,
 };
 use crate::peer::{Peer, PeerStatus};
 use crate::planted::planted;
-use crate::reply::Refusal;
-use crate::state::{initial_apply_state, initial_hard_state, local_state};
+use crate::region::state::{initial_apply_state, initial_hard_state, local_state};
+use crate::shared::disk_health::{ProgressWatch, is_slow};
+use crate::shared::environment::{Counters, Environment};
 
 pub(super) struct RaftWorker {
     environment: Environment,
@@ -428,11 +428,12 @@ impl RaftWorker {
     ) -> Result<HardState> {
         let region_id = new.region.region_id();
         let stored = self.environment.log.state(region_id.get())?;
-        let stored = stored.map(|state| crate::state::hard_state(region_id, &state)).transpose()?;
+        let stored =
+            stored.map(|state| crate::region::state::hard_state(region_id, &state)).transpose()?;
         let newest = stored.filter(|stored| stored.term > former.term).unwrap_or(former.clone());
         planted!(ChildForgetsVote, let newest = HardState::default());
         let state = initial_hard_state(&newest);
-        let stored = local_state(&state, crate::state::INITIAL_INDEX);
+        let stored = local_state(&state, crate::region::state::INITIAL_INDEX);
         let operations = vec![LogOperation::State(region_id.get(), stored)];
         let task = LogTask::new(region_id, serial, 0, operations);
         effects.log.push(LogTask { must_sync: false, ..task });
@@ -444,7 +445,7 @@ impl RaftWorker {
             return Ok((RaftApplyState::default(), 0));
         }
         if matches!(new.origin, Origin::Split { .. }) {
-            return Ok((initial_apply_state(), crate::state::INITIAL_TERM));
+            return Ok((initial_apply_state(), crate::region::state::INITIAL_TERM));
         }
         super::recover::stored_apply_state(&self.environment, new.region.region_id())
     }

@@ -19,13 +19,12 @@ use skerry_proto::{mergepb, metapb};
 
 use crate::background::{clean_range, install_snapshot};
 use crate::engine::log::LogOperation;
-use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use crate::environment::Environment;
-use crate::keys;
+use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 use crate::message::{NewPeer, Origin};
 use crate::planted::planted;
+use crate::region::state::hard_state;
+use crate::shared::environment::Environment;
 use crate::snapshot::SnapshotId;
-use crate::state::hard_state;
 use crate::{Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;

@@ -19,13 +19,13 @@ use slog::warn;
 use super::handle::StoreHandle;
 use super::recover::{region_states, stored_apply_state};
 use crate::Result;
-use crate::effects::Effects;
+use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use crate::environment::Environment;
-use crate::keys::DataSpace;
+use crate::message::effects::Effects;
 use crate::message::{NewPeer, Origin, WorkerMessage};
 use crate::region::is_founded_on;
-use crate::state::{gone, put_region_state, region_state, tombstone};
+use crate::region::state::{gone, put_region_state, region_state, tombstone};
+use crate::shared::environment::Environment;
 
 impl StoreHandle {
     /// Lists all replicas and tombstones, as the engines have them. Blocks on the disk.

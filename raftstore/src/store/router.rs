@@ -16,15 +16,14 @@ use skerry_proto::types::RegionId;
 
 use super::inbox::{Capacity, Hold, Inbox, Urgency};
 use super::raft_worker;
-use crate::apply;
-use crate::background;
-use crate::effects::Effects;
-use crate::environment::{Counters, Environment};
+use crate::message::effects::Effects;
+use crate::message::outside::{ReportSink, Transport};
 use crate::message::{
     Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
     WorkerMessage,
 };
-use crate::outside::{ReportSink, Transport};
+use crate::shared::environment::{Counters, Environment};
+use crate::{apply, background};
 
 /// The queue length at which a raft worker or the store worker refuses external messages.
 pub(super) const MESSAGES_WAITING_MAX: usize = 40_960;

@@ -19,11 +19,11 @@ use skerry_proto::types::RegionId;
 use slog::debug;
 
 use crate::Result;
-use crate::effects::Effects;
-use crate::environment::Environment;
+use crate::message::effects::Effects;
 use crate::message::{NewPeer, Origin, StoreMessage, WorkerMessage};
 use crate::peer::tombstone_for;
-use crate::state::region_state;
+use crate::region::state::region_state;
+use crate::shared::environment::Environment;
 
 pub(super) struct StoreWorker {
     environment: Environment,
@@ -170,7 +170,7 @@ fn may_create(message: &RaftMessage) -> bool {
     let Ok(message) = Message::parse_from_bytes(&message.message) else { return false };
     match message.get_msg_type() {
         MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => {
-            message.term > crate::state::INITIAL_TERM
+            message.term > crate::region::state::INITIAL_TERM
         }
         MessageType::MsgHeartbeat => message.commit == 0,
         _ => false,

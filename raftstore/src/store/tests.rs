@@ -14,15 +14,15 @@ use skerry_proto::raft_cmdpb::{
 use skerry_proto::types::{PeerId, RegionId};
 
 use super::*;
+use crate::engine::keys::data_key;
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{ColumnFamily, WriteBatch};
-use crate::keys::data_key;
+use crate::message::reply::{Outcome, Refusal, Replies};
 use crate::message::{
     AdminDone, ApplyMessage, BackgroundTask, CommandKind, Consistency, RegionView, RequestContext,
     Written,
 };
-use crate::reply::{Outcome, Refusal, Replies};
 use crate::snapshot::{Activity, Registration, SnapshotId};
 
 mod abandoned;
@@ -343,7 +343,7 @@ impl Cluster {
         }
     }
 
-    fn reply<T: Send + 'static>(&self) -> (crate::reply::Reply<T>, Receiver<Outcome<T>>) {
+    fn reply<T: Send + 'static>(&self) -> (crate::message::reply::Reply<T>, Receiver<Outcome<T>>) {
         let (sender, receiver) = sync_channel(1);
         // A test may have stopped listening before its cluster ends.
         let reply = self.replies.reply(move |outcome| drop(sender.send(outcome)));

@@ -35,9 +35,9 @@ use super::{Store, log_writer};
 use crate::apply::{self, ApplyWorker};
 use crate::background::{Background, SnapshotBuilder};
 use crate::corruption;
-use crate::effects::Effects;
+use crate::message::effects::Effects;
+use crate::message::outside::{ReportSink, Transport};
 use crate::message::{ApplyMessage, LogTask, WorkerMessage};
-use crate::outside::{ReportSink, Transport};
 
 /// Owns a store's threads, and is used to stop them.
 pub struct RunningStore {

@@ -1,11 +1,11 @@
 //! Terminates the process when the store stops making progress.
 //!
 //! The watchdog runs on the tick thread and never waits for the disk or a worker. It fires after `hang-ticks-max` ticks
-//! in which the disk completed nothing ([`crate::disk`]) or a raft worker consumed no tick (the worker may itself be
-//! blocked on the disk, unable to report it). A restart is then the best option: the other stores elected new leaders
-//! long ago.
+//! in which the disk completed nothing ([`crate::shared::disk_health`]) or a raft worker consumed no tick (the worker
+//! may itself be blocked on the disk, unable to report it). A restart is then the best option: the other stores elected
+//! new leaders long ago.
 
-use crate::disk::DiskHealth;
+use crate::shared::disk_health::DiskHealth;
 
 #[derive(Debug)]
 pub(super) struct Watchdog {
@@ -43,8 +43,8 @@ impl Watchdog {
 mod tests {
     use super::*;
     use crate::config::RaftConfig;
-    use crate::credits::Credits;
-    use crate::disk::ProgressWatch;
+    use crate::message::credits::Credits;
+    use crate::shared::disk_health::ProgressWatch;
 
     #[test]
     fn a_worker_that_takes_no_tick_for_too_long_ends_the_process_and_a_slow_one_does_not() {

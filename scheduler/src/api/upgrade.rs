@@ -4,7 +4,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::routing::{get, post};
 use serde_json::{Value, json};
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use super::{Answer, Api, Json};
 use crate::cluster::upgrade::newest_format;

@@ -14,7 +14,7 @@ use skerry_proto::codec::{KeyMode, V1_LAST_CUT, decode_bytes, keyspace_prefix};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::KeyspaceId;
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 use skerry_raftstore::region::{is_joint, precedes};
 
 use super::Verdict;

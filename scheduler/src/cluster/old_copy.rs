@@ -16,7 +16,7 @@ use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::metapb::Store;
 use skerry_proto::nodepb::{StoreReport, Watermark};
 use skerry_proto::types::StoreId;
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use super::alarms::Alarm;
 use super::range_deletions::unknown_before;

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::{KeyBounds, compare_ends, is_before_end};
 use skerry_proto::types::Ts;
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use super::{Cluster, Decision, invalid};
 use crate::Result;

@@ -1,4 +1,4 @@
-//! The data format that the cluster uses ([`skerry_raftstore::format`]).
+//! The data format that the cluster uses ([`skerry_raftstore::engine::format`]).
 //!
 //! 1. A new cluster uses the newest format that its first store and its scheduler read.
 //! 2. During an upgrade the format stays, so any process may go back to the older release.
@@ -12,7 +12,7 @@ use serde_json::{Map, Value};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Store;
 use skerry_proto::region::KeyBounds;
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use super::{Cluster, Decision, invalid};
 use crate::Result;

@@ -8,7 +8,7 @@ use skerry_proto::nodepb::{NodeReport, Share, StoreReport, Usage, Watermark};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId};
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use super::{Facts, Survey};
 use crate::cluster::Cluster;

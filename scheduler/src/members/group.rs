@@ -10,10 +10,10 @@ use skerry_proto::metapb::RegionEpoch;
 use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::types::{RegionId, Term};
 use skerry_raftstore::config::RaftConfig;
-use skerry_raftstore::effects::RegionReport;
+use skerry_raftstore::message::effects::RegionReport;
+use skerry_raftstore::message::reply::{Outcome, Refusal, Replies, Reply};
 use skerry_raftstore::message::{Command, CommandKind, Consistency, RegionView, RequestContext};
-use skerry_raftstore::registry::LocalReader;
-use skerry_raftstore::reply::{Outcome, Refusal, Replies, Reply};
+use skerry_raftstore::shared::local_reader::LocalReader;
 use skerry_raftstore::store::threads::StoreHandle;
 
 use crate::persist::{Change, Layout};

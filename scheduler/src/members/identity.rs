@@ -13,8 +13,7 @@ use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_raftstore::Error as EngineError;
 use skerry_raftstore::engine::log::LogEngine;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use skerry_raftstore::format;
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, format};
 use skerry_raftstore::store::bootstrap::bootstrap;
 
 use super::group::{EPOCH, REGION};

@@ -16,7 +16,7 @@ use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::raft_cmdpb::{ChangePeerRequest, ChangePeerV2Request, TransferLeaderRequest};
 use skerry_proto::types::PeerId;
-use skerry_raftstore::effects::RegionReport;
+use skerry_raftstore::message::effects::RegionReport;
 use skerry_raftstore::region::is_joint;
 
 use crate::planted::planted;

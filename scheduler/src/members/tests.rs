@@ -10,9 +10,9 @@ use skerry_proto::metapb::{self, Peer, PeerRole, Region};
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::{ClusterId, PeerId, StoreId};
-use skerry_raftstore::effects::RegionReport;
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::message::effects::RegionReport;
 
 use super::MemberList;
 use super::clock::MajorityClock;

@@ -16,8 +16,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::body::HttpBody as _;
-use axum::body::{Body, to_bytes};
+use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
@@ -27,7 +26,7 @@ use http_body_util::{BodyExt as _, Full};
 use serde_json::json;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::pdpb::pd_server::PdServer;
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 use skerry_security::Security;
 use skerry_security::admission::Admission;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -7,7 +7,7 @@ use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::pdpb::Member;
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::PeerId;
-use skerry_raftstore::effects::RegionReport;
+use skerry_raftstore::message::effects::RegionReport;
 
 use super::{COMPATIBLE_VERSION, LeaderState};
 use crate::cluster::Decision;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use skerry_proto::metapb::StoreState;
 use skerry_proto::nodepb::StoreReport;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 use slog::error;
 
 use super::LeaderState;

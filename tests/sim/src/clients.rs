@@ -15,7 +15,7 @@ use bytes::Bytes;
 use skerry_base::time::splitmix64;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
-use skerry_raftstore::reply::Refusal;
+use skerry_raftstore::message::reply::Refusal;
 
 use super::chance::Chance;
 use super::lasting;

@@ -12,12 +12,12 @@ use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId};
 use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
-use skerry_raftstore::keys::data_key;
+use skerry_raftstore::message::reply::{Outcome, Refusal};
 use skerry_raftstore::message::{
     Command, CommandKind, Consistency, RegionView, RequestContext, Written,
 };
-use skerry_raftstore::reply::{Outcome, Refusal};
 
 use super::chance::Chance;
 use super::clients::{Answer, Request, Way};

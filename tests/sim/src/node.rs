@@ -10,8 +10,8 @@ use std::time::Duration;
 use skerry_base::time::Clock;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
-use skerry_raftstore::format;
-use skerry_raftstore::reply::Replies;
+use skerry_raftstore::engine::format;
+use skerry_raftstore::message::reply::Replies;
 use skerry_raftstore::store::{Store, StoreParts};
 
 use super::Settings;

@@ -4,7 +4,7 @@ use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
 
 use skerry_proto::raft_serverpb::RaftMessage;
-use skerry_raftstore::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
 
 use super::clients::{Answer, Request};
 use super::faults::Fault;

@@ -15,7 +15,7 @@ use skerry_proto::raft_cmdpb::{RaftCmdRequest, request};
 use skerry_proto::repairpb::{Inventory, Order, order};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::ColumnFamily;
-use skerry_raftstore::keys::data_key;
+use skerry_raftstore::engine::keys::data_key;
 use skerry_scheduler::majority::{Plan, Survey, Survivor};
 
 use super::clients::{Client, KEYS, Profile, key};

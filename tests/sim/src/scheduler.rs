@@ -24,9 +24,9 @@ use skerry_proto::raft_cmdpb::{
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId, Ts};
-use skerry_raftstore::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use skerry_raftstore::region::check_merge;
 use skerry_scheduler::cluster::{Cluster, Decision, Instruction};
 use skerry_scheduler::config::SchedulerConfig;
@@ -138,7 +138,7 @@ impl Scheduler {
         }
         // In the other seeds, a crash loses the records of range deletions.
         if settings.backups && !seed.is_multiple_of(4) {
-            scheduler.install(vec![Change::Format(skerry_raftstore::format::HISTORY)]);
+            scheduler.install(vec![Change::Format(skerry_raftstore::engine::format::HISTORY)]);
         }
         let region = Region {
             region_epoch: Some(metapb::RegionEpoch { conf_ver: replicas as u64, version: 1 }),

@@ -19,11 +19,11 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, WriteBatch};
+use skerry_raftstore::message::reply::{Outcome, Refusal, Replies, Reply};
 use skerry_raftstore::message::{
     AdminDone, Command, CommandKind, Consistency, RegionView, RequestContext, Written,
 };
 use skerry_raftstore::peer::PeerStatus;
-use skerry_raftstore::reply::{Outcome, Refusal, Replies, Reply};
 
 use super::chance::Chance;
 use super::handling::ANSWERS_LOST;
@@ -303,5 +303,5 @@ fn reply<T: 'static>(
 
 /// Reads a user key directly from an engine.
 pub fn value_in(engine: &dyn Engine, family: ColumnFamily, key: &[u8]) -> Option<Bytes> {
-    engine.get(family, &skerry_raftstore::keys::data_key(key)).expect("memory is read")
+    engine.get(family, &skerry_raftstore::engine::keys::data_key(key)).expect("memory is read")
 }

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use skerry_proto::metapb::{PeerRole, Region};
 use skerry_proto::types::PeerId;
+use skerry_raftstore::engine::keys::{data_key, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
-use skerry_raftstore::keys::{data_key, region_key};
 use skerry_raftstore::peer::PeerStatus;
 
 use super::clients::{KEYS, key};

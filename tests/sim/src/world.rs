@@ -12,7 +12,7 @@ use skerry_base::config::ByteSize;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
-use skerry_raftstore::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
 use skerry_raftstore::store::bootstrap;
 
 use super::chance::Chance;

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use raft::eraftpb::Entry;
 use skerry_proto::raft_serverpb::{RaftLocalState, SnapshotCfFile};
 use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
+use skerry_raftstore::engine::keys::{apply_state, data_key, region_key, region_state};
 use skerry_raftstore::engine::log::memory::MemoryLog;
 use skerry_raftstore::engine::log::raft_engine::RaftEngineLog;
 use skerry_raftstore::engine::log::rocks::RocksLog;
@@ -18,7 +19,6 @@ use skerry_raftstore::engine::log::{LogEngine, LogOperation};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
-use skerry_raftstore::keys::{apply_state, data_key, region_key, region_state};
 use skerry_raftstore::snapshot::{
     Activity, CHUNK_BYTES_MAX, Limits, Side, SnapManager, SnapshotId, build, copy, install,
 };

@@ -129,7 +129,7 @@ impl TxnLab {
 
 /// The user key of a data key.
 fn user_of(data_key: &[u8]) -> Vec<u8> {
-    let encoded = skerry_raftstore::keys::region_key(data_key).expect("a data key");
+    let encoded = skerry_raftstore::engine::keys::region_key(data_key).expect("a data key");
     skerry_proto::codec::decode_bytes(encoded).expect("an encoded key").0
 }
 

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 use skerry_tests::chaos::{Cluster, Placement, WriteLoad, Writers, cut};
 use skerry_tests::process::{Ground, binary, ctl};
 use skerry_tests::wait::{self, until_async};

@@ -20,7 +20,7 @@ use skerry_backup::{Manifest, Repository};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 use skerry_scheduler::backups::Schedule;
 
 use super::gauge::{MIB, size, with_gauge};

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::{Value, json};
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use super::http::{Http, page};
 use super::members::address;

@@ -6,16 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_proto::mergepb::Step;
 use skerry_proto::mergepb::step::Kind;
-use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
+use skerry_proto::metapb;
+use skerry_proto::pdpb::{self, CheckPolicy, RegionHeartbeatResponse};
 use skerry_proto::raft_cmdpb::admin_request::Command as AdminCommand;
 use skerry_proto::raft_cmdpb::{
     BatchSplitRequest, ChangePeerRequest, ChangePeerV2Request, SplitRequest, TransferLeaderRequest,
 };
 use skerry_proto::types::PeerId;
-use skerry_proto::{metapb, pdpb};
-use skerry_raftstore::effects::SplitAsk;
+use skerry_raftstore::message::effects::SplitAsk;
+use skerry_raftstore::message::reply::{Outcome, Refusal};
 use skerry_raftstore::message::{AdminDone, Command, CommandKind, RequestContext};
-use skerry_raftstore::reply::{Outcome, Refusal};
 use slog::{debug, info};
 use tokio::sync::oneshot;
 

@@ -10,7 +10,7 @@ use skerry_proto::backuppb::{
 };
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Ts;
-use skerry_raftstore::changes::ChangeLog;
+use skerry_raftstore::shared::changes::ChangeLog;
 use tonic::{Request, Response, Status};
 
 use super::call::{Call, finish, finish_txn};

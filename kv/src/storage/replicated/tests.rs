@@ -9,9 +9,9 @@ use std::time::Duration;
 
 use skerry_proto::metapb::{DiskUsage, Peer, RegionEpoch};
 use skerry_proto::types::Term;
+use skerry_raftstore::message::{self, reply};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreParts};
-use skerry_raftstore::{message, reply};
 use tempfile::TempDir;
 
 use super::*;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::KeyRange;
-use skerry_raftstore::keys::region_key;
+use skerry_raftstore::engine::keys::region_key;
 
 use super::TxnStore;
 use crate::storage::{Latch, Permit, RequestContext};

@@ -25,7 +25,7 @@ use skerry_proto::kvrpcpb::{LeaderInfo, ReadState};
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId, Ts};
-use skerry_raftstore::stored::StoredReplicas;
+use skerry_raftstore::store::stored::StoredReplicas;
 
 use super::encode_bound;
 use super::error::Result;

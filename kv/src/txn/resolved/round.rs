@@ -14,9 +14,9 @@ use std::sync::Arc;
 use skerry_proto::kvrpcpb::{LeaderInfo, ReadState};
 use skerry_proto::metapb::{PeerRole, Region};
 use skerry_proto::types::{RegionId, StoreId, Ts};
+use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
-use skerry_raftstore::keys::data_range;
-use skerry_raftstore::stored::StoredReplica;
+use skerry_raftstore::store::stored::StoredReplica;
 
 use super::{ResolvedTs, Result};
 use crate::mvcc::Lock;

@@ -6,7 +6,7 @@ use skerry_proto::metapb::{Peer, Region, RegionEpoch};
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{Durability, Engine};
-use skerry_raftstore::stored::StoredReplica;
+use skerry_raftstore::store::stored::StoredReplica;
 
 use super::*;
 use crate::mvcc::{Changes, Key, Lock, LockKind};

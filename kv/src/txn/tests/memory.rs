@@ -4,7 +4,7 @@ use std::sync::Barrier;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-use skerry_raftstore::outside::ReadGuard as _;
+use skerry_raftstore::message::outside::ReadGuard as _;
 
 use super::super::read_index::ReadIndex;
 use super::*;

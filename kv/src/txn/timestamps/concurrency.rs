@@ -26,8 +26,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use skerry_proto::metapb;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::KeyRange;
-use skerry_raftstore::keys::data_range;
-use skerry_raftstore::outside::ReadGuard;
+use skerry_raftstore::engine::keys::data_range;
+use skerry_raftstore::message::outside::ReadGuard;
 
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules};
 use crate::txn::error::{Error, Result};

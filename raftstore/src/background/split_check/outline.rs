@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::{Map, region_size_of};
 use crate::Result;
 use crate::engine::View;
-use crate::region_size::RegionSize;
+use crate::region::size::RegionSize;
 
 /// Above this many marks, they are thinned to half as many.
 const MARKS_MAX: usize = 1024;

@@ -22,7 +22,7 @@ use super::outline::Outline;
 use super::{Map, region_size_of};
 use crate::Result;
 use crate::engine::{Cursor, Engine, KeyRange, View};
-use crate::region_size::{RegionSize, scale};
+use crate::region::size::{RegionSize, scale};
 
 /// How many parts of about equal file size a map is divided into.
 const PARTS: u64 = 64;

@@ -10,10 +10,10 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::config::RocksConfig;
+use crate::engine::keys::data_key;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::rocks::RocksEngine;
 use crate::engine::{Durability, WriteBatch};
-use crate::keys::data_key;
 
 const MIB: u64 = 1 << 20;
 const FAMILY: ColumnFamily = ColumnFamily::Default;

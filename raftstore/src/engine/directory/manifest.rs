@@ -9,7 +9,8 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 
 use super::{Identity, Kind, LogKind, Mode};
-use crate::{Error, Result, format};
+use crate::engine::format;
+use crate::{Error, Result};
 
 const HEADER: &str =
     "# What this directory holds. Read at every start of skerry; not to be edited.\n";
@@ -17,7 +18,7 @@ const HEADER: &str =
 /// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    /// The newest format that the directory may hold ([`crate::format`]).
+    /// The newest format that the directory may hold ([`crate::engine::format`]).
     pub format: u32,
     /// What kind of process owns the directory.
     pub kind: Kind,

@@ -5,8 +5,8 @@
 //! | raft state | region (8 bytes, big-endian), `01` | `raft_serverpb.RaftLocalState` |
 //! | entry | region, `02`, index (8 bytes, big-endian) | `eraftpb.Entry` |
 //!
-//! The database holds nothing else, so these keys never collide with those of `crate::keys`. A region's keys are
-//! contiguous: its state, then its entries in index order.
+//! The database holds nothing else, so these keys never collide with those of `crate::engine::keys`. A region's keys
+//! are contiguous: its state, then its entries in index order.
 //!
 //! Bounds are kept in memory: the keys of compacted entries are deleted by ranges, and finding the first
 //! live key after many tombstones would cost more the longer a store runs.

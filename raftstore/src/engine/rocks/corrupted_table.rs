@@ -8,7 +8,7 @@ use skerry_proto::metapb::Region;
 use super::RocksEngine;
 use super::view::handle;
 use crate::engine::ColumnFamily;
-use crate::keys::DataSpace;
+use crate::engine::keys::DataSpace;
 use crate::{Error, Result};
 
 /// A table of user data that can be dropped.

@@ -25,7 +25,7 @@ use skerry_proto::types::RegionId;
 use super::{EntryCache, ReplicaLog};
 use crate::Result;
 use crate::engine::log::LogEngine;
-use crate::state::{corrupted, hard_state};
+use crate::region::state::{corrupted, hard_state};
 
 impl ReplicaLog {
     /// Opens the log of a region. Fails if it has lost entries that the apply state relies on.

@@ -9,7 +9,7 @@ use skerry_proto::raft_serverpb::RaftApplyState;
 use super::*;
 use crate::engine::Durability;
 use crate::engine::log::memory::MemoryLog;
-use crate::state::{hard_state, initial_apply_state};
+use crate::region::state::{hard_state, initial_apply_state};
 
 fn open(engine: Arc<MemoryLog>, applied: &RaftApplyState) -> Result<ReplicaLog> {
     ReplicaLog::open(RegionId::new(1), engine, applied, None, EntryCache::default())

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use raft::GetEntriesContext;
 use raft::eraftpb::Entry;
 
-use crate::credits::{Credit, Credits};
+use crate::message::credits::{Credit, Credits};
 
 /// The most deferred reads to remember. Raft retries any others after the next heartbeat.
 const WANTED_MAX: usize = 16;

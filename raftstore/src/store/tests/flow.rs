@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::region_size::RegionSize;
+use crate::region::size::RegionSize;
 
 /// The total (written, read) that a store has reported since the last call.
 fn reported(cluster: &mut Cluster, store: u64) -> (RegionSize, RegionSize) {

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use crate::outside::ReadGuard;
+use crate::message::outside::ReadGuard;
 
 /// Records its calls and returns a preset result.
 #[derive(Default)]

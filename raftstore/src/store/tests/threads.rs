@@ -5,7 +5,7 @@ use std::time::Duration;
 use skerry_base::time::spawn;
 
 use super::*;
-use crate::outside::{ReportSink, Transport};
+use crate::message::outside::{ReportSink, Transport};
 
 /// A stub for the network and the scheduler.
 struct Alone;

@@ -15,17 +15,17 @@ use slog::Logger;
 use super::super::router::MESSAGES_WAITING_MAX;
 use super::*;
 use crate::config::RaftConfig;
-use crate::credits::Credit;
-use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{KeyRange, WriteBatch};
+use crate::message::credits::Credit;
+use crate::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
+use crate::message::reply::{Outcome, Refusal, Replies};
 use crate::message::{
     Applied, ApplyMessage, ApplyTask, BackgroundTask, Command, CommandKind, LogTask, PeerSerial,
     Persisted, Proposal, RequestContext, StoreMessage, Waiters, WorkerMessage, Written,
 };
-use crate::region_size::RegionSize;
-use crate::reply::{Outcome, Refusal, Replies};
+use crate::region::size::RegionSize;
 use crate::store::StoreParts;
 use crate::{Error, apply, background};
 

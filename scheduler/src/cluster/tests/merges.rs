@@ -1,6 +1,6 @@
 //! Merges, upgrades and corrupted replicas for the placement scripts.
 
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use super::world::World;
 use super::*;

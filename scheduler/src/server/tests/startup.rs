@@ -17,8 +17,11 @@ use crate::server::Scheduler;
 async fn ids_wait_for_the_stores_and_collection_for_a_time_that_has_not_jumped() {
     let served = Served::start().await;
     served.bootstrap().await;
-    let store =
-        Store { generation: 1, newest_format: skerry_raftstore::format::NEWEST, ..store(1) };
+    let store = Store {
+        generation: 1,
+        newest_format: skerry_raftstore::engine::format::NEWEST,
+        ..store(1)
+    };
     let put = PutStoreRequest { header: served.header(), store: Some(store.clone()) };
     served.client().await.put_store(put).await.expect("PutStore");
     let (config, engine, machine) =

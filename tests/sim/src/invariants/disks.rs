@@ -2,8 +2,8 @@
 
 use prost::Message as _;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RegionLocalState};
+use skerry_raftstore::engine::keys::{self, DataSpace};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
-use skerry_raftstore::keys::{self, DataSpace};
 
 use super::super::node::Node;
 use super::super::trace::Digest;

@@ -4,9 +4,8 @@ use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, EntryType, HardState, Message, MessageType};
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
-use skerry_raftstore::effects::RegionReport;
-use skerry_raftstore::engine::ColumnFamily;
-use skerry_raftstore::keys;
+use skerry_raftstore::engine::{ColumnFamily, keys};
+use skerry_raftstore::message::effects::RegionReport;
 
 use super::super::handling::kind_of;
 use super::super::node::Node;

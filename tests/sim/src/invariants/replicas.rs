@@ -5,9 +5,8 @@ use std::collections::btree_map::Entry;
 
 use skerry_proto::metapb::{Peer, PeerRole, Region};
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
-use skerry_raftstore::engine::ColumnFamily;
+use skerry_raftstore::engine::{ColumnFamily, format, keys};
 use skerry_raftstore::peer::PeerStatus;
-use skerry_raftstore::{format, keys};
 
 use super::super::node::Node;
 use super::super::trace::{Digest, Moment, Trace};

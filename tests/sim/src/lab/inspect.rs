@@ -6,9 +6,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::RaftApplyState;
+use skerry_raftstore::engine::keys::apply_state;
 use skerry_raftstore::engine::log::LogBounds;
 use skerry_raftstore::engine::{ColumnFamily, Engine};
-use skerry_raftstore::keys::apply_state;
 use skerry_raftstore::peer::PeerStatus;
 
 use super::Lab;

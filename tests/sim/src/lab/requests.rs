@@ -6,10 +6,10 @@
 use bytes::Bytes;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::region::is_before_end;
+use skerry_raftstore::engine::keys::{data_key, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
-use skerry_raftstore::keys::{data_key, region_key};
+use skerry_raftstore::message::reply::Refusal;
 use skerry_raftstore::message::{Consistency, RegionView, RequestContext};
-use skerry_raftstore::reply::Refusal;
 
 use super::Lab;
 use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};

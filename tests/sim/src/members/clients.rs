@@ -14,7 +14,7 @@ use skerry_proto::metapb::{self, Peer, Region};
 use skerry_proto::pdpb::RegionHeartbeatRequest;
 use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::{ClusterId, Ts};
-use skerry_raftstore::effects::RegionReport;
+use skerry_raftstore::message::effects::RegionReport;
 use skerry_scheduler::cluster::{Cluster, Decision};
 use skerry_scheduler::gc::{Barrier, BarrierName};
 use skerry_scheduler::members::group::EPOCH;

@@ -217,7 +217,9 @@ impl World {
     pub(crate) fn begin_to_govern(&mut self) {
         self.scheduler.take_office(self.settings.seed);
         if self.settings.merges {
-            self.nodes.iter_mut().for_each(|node| node.formats.0 = skerry_raftstore::format::FIRST);
+            self.nodes
+                .iter_mut()
+                .for_each(|node| node.formats.0 = skerry_raftstore::engine::format::FIRST);
         }
         self.queue.plan(SECOND / 2, Event::Govern);
     }

@@ -55,7 +55,7 @@ impl Scheduler {
         }
         turnover.has_joined = true;
         let id = self.decide(|cluster| cluster.allocate_ids(1));
-        self.register(StoreId::new(id), skerry_raftstore::format::NEWEST, now);
+        self.register(StoreId::new(id), skerry_raftstore::engine::format::NEWEST, now);
         self.stores.push(StoreId::new(id));
         Some(StoreId::new(id))
     }

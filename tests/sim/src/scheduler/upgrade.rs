@@ -3,7 +3,7 @@
 //! All stores begin with a program of the first format. They are restarted with the new one in turn, and now and then
 //! one goes back. The operator tries to finish the upgrade all the time; only then may regions be merged.
 
-use skerry_raftstore::format;
+use skerry_raftstore::engine::format;
 
 use super::*;
 use crate::trace::{MILLISECOND, SECOND};

@@ -22,7 +22,7 @@ use skerry_kv::txn::deadlock_reporter::{
 };
 use skerry_kv::txn::lock_waits::{DeadlockWatcher, Edge, Waiting, Watch};
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
-use skerry_raftstore::keys::region_key;
+use skerry_raftstore::engine::keys::region_key;
 use skerry_security::Scopes;
 
 use super::TxnEvent;

@@ -28,9 +28,9 @@ use skerry_proto::kvrpcpb::{
     CheckTxnStatusResponse, Context,
 };
 use skerry_proto::types::Ts;
+use skerry_raftstore::engine::keys::{data_range, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
-use skerry_raftstore::keys::{data_range, region_key};
-use skerry_raftstore::reply::Refusal;
+use skerry_raftstore::message::reply::Refusal;
 
 use super::TxnEvent;
 use super::mailbox::Delivery;

@@ -47,11 +47,11 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_raftstore::changes::ChangeLog;
 use skerry_raftstore::engine::empty_ranges::ViewRanges;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View, WriteBatch, cache_only};
-use skerry_raftstore::registry::UnconfirmedView;
+use skerry_raftstore::shared::changes::ChangeLog;
+use skerry_raftstore::shared::local_reader::UnconfirmedView;
 use skerry_raftstore::store::Store;
 use tokio::sync::oneshot;
 

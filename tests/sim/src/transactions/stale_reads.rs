@@ -12,7 +12,7 @@ use skerry_kv::txn::Error;
 use skerry_kv::txn::get::Get;
 use skerry_kv::txn::resolved::Round;
 use skerry_proto::types::Ts;
-use skerry_raftstore::keys::region_key;
+use skerry_raftstore::engine::keys::region_key;
 
 use super::TxnEvent;
 use super::mailbox::Delivery;

@@ -3,8 +3,8 @@
 use futures_util::FutureExt as _;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
+use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, Engine};
-use skerry_raftstore::keys::data_key;
 
 use super::super::commands::{self, UnknownOutcome};
 use super::*;

@@ -4,8 +4,8 @@ use skerry_base::config::ByteSize;
 use skerry_proto::types::Term;
 
 use super::*;
+use crate::engine::keys::DataSpace;
 use crate::engine::{Durability, KeyRange};
-use crate::keys::DataSpace;
 
 impl Cluster {
     /// Writes with the given, possibly stale, context.
@@ -115,7 +115,7 @@ fn a_range_that_reaches_beyond_its_region_is_not_removed() {
         }
     }
     for (region_id, (start, end), rest) in [(2, ("", "m"), 5), (1, ("m", ""), 4)] {
-        let (start, end) = crate::keys::data_range(start.as_bytes(), end.as_bytes());
+        let (start, end) = crate::engine::keys::data_range(start.as_bytes(), end.as_bytes());
         let (outcome, left) = remove(region_id, KeyRange { start, end });
         assert_eq!(left, rest, "{outcome:?}");
     }

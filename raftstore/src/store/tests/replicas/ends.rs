@@ -52,7 +52,8 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
     done(change.try_recv().expect("it is applied"));
     let left = |cluster: &Cluster| {
         let machine = &cluster.machines[&store];
-        let (start, end) = (crate::keys::region_state(1), crate::keys::region_state(2));
+        let (start, end) =
+            (crate::engine::keys::region_state(1), crate::engine::keys::region_state(2));
         let view = machine.engine.view();
         let mut states = 0;
         for family in ColumnFamily::ALL {
@@ -60,7 +61,7 @@ fn of_a_removed_replica_nothing_is_left_but_the_memory_that_it_was_there() {
             let mut standing = cursor.seek_to_first().expect("in memory");
             while standing {
                 let is_state = (&start[..]..&end[..]).contains(&cursor.key());
-                let is_own = cursor.key() == crate::keys::STORE_INCARNATION;
+                let is_own = cursor.key() == crate::engine::keys::STORE_INCARNATION;
                 assert!(is_state || is_own, "{family} {:?}", cursor.key());
                 states += usize::from(is_state);
                 standing = cursor.next().expect("in memory");

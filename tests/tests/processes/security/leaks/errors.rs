@@ -15,7 +15,7 @@ use super::*;
 const ENUMS: [(&str, &str); 3] = [
     (include_str!("../../../../../kv/src/mvcc/error.rs"), "pub enum Error {"),
     (include_str!("../../../../../kv/src/error.rs"), "pub enum Error {"),
-    (include_str!("../../../../../raftstore/src/reply.rs"), "pub enum Refusal {"),
+    (include_str!("../../../../../raftstore/src/message/reply.rs"), "pub enum Refusal {"),
 ];
 
 /// The errors that no request to a healthy store causes, with what their texts are made of.

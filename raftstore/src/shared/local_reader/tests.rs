@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use skerry_base::time::ManualClock;
 
 use super::*;
+use crate::engine::keys::data_key;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::{Durability, KeyRange, TableWriter, WriteBatch};
-use crate::keys::data_key;
 
 const REGION: RegionId = RegionId::new(1);
 const FAMILY: ColumnFamily = ColumnFamily::Raw;

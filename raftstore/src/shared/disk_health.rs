@@ -5,7 +5,7 @@
 //! if two followers stored it much sooner.
 //!
 //! 1. On every tick, each raft worker checks whether the log writer and the apply workers have completed any of its
-//!    outstanding tasks ([`crate::credits`]). After `hang-ticks` ticks without progress, the disk *hangs*.
+//!    outstanding tasks ([`crate::message::credits`]). After `hang-ticks` ticks without progress, the disk *hangs*.
 //! 2. The log writer times its syncs, and stores exchange the mean in their heartbeats ([`crate::store`]). A disk is
 //!    *slow* if another store's is much faster.
 //! 3. Leaders on a hung or slow disk transfer leadership to a healthy store ([`crate::peer`], module `hand_over`).
@@ -19,7 +19,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::credits::Credits;
+use crate::message::credits::Credits;
 use crate::planted::planted;
 
 /// Each sync has a weight of `1 / SHARE` in the moving average.

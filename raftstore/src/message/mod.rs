@@ -23,13 +23,19 @@ use skerry_proto::raft_serverpb::{ExtraMessage, RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, StoreId, Term};
 use skerry_proto::{mergepb, metapb, repairpb};
 
-pub use crate::context::RequestContext;
-use crate::credits::Credit;
+pub use self::context::RequestContext;
+use self::credits::Credit;
+use self::reply::{Refusal, Reply};
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
-use crate::region_size::{Estimate, FlowTally, RegionSize};
-use crate::reply::{Refusal, Reply};
+use crate::region::size::{Estimate, FlowTally, RegionSize};
 use crate::snapshot::SnapshotId;
+
+pub mod context;
+pub mod credits;
+pub mod effects;
+pub mod outside;
+pub mod reply;
 
 /// Identifies one replica object within one run of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -131,7 +137,7 @@ pub enum Consistency {
     /// Any replica, after it gets a read index from the leader.
     Replica,
     /// Like `Replica`, for a transaction that reads at this timestamp. The leader first ensures that the read cannot
-    /// miss a commit at or below it ([`crate::outside::ReadGuard`]).
+    /// miss a commit at or below it ([`outside::ReadGuard`]).
     ReplicaAt(u64),
 }
 

@@ -23,13 +23,13 @@ use skerry_base::time::Clock;
 use skerry_proto::metapb;
 use skerry_proto::types::{PeerId, RegionId, Term};
 
-use crate::changes::ChangeLog;
-use crate::engine::{ColumnFamily, Engine, View};
+use crate::Result as EngineResult;
+use crate::engine::{ColumnFamily, Engine, View, keys};
+use crate::message::reply::Refusal;
 use crate::message::{RegionView, RequestContext};
 use crate::planted::planted;
-use crate::region_size::FlowTally;
-use crate::reply::Refusal;
-use crate::{Result as EngineResult, keys};
+use crate::region::size::FlowTally;
+use crate::shared::changes::ChangeLog;
 
 /// The leader state that a reader thread needs.
 #[derive(Debug)]

@@ -7,7 +7,7 @@
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;
 
-use crate::effects::{OrphanedPeer, RegionReport, SplitAsk};
+use crate::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
 
 /// Delivers messages to other stores.
 pub trait Transport: Send + Sync {

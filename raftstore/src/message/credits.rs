@@ -7,7 +7,7 @@
 //! since those entries are not reported as durable. While the third limit is reached, nothing more is read from the log
 //! for followers ([`Credits::may_catch_up`]), however many are lagging.
 //!
-//! Released credit also shows that the disk is making progress: see [`crate::disk`].
+//! Released credit also shows that the disk is making progress: see [`crate::shared::disk_health`].
 //!
 //! What it does not do: it never delays results or messages between actors, so it cannot deadlock them.
 

@@ -18,7 +18,7 @@ use skerry_proto::types::RegionId;
 
 use crate::engine::{ColumnFamily, KeyRange, Operation};
 use crate::planted::planted;
-use crate::state::INITIAL_INDEX;
+use crate::region::state::INITIAL_INDEX;
 
 /// The keys of one region, which are searched one by one, and those of a store. The oldest are dropped first.
 const REGION_BYTES_MAX: usize = 512 << 10;

@@ -14,8 +14,8 @@ use skerry_proto::raft_serverpb::{
 };
 use skerry_proto::types::RegionId;
 
-use crate::engine::{ColumnFamily, Engine, WriteBatch};
-use crate::{Error, Result, keys};
+use crate::engine::{ColumnFamily, Engine, WriteBatch, keys};
+use crate::{Error, Result};
 
 /// A new region's log starts after this index.
 pub const INITIAL_INDEX: u64 = 5;

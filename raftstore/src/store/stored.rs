@@ -13,11 +13,11 @@ use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RegionLocalState};
 use skerry_proto::types::{RegionId, Term};
 
-use crate::engine::{ColumnFamily, View};
-use crate::environment::Environment;
+use crate::engine::{ColumnFamily, View, keys};
 use crate::message::RegionView;
-use crate::state::hard_state;
-use crate::{Error, Result, keys};
+use crate::region::state::hard_state;
+use crate::shared::environment::Environment;
+use crate::{Error, Result};
 
 /// One replica at one moment.
 pub struct StoredReplica {

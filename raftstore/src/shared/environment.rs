@@ -8,19 +8,19 @@ use skerry_base::time::{Clock, splitmix64};
 use skerry_proto::types::{RegionId, StoreId};
 use slog::Logger;
 
-use crate::behind::LagTracker;
 use crate::config::RaftConfig;
-use crate::credits::Credits;
-use crate::disk::DiskHealth;
 use crate::engine::Engine;
 use crate::engine::log::LogEngine;
-use crate::latencies::Latencies;
-use crate::meta::StoreMeta;
-use crate::outside::ReadGuard;
-use crate::region_size::FlowTally;
-use crate::registry::Registry;
+use crate::message::credits::Credits;
+use crate::message::outside::ReadGuard;
+use crate::region::size::FlowTally;
+use crate::shared::behind::LagTracker;
+use crate::shared::disk_health::DiskHealth;
+use crate::shared::latencies::Latencies;
+use crate::shared::local_reader::Registry;
+use crate::shared::meta::StoreMeta;
+use crate::shared::worker_ticks::WorkerTicks;
 use crate::snapshot;
-use crate::worker_ticks::WorkerTicks;
 
 /// Handles to a store's shared state. Cheap to clone.
 #[derive(Clone)]

@@ -14,7 +14,7 @@ use crate::message::{
     Applied, ApplyMessage, BackgroundTask, LogTask, Persisted, SnapshotOrder, StoreMessage,
     WorkerMessage,
 };
-use crate::region_size::{Estimate, RegionSize};
+use crate::region::size::{Estimate, RegionSize};
 
 /// The effects of one round, in the order they arose.
 #[derive(Debug, Default)]

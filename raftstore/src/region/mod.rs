@@ -13,6 +13,9 @@ use skerry_proto::types::StoreId;
 
 use crate::planted::planted;
 
+pub mod size;
+pub mod state;
+
 /// Whether a region is in a joint configuration.
 pub fn is_joint(region: &metapb::Region) -> bool {
     let is_between = |peer: &metapb::Peer| {

@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn keys_on_disk_are_what_they_were() -> std::io::Result<()> {
-        goldenscript::run(&mut Runner, "src/scripts/keys")
+        goldenscript::run(&mut Runner, "src/engine/scripts/keys")
     }
 
     #[test]

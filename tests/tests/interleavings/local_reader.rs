@@ -17,7 +17,7 @@ use crate::raftstore::engine::{
 };
 use crate::raftstore::keys::data_key;
 use crate::raftstore::message::RequestContext;
-use crate::raftstore::registry::{LocalReader, ReadDelegate, Registry};
+use crate::raftstore::shared::local_reader::{LocalReader, ReadDelegate, Registry};
 use crate::time::ManualClock;
 
 const REGION: RegionId = RegionId::new(1);

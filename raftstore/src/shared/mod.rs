@@ -1,0 +1,19 @@
+//! The state that the actors of a store share. Everything else has one owner, and changes only through messages.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `environment` | all of it in one struct, of which each actor has a copy |
+//! | `meta` | the regions of the store and their ranges |
+//! | `local_reader` | reads under a lease, on the caller's thread |
+//! | `changes` | recently written keys, for incremental backups |
+//! | `disk_health`, `worker_ticks` | whether the disk and the raft workers still make progress |
+//! | `behind`, `latencies` | replicas that lag, and the duration of writes |
+
+pub mod behind;
+pub mod changes;
+pub mod disk_health;
+pub mod environment;
+pub mod latencies;
+pub mod local_reader;
+pub mod meta;
+pub mod worker_ticks;
