@@ -29,38 +29,20 @@
 //! **Invariant.** A response is sent only once its changes are on disk. Heartbeat data is the exception, because later
 //! heartbeats repeat it.
 
-pub mod activity;
 pub mod api;
-pub mod backups;
-pub mod balance;
-pub mod checkers;
 pub mod cluster;
-pub mod cluster_view;
 pub mod config;
-pub mod durations;
 pub mod error;
-pub mod etcd_keys;
-pub mod filter;
 pub mod gc;
 pub mod health;
-pub mod ids;
-pub mod keyspace;
-pub mod location;
-pub mod majority;
+pub mod leader_state;
 pub mod members;
-pub mod moment;
-pub mod names;
-pub mod operator;
 pub mod persist;
 pub mod planted;
-pub mod recover;
-pub mod region_tree;
-pub mod rules;
+pub mod recovery;
 pub mod schedule;
 pub mod server;
-pub mod settings;
-pub mod stores;
+pub mod state;
 pub mod tso;
-pub mod waiting;
 
 pub use error::{Error, Result};

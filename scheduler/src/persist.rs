@@ -64,12 +64,12 @@ use skerry_raftstore::engine::{
 };
 
 use crate::Result;
-use crate::balance::Spec;
 use crate::cluster::failover::Temporary;
 use crate::gc::{Barrier, BarrierName, Points};
-use crate::members::MemberList;
-use crate::rules::{Book, Rules};
-use crate::stores::StoreTuning;
+use crate::schedule::balance::Spec;
+use crate::schedule::rules::{Book, Rules};
+use crate::state::member_list::MemberList;
+use crate::state::stores::StoreTuning;
 
 /// One durable fact, and the row it is stored in.
 #[derive(Clone, Debug, PartialEq)]
@@ -412,8 +412,8 @@ mod tests {
     use skerry_raftstore::engine::memory::MemoryEngine;
 
     use super::*;
-    use crate::balance::Name;
-    use crate::keyspace::default_keyspace;
+    use crate::schedule::balance::Name;
+    use crate::state::keyspace::default_keyspace;
 
     fn everything() -> Vec<Change> {
         let region = Region {

@@ -220,6 +220,7 @@ const EDGE: [&str; 12] = [
     "kv/client/src/blocking.rs",
     "scheduler/src/server",
     "scheduler/src/api",
+    "scheduler/src/leader_state",
     "tests/",
     "benches/",
 ];

@@ -15,7 +15,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use skerry_raftstore::message::RequestContext;
 use skerry_raftstore::shared::local_reader::{LocalReader, ReadDelegate, Registry};
-use skerry_scheduler::region_tree::{RegionRecord, RegionTree};
+use skerry_scheduler::state::region_tree::{RegionRecord, RegionTree};
 use skerry_tests::local_cluster::even_regions;
 
 const TERM: u64 = 6;

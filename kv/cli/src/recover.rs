@@ -1,12 +1,13 @@
-//! `skerry scheduler --recover`: asks every store what it knows of its cluster ([`skerry_scheduler::recover`]).
+//! `skerry scheduler --recover`: asks every store what it knows of its cluster
+//! ([`skerry_scheduler::recovery::rebuild`]).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde_json::Value;
 use skerry_proto::metapb::{Store, StoreLabel};
-use skerry_scheduler::keyspace::VERSION_LABEL;
-use skerry_scheduler::recover::Witness;
+use skerry_scheduler::recovery::rebuild::Witness;
+use skerry_scheduler::state::keyspace::VERSION_LABEL;
 
 use super::http::page;
 use super::text::unescape;

@@ -2,7 +2,7 @@
 //!
 //! 1. Parse the TOML. A syntax error names the file and line.
 //! 2. Resolve aliases: a setting may use its `skerry ctl config` name, and its value is then converted (see
-//!    [`skerry_scheduler::names`]).
+//!    [`skerry_scheduler::config::names`]).
 //! 3. Report unknown keys, suggesting the closest known key.
 //! 4. Report and remove values of the wrong type, until the rest deserializes.
 //! 5. If there were problems, also run [`Config::problems`] on the rest. Otherwise the caller runs it later, after
@@ -14,7 +14,7 @@ use std::path::Path;
 use serde::Deserialize;
 use serde_json::Value;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::names::PAIRS;
+use skerry_scheduler::config::names::PAIRS;
 use toml::Spanned;
 use toml::de::{DeTable, DeValue, Deserializer, ValueDeserializer};
 

@@ -5,7 +5,7 @@ use std::fmt::Write;
 
 use skerry_base::config::Knob;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::names::{PAIRS, Pair, live_name};
+use skerry_scheduler::config::names::{PAIRS, Pair, live_name};
 
 use super::suggest::suggestion;
 use super::{Config, Section};

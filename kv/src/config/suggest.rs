@@ -1,7 +1,7 @@
 //! Suggests the closest known key for an unknown one.
 
 use skerry_base::config::spelling::{edits, edits_max};
-use skerry_scheduler::names::{PAIRS, live_name};
+use skerry_scheduler::config::names::{PAIRS, live_name};
 
 use super::Config;
 

@@ -1,6 +1,6 @@
 //! Garbage collection on a store: removes old transactional versions once they can no longer be read.
 //!
-//! The scheduler chooses the safe point and starts each round (see `scheduler/src/gc.rs`). A store then
+//! The scheduler chooses the safe point and starts each round (see `scheduler/src/gc/mod.rs`). A store then
 //!
 //! 1. *enforces* the safe point ([`crate::txn::SafePoints`]): it rejects reads below it, and new locks of transactions
 //!    that started at or below it. It tells the scheduler so once the locking commands in flight have finished;

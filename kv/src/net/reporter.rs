@@ -33,7 +33,7 @@ use skerry_raftstore::message::outside;
 use skerry_raftstore::message::reply::Replies;
 use skerry_raftstore::region::size::{FlowTally, RegionSize};
 use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
-use skerry_scheduler::majority::has_live_majority;
+use skerry_scheduler::recovery::majority::has_live_majority;
 use slog::{Logger, info};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;

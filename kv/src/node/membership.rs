@@ -20,7 +20,7 @@ use skerry_raftstore::engine::directory::{DataDirectory, Identity};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, keys};
 use skerry_raftstore::store::bootstrap;
-use skerry_scheduler::keyspace::VERSION_LABEL;
+use skerry_scheduler::state::keyspace::VERSION_LABEL;
 use slog::{Logger, info};
 
 use super::identity::{StoreIdentity, known};

@@ -14,7 +14,7 @@ use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::format;
 use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
 use skerry_raftstore::store::threads::StoreHandle;
-use skerry_scheduler::keyspace::VERSION_LABEL;
+use skerry_scheduler::state::keyspace::VERSION_LABEL;
 
 use super::PROTOCOL_VERSION;
 use super::identity::StoreIdentity;

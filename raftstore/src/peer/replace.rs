@@ -1,7 +1,8 @@
 //! Replaces a replica whose region has lost its majority by new regions, each with this store as its only voter.
 //!
 //! The successors have new ids and start with an empty log, like the children of a split. So no vote, term or entry of
-//! the old raft group can ever reach them. `scheduler/src/majority.rs` decides which replica provides which keys.
+//! the old raft group can ever reach them. `scheduler/src/recovery/majority.rs` decides which replica provides which
+//! keys.
 //!
 //! **Invariant.** The tombstone, the writes that only the log had, and the successors are stored in one batch.
 

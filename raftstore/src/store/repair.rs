@@ -1,7 +1,8 @@
 //! A store's side of two repairs that go beyond raft.
 //!
 //! * **A region has lost its majority.** A running store lists its replicas ([`StoreHandle::inventory`]) and carries
-//!   out the orders that `scheduler/src/majority.rs` derives from the lists of all stores ([`StoreHandle::rebuild`]).
+//!   out the orders that `scheduler/src/recovery/majority.rs` derives from the lists of all stores
+//!   ([`StoreHandle::rebuild`]).
 //! * **A replica is corrupted.** Before its store starts, it is given up ([`give_up`]), once its region has removed it.
 //!
 //! **Invariant.** A replica that loses its data here leaves a tombstone, so it never votes under its old id again.

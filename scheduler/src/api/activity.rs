@@ -1,5 +1,5 @@
-//! `/page/activity`: the [requests of the last hour](crate::activity), for the page and `ctl top`. Keys are included
-//! only with `?keys=show`.
+//! `/page/activity`: the [requests of the last hour](crate::state::activity), for the page and `ctl top`. Keys are
+//! included only with `?keys=show`.
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -8,7 +8,7 @@ use skerry_proto::activitypb::SlowRequest;
 
 use super::Api;
 use super::input::Parameters;
-use crate::activity::{Hot, STEP};
+use crate::state::activity::{Hot, STEP};
 
 pub(super) async fn show(State(api): State<Api>, uri: Uri) -> axum::Json<Value> {
     let shows_keys = Parameters::of(&uri).key("keys") == b"show";

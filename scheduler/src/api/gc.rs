@@ -16,8 +16,8 @@ use crate::Error;
 use crate::cluster::Decision;
 use crate::gc::round::StoreProgress;
 use crate::gc::{Barrier, BarrierName};
-use crate::moment::Moment;
 use crate::persist::Change;
+use crate::state::moment::Moment;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()

@@ -14,7 +14,7 @@ use skerry_proto::types::StoreId;
 
 use super::input::{Parameters, store_id};
 use super::{Answer, Api, Json, Refusal};
-use crate::region_tree::RegionRecord;
+use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()

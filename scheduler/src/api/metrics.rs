@@ -15,10 +15,10 @@ use crate::cluster::Cluster;
 use crate::cluster::quotas::TenantUsage;
 use crate::cluster::summaries::{Fault, StoreSummary};
 use crate::health::{Condition, Facts, Level};
-use crate::moment::Moment;
-use crate::operator::Kind;
-use crate::region_tree::tally::Tally;
-use crate::stores::Liveness;
+use crate::schedule::operator::Kind;
+use crate::state::moment::Moment;
+use crate::state::region_tree::tally::Tally;
+use crate::state::stores::Liveness;
 
 /// A per-store gauge: name, help text and getter.
 type OfStore = (&'static str, &'static str, fn(&StoreSummary, &Tally) -> u64);

@@ -43,7 +43,6 @@ mod timestamps;
 mod upgrade;
 mod verdict;
 
-use crate::server::gateway::is_grpc;
 use std::sync::Arc;
 
 use axum::Router;
@@ -59,7 +58,9 @@ pub(crate) use self::metrics::page_of_follower as metrics_of_follower;
 pub(crate) use self::settings::overridden;
 use self::text::calendar;
 use crate::Error;
-use crate::server::{COMPATIBLE_VERSION, LeaderState};
+use crate::leader_state::LeaderState;
+use crate::server::COMPATIBLE_VERSION;
+use crate::server::gateway::is_grpc;
 
 const PREFIX: &str = "/pd/api/v1";
 const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";

@@ -15,10 +15,10 @@ use super::input::{Parameters, keys, parsed, refused, region_id};
 use super::{Answer, Api, Json, Refusal};
 use crate::Error;
 use crate::cluster::control::AdminRequest;
-use crate::moment::Moment;
-use crate::operator::{Ended, Operator, Step};
-use crate::rules::Role;
+use crate::schedule::operator::{Ended, Operator, Step};
+use crate::schedule::rules::Role;
 use crate::server::moves;
+use crate::state::moment::Moment;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()

@@ -22,8 +22,8 @@ use super::text::{hexadecimal, percent_decoded};
 use super::{Answer, Api, Json, Refusal};
 use crate::Error;
 use crate::cluster::summaries::Fault;
-use crate::region_tree::RegionRecord;
 use crate::server::moves;
+use crate::state::region_tree::RegionRecord;
 
 /// The default `limit` of region lists.
 const TOP: usize = 16;

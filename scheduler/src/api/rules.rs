@@ -1,4 +1,4 @@
-//! Placement rules ([`crate::rules`]) in the three forms that PD has for them: single rules (`/config/rule`,
+//! Placement rules ([`crate::schedule::rules`]) in the three forms that PD has for them: single rules (`/config/rule`,
 //! `/config/rules`), the order of groups (`/config/rule_group`), and groups with their rules
 //! (`/config/placement-rule`). Each change becomes a list of edits that is applied atomically.
 
@@ -18,8 +18,8 @@ use super::input::{Parameters, build_blocking, key, parsed, parsed_list, refused
 use super::shapes::PeerShape;
 use super::{Answer, Api, Json, Refusal};
 use crate::Error;
-use crate::region_tree::RegionRecord;
-use crate::rules::{Book, Bundle, Edit, Rule};
+use crate::schedule::rules::{Book, Bundle, Edit, Rule};
+use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()

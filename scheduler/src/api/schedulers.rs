@@ -17,7 +17,7 @@ use skerry_proto::types::StoreId;
 use super::absent::{self, absent};
 use super::input::{Parameters, parsed, refused, store_id};
 use super::{Answer, Api, Json, Refusal};
-use crate::balance::{BalancerStatus, Name, Spec};
+use crate::schedule::balance::{BalancerStatus, Name, Spec};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()

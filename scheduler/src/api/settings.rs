@@ -3,11 +3,11 @@
 //! * `replication`: `max-replicas`, `location-labels`, `isolation-level`. All else is `schedule`.
 //! * As in PD, labels are written `zone,host` and durations `10m0s`. A list and `max-store-down-time-ms` also work.
 //! * A request lists only the settings to change, and is applied atomically. A name may be prefixed with its group:
-//!   `schedule.leader-schedule-limit`. The configuration file's names are accepted too ([`crate::names`]).
+//!   `schedule.leader-schedule-limit`. The configuration file's names are accepted too ([`crate::config::names`]).
 //! * A change overrides the configuration file, even after a restart; null resets a setting to the file's value. `file`
 //!   shows the file's values of overridden settings.
-//! * `?ttlSecond=300` makes a change temporary (see [`crate::schedule`]); 0 ends it. Such changes appear only under
-//!   `temporary`, so that a tool that reads a group and writes it back does not make them durable.
+//! * `?ttlSecond=300` makes a change temporary (see [`crate::config::effective`]); 0 ends it. Such changes appear only
+//!   under `temporary`, so that a tool that reads a group and writes it back does not make them durable.
 
 use std::time::Duration;
 
@@ -24,9 +24,9 @@ use super::input::{Parameters, parsed, refused};
 use super::{Answer, Api, Json, Refusal};
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
-use crate::durations::exact_duration;
-use crate::names::{self, Pair};
-use crate::settings::Settings;
+use crate::config::durations::exact_duration;
+use crate::config::names::{self, Pair};
+use crate::config::settings::Settings;
 
 /// How many replicas a region should have: recorded with the cluster, not among the settings.
 const REPLICAS: &str = "max-replicas";

@@ -10,8 +10,8 @@ use skerry_proto::pdpb::{Member, PeerStats};
 use super::text::{calendar, hexadecimal, size};
 use crate::cluster::store_life::DrainProgress;
 use crate::cluster::summaries::StoreSummary;
-use crate::durations::duration;
-use crate::region_tree::RegionRecord;
+use crate::config::durations::duration;
+use crate::state::region_tree::RegionRecord;
 
 /// A scheduler process.
 #[derive(Serialize)]

@@ -11,7 +11,7 @@ use skerry_proto::region::KeyBounds;
 
 use super::input::{Parameters, build_blocking};
 use super::{Answer, Api};
-use crate::region_tree::RegionRecord;
+use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new().route("/stats/region", get(region))

@@ -16,8 +16,8 @@ use super::input::{Parameters, build_blocking, parsed, refused, store_id};
 use super::shapes::{LimitShape, StoreShape, StoresShape};
 use super::{Answer, Api, Json, Refusal};
 use crate::cluster::{Cluster, Decision};
-use crate::operator::limits::Way;
-use crate::stores::{Liveness, is_reserved_label};
+use crate::schedule::operator::limits::Way;
+use crate::state::stores::{Liveness, is_reserved_label};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()

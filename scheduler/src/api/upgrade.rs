@@ -8,7 +8,7 @@ use skerry_raftstore::engine::format;
 
 use super::{Answer, Api, Json};
 use crate::cluster::upgrade::newest_format;
-use crate::stores::StoreRecord;
+use crate::state::stores::StoreRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new().route("/upgrade", get(status)).route("/upgrade/finish", post(finish))

@@ -11,7 +11,7 @@ use super::input::build_blocking;
 use super::{Answer, Api};
 use crate::Result;
 use crate::health::{Condition, Facts, Survey};
-use crate::region_tree::RegionRecord;
+use crate::state::region_tree::RegionRecord;
 
 pub(super) async fn show(State(api): State<Api>) -> Answer<Value> {
     build_blocking(move || {

@@ -7,7 +7,7 @@ use skerry_proto::redaction::Redacted;
 use skerry_proto::region::KeyBounds;
 
 use super::{Cluster, invalid};
-use crate::region_tree::RegionRecord;
+use crate::state::region_tree::RegionRecord;
 use crate::{Error, Result};
 
 impl Cluster {

@@ -17,9 +17,9 @@ use crate::gc::round::{Finished, StoreProgress};
 use crate::gc::{
     Barrier, BarrierName, Collection, GcSchedule, Marks, Order, Phase, Points, Report, Scope,
 };
-use crate::keyspace::is_living;
-use crate::moment::Moment;
 use crate::persist::Change;
+use crate::state::keyspace::is_living;
+use crate::state::moment::Moment;
 
 /// How far a safe point may be ahead of the clock. Timestamps can lead the clock after a restart or a small step back.
 const AHEAD_MAX: Duration = Duration::from_secs(60);

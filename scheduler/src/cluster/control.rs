@@ -13,15 +13,15 @@ use skerry_proto::redaction::Redacted;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Cluster, Decision, invalid};
-use crate::balance::{BalancerStatus, Name, Spec};
-use crate::checkers::merge;
-use crate::checkers::replica::heirs;
-use crate::filter::{leader_target, replica_place, replica_place_among};
-use crate::moment::Moment;
-use crate::operator::{Ended, Ending, Goal, Kind, Operator, Plan, Priority, Step, Task};
+use crate::config::effective::Schedule;
 use crate::persist::Change;
-use crate::region_tree::RegionRecord;
-use crate::schedule::Schedule;
+use crate::schedule::balance::{BalancerStatus, Name, Spec};
+use crate::schedule::checkers::merge;
+use crate::schedule::checkers::replica::heirs;
+use crate::schedule::filter::{leader_target, replica_place, replica_place_among};
+use crate::schedule::operator::{Ended, Ending, Goal, Kind, Operator, Plan, Priority, Step, Task};
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
 use crate::{Error, Result};
 
 /// A manually requested change to a region.

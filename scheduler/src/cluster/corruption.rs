@@ -21,9 +21,9 @@ use skerry_raftstore::region::is_joint;
 use super::store_life::{buried, changes_of, offline};
 use super::{Cluster, Decision, invalid};
 use crate::Result;
-use crate::moment::Moment;
-use crate::operator::{Goal, Kind, Plan, Priority, Task};
-use crate::region_tree::RegionRecord;
+use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
 
 /// The most removals that one request starts.
 const STARTS_MAX: usize = 256;

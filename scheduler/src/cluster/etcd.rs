@@ -5,9 +5,9 @@ use bytes::Bytes;
 use skerry_proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 use super::{Cluster, Decision};
-use crate::etcd_keys::EtcdKeys;
-use crate::moment::Moment;
+use crate::cluster::etcd_keys::EtcdKeys;
 use crate::persist::Change;
+use crate::state::moment::Moment;
 use crate::{Error, Result};
 
 /// Its value is a timestamp as decimal text.

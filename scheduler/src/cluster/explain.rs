@@ -9,14 +9,14 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::Cluster;
-use crate::balance::BalancerStatus;
-use crate::checkers::Verdict;
-use crate::filter;
-use crate::moment::Moment;
-use crate::operator::{Task, catch_up_timeout};
-use crate::region_tree::RegionRecord;
-use crate::rules::Fit;
-use crate::stores::StoreRecord;
+use crate::schedule::balance::BalancerStatus;
+use crate::schedule::checkers::Verdict;
+use crate::schedule::filter;
+use crate::schedule::operator::{Task, catch_up_timeout};
+use crate::schedule::rules::Fit;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::StoreRecord;
 use crate::{Error, Result};
 
 /// The most finished operators listed for a region.
@@ -54,7 +54,7 @@ impl Cluster {
             None => lines.extend(self.wish_for(record, has_problem, now)),
         }
         lines.extend(overdue_learners(record, now));
-        lines.extend(crate::checkers::merge::explain(&self.view(now), record));
+        lines.extend(crate::schedule::checkers::merge::explain(&self.view(now), record));
         for standing in self.balancers.statuses(now) {
             let name = format!("{region} ");
             let reasons = standing.report.reasons.iter().filter(|it| it.starts_with(&name));

@@ -14,10 +14,10 @@ use serde_json::{Map, Value};
 use skerry_proto::types::RegionId;
 
 use super::{Cluster, Decision};
-use crate::balance::Name;
-use crate::members::MemberList;
-use crate::moment::Moment;
 use crate::persist::Change;
+use crate::schedule::balance::Name;
+use crate::state::member_list::MemberList;
+use crate::state::moment::Moment;
 
 /// Temporary settings and pauses, each with its end in Unix milliseconds.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

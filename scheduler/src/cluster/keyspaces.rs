@@ -6,9 +6,9 @@ use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
 use super::{Cluster, Decision, invalid};
 use crate::Result;
-use crate::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name, is_living};
-use crate::moment::Moment;
 use crate::persist::Change;
+use crate::state::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name, is_living};
+use crate::state::moment::Moment;
 
 impl Cluster {
     pub fn keyspace_by_name(&self, name: &str) -> Result<KeyspaceMeta> {

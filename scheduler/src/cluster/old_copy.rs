@@ -21,10 +21,10 @@ use skerry_raftstore::engine::format;
 use super::alarms::Alarm;
 use super::range_deletions::unknown_before;
 use super::{Cluster, Decision};
-use crate::moment::Moment;
 use crate::persist::Change;
 use crate::planted::planted;
-use crate::recover::{IDS_UNSEEN, lost_keyspace};
+use crate::recovery::rebuild::{IDS_UNSEEN, lost_keyspace};
+use crate::state::moment::Moment;
 use crate::{Error, Result};
 
 const ALARM: &str = "old-scheduler";

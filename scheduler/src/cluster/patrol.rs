@@ -8,7 +8,7 @@
 //!    ([`CheckInputs`], [`Patrol::unsettle`]). It continues from its position and stays at full speed until it has seen
 //!    every region since. Restarting the pass would starve the last regions while a store flaps.
 //!
-//! Repairs start in order of urgency as far as the limits allow; the rest are queued ([`crate::waiting`]).
+//! Repairs start in order of urgency as far as the limits allow; the rest are queued ([`crate::schedule::waiting`]).
 //! Repairs that no store qualifies for are remembered, for display ([`Cluster::stuck_repairs`]).
 //!
 //! Changes to a region itself are checked when its leader reports them, not here.
@@ -21,12 +21,12 @@ use skerry_proto::types::{RegionId, StoreId};
 use super::Cluster;
 use super::steps::STARTS_MAX;
 use crate::Result;
-use crate::checkers::{Blocked, Verdict};
-use crate::moment::Moment;
+use crate::config::settings::Settings;
 use crate::persist::Change;
-use crate::region_tree::RegionRecord;
-use crate::settings::Settings;
-use crate::stores::Liveness;
+use crate::schedule::checkers::{Blocked, Verdict};
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::Liveness;
 
 /// Regions checked per tick at full speed: a hundred thousand in ten seconds.
 const LOOKS_MAX: usize = 1_024;
@@ -196,8 +196,9 @@ impl Cluster {
 
     fn inputs(&self, now: Moment) -> CheckInputs {
         let patience = self.patience();
-        let store =
-            |record: &crate::stores::StoreRecord| (record.id(), record.liveness(now, patience));
+        let store = |record: &crate::state::stores::StoreRecord| {
+            (record.id(), record.liveness(now, patience))
+        };
         CheckInputs {
             stores: self.stores.iter().map(store).collect(),
             settings: self.schedule.current().clone(),

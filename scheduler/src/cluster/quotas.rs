@@ -15,8 +15,8 @@ use skerry_proto::tenant;
 
 use super::{Cluster, Decision, invalid};
 use crate::error::Result;
-use crate::keyspace::is_living;
-use crate::moment::Moment;
+use crate::state::keyspace::is_living;
+use crate::state::moment::Moment;
 
 const KEY: &str = "/skerry/quotas";
 

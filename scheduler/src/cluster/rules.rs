@@ -1,16 +1,16 @@
-//! The cluster's placement rules ([`crate::rules`]). Edits are validated and persisted atomically, and the default rule
-//! is kept in sync with the settings it mirrors.
+//! The cluster's placement rules ([`crate::schedule::rules`]). Edits are validated and persisted atomically, and the
+//! default rule is kept in sync with the settings it mirrors.
 
 use serde_json::Map;
 use skerry_proto::metapb;
 
 use super::{Cluster, Decision, invalid};
 use crate::Result;
-use crate::checkers::replica::is_whole;
-use crate::moment::Moment;
 use crate::persist::Change;
-use crate::region_tree::RegionRecord;
-use crate::rules::{Edit, Fit, Rule, Rules};
+use crate::schedule::checkers::replica::is_whole;
+use crate::schedule::rules::{Edit, Fit, Rule, Rules};
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
 
 impl Cluster {
     pub fn rules(&self) -> Result<&Rules> {

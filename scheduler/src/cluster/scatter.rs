@@ -19,16 +19,16 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Cluster, Decision};
 use crate::Result;
-use crate::checkers::replica::{heirs, is_whole};
-use crate::cluster_view::ClusterView;
-use crate::filter::{Reason, leader_target, replica_place};
-use crate::location::{Crowding, broken_isolation};
-use crate::moment::Moment;
-use crate::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::persist::Change;
-use crate::region_tree::RegionRecord;
-use crate::rules::Fit;
-use crate::stores::StoreRecord;
+use crate::schedule::checkers::replica::{heirs, is_whole};
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::filter::{Reason, leader_target, replica_place};
+use crate::schedule::location::{Crowding, broken_isolation};
+use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
+use crate::schedule::rules::Fit;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::StoreRecord;
 
 /// The outcome of a request for several regions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -21,17 +21,17 @@ use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Cluster, Decision};
 use crate::Result;
-use crate::balance;
-use crate::checkers::learner::GIVE_UP;
-use crate::checkers::{self, Blocked, Verdict};
-use crate::cluster_view::ClusterView;
-use crate::moment::Moment;
-use crate::operator::limits::Way;
-use crate::operator::{Ending, Kind, Order, Plan, Task};
 use crate::persist::Change;
 use crate::planted::planted;
-use crate::region_tree::RegionRecord;
-use crate::waiting::Slot;
+use crate::schedule::balance;
+use crate::schedule::checkers::learner::GIVE_UP;
+use crate::schedule::checkers::{self, Blocked, Verdict};
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::operator::limits::Way;
+use crate::schedule::operator::{Ending, Kind, Order, Plan, Task};
+use crate::schedule::waiting::Slot;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
 
 /// Operators that one balancer, or the patrol, may start in one tick.
 pub(super) const STARTS_MAX: usize = 64;

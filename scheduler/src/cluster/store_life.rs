@@ -21,13 +21,13 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
 
 use super::{Cluster, Decision, invalid};
-use crate::checkers::Verdict;
-use crate::moment::Moment;
-use crate::operator::limits::Way;
 use crate::persist::Change;
 use crate::planted::planted;
-use crate::region_tree::RegionRecord;
-use crate::stores::{Liveness, StoreRecord, StoreTuning, is_reserved_label, merge_labels};
+use crate::schedule::checkers::Verdict;
+use crate::schedule::operator::limits::Way;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::{Liveness, StoreRecord, StoreTuning, is_reserved_label, merge_labels};
 use crate::{Error, Result};
 
 /// Regions sampled to explain why a store is not draining. Each is checked against all stores.

@@ -8,11 +8,11 @@ use skerry_proto::types::StoreId;
 use super::Cluster;
 use super::store_life::DrainProgress;
 use crate::Result;
-use crate::moment::Moment;
-use crate::operator::limits::Way;
-use crate::region_tree::RegionRecord;
-use crate::rules::Rules;
-use crate::stores::{Liveness, StoreRecord};
+use crate::schedule::operator::limits::Way;
+use crate::schedule::rules::Rules;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::{Liveness, StoreRecord};
 
 /// The size at which a region is oversized: 1.5 times the stores' split size.
 const OVERSIZED_MIB: u64 = 144;

@@ -1,4 +1,4 @@
-//! Runs the golden scripts of `src/scripts/cluster`: events in, answers and writes out, over a memory
+//! Runs the golden scripts of `src/cluster/scripts/events`: events in, answers and writes out, over a memory
 //! engine that can lose its power.
 
 use std::error::Error as StdError;
@@ -16,7 +16,7 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 
 use super::*;
 use crate::persist::Storage;
-use crate::stores::StoreTimeouts;
+use crate::state::stores::StoreTimeouts;
 
 type Outcome = std::result::Result<String, Box<dyn StdError>>;
 
@@ -553,7 +553,7 @@ mod world;
 
 #[test]
 fn scripts() {
-    let mut scripts: Vec<_> = std::fs::read_dir("src/scripts/cluster")
+    let mut scripts: Vec<_> = std::fs::read_dir("src/cluster/scripts/events")
         .expect("the folder is part of the crate")
         .map(|entry| entry.expect("readable").path())
         .collect();

@@ -4,8 +4,8 @@
 use skerry_base::time::CLOCK_TOLERANCE_MS;
 
 use super::Cluster;
-use crate::moment::Moment;
 use crate::persist::Change;
+use crate::state::moment::Moment;
 
 impl Cluster {
     /// All timestamps so far are below this Unix millisecond.

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use skerry_proto::types::StoreId;
 
 use super::ranges::Ranges;
-use crate::moment::Moment;
+use crate::state::moment::Moment;
 
 /// How long a store may rely on the safe point it last received.
 pub const LEASE: Duration = Duration::from_secs(300);

@@ -7,12 +7,12 @@ use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::Ts;
 
 use super::{Command, Condition, Facts, Finding, Level, command};
-use crate::backups::BARRIER_PREFIX;
 use crate::cluster::explain::short;
 use crate::cluster::quotas::TenantUsage;
 use crate::cluster::summaries::StoreSummary;
 use crate::gc::Phase;
-use crate::stores::{Liveness, SLOW};
+use crate::health::backups::BARRIER_PREFIX;
+use crate::state::stores::{Liveness, SLOW};
 
 /// The most regions that a finding names.
 const EXAMPLES_MAX: usize = 5;

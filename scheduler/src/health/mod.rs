@@ -12,6 +12,7 @@
 //!
 //! What it does not do: it probes nothing, and so does not know whether a client can reach the stores.
 
+pub mod backups;
 mod findings;
 mod survey;
 #[cfg(test)]
@@ -22,18 +23,18 @@ use std::sync::Arc;
 use serde::Serialize;
 use skerry_proto::nodepb::NodeReport;
 
+use self::backups::{Schedule, Status};
 pub use self::findings::CERTIFICATE_DAYS_MIN;
 pub use self::survey::{Condition, Survey};
-use crate::backups::{Schedule, Status};
 use crate::cluster::alarms::Alarm;
 use crate::cluster::collection::GcStatus;
 use crate::cluster::corruption::Corruption;
 use crate::cluster::quotas::TenantUsage;
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::{Cluster, StuckRepairs};
-use crate::moment::Moment;
-use crate::region_tree::RegionRecord;
-use crate::stores::{Liveness, StoreTimeouts};
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::{Liveness, StoreTimeouts};
 
 #[derive(Debug, Serialize)]
 pub struct Verdict {

@@ -10,9 +10,9 @@ use skerry_proto::types::{RegionId, StoreId};
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::cluster::summaries::{Fault, FaultCheck};
-use crate::moment::Moment;
 use crate::planted::planted;
-use crate::region_tree::RegionRecord;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
 
 /// The state of a region, from the best to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]

@@ -14,8 +14,8 @@ use super::{Facts, Survey};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
 use crate::gc::Report;
-use crate::moment::Moment;
 use crate::persist::Change;
+use crate::state::moment::Moment;
 
 const STORE: StoreId = StoreId::new(1);
 

@@ -19,7 +19,7 @@ use skerry_raftstore::store::bootstrap::bootstrap;
 use super::group::{EPOCH, REGION};
 use crate::cluster::range_deletions::unknown_before;
 use crate::persist::{self, Change, Layout};
-use crate::recover::TIME_UNSEEN_MS;
+use crate::recovery::rebuild::TIME_UNSEEN_MS;
 use crate::{Error, Result};
 
 /// Sorts above raftstore's keys, and below the rows of a single scheduler.

@@ -14,7 +14,7 @@
 //! | [`identity`] | a member's identity on disk; from a single scheduler to a group, and back |
 //! | [`clock`] | the median of the members' clocks |
 //!
-//! Nothing here needs a runtime, so the simulator runs all of it, together with [`crate::server::LeaderState`].
+//! Nothing here needs a runtime, so the simulator runs all of it, together with [`crate::leader_state::LeaderState`].
 //! `kv/src/node/member/` adds the threads and the network.
 //!
 //! **Invariant.** The leader decides and the followers copy rows. Nothing is computed when an entry is applied, so
@@ -26,9 +26,8 @@ pub mod clock;
 pub mod founding;
 pub mod group;
 pub mod identity;
-pub mod member_list;
 #[cfg(test)]
 mod tests;
 
 pub use self::group::Group;
-pub use self::member_list::MemberList;
+pub use crate::state::member_list::MemberList;

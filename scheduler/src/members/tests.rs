@@ -14,13 +14,13 @@ use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::message::effects::RegionReport;
 
-use super::MemberList;
 use super::clock::MajorityClock;
 use super::founding::{Known, Verdict};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
-use crate::moment::Moment;
 use crate::persist::{Change, Storage};
+use crate::state::member_list::MemberList;
+use crate::state::moment::Moment;
 
 fn hello(address: &str, process: u64) -> HelloMessage {
     HelloMessage {

@@ -4,7 +4,6 @@
 //! from etcd every ten seconds, so that it can abort reads that are too old. Every Go client looks up a router service
 //! at startup through PD's `meta_storagepb`, and retries for five seconds if that call fails.
 
-use super::members::Listed;
 use std::sync::Arc;
 
 use skerry_proto::etcdserverpb::cluster_server::Cluster;
@@ -16,16 +15,16 @@ use skerry_proto::etcdserverpb::{
     PutRequest, PutResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest,
     TxnResponse,
 };
-use skerry_proto::meta_storagepb;
 use skerry_proto::meta_storagepb::meta_storage_server::MetaStorage;
-use skerry_proto::meta_storagepb::{GetRequest, GetResponse, WatchRequest, WatchResponse};
+use skerry_proto::meta_storagepb::{self, GetRequest, GetResponse, WatchRequest, WatchResponse};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::LeaderState;
+use super::members::Listed;
 use super::reply::{Reply, status as status_of, stopping};
+use crate::leader_state::LeaderState;
 
 /// The revision of the meta storage, which is always empty.
 const REVISION: i64 = 1;

@@ -43,8 +43,9 @@ use tower::ServiceExt;
 use super::guard::refusing_foreign_sites;
 use super::health::Probe;
 use super::relay::Relay;
-use super::{LeaderState, log_overridden, routes};
+use super::{log_overridden, routes};
 use crate::config::SchedulerConfig;
+use crate::leader_state::LeaderState;
 use crate::{Error, Result, api};
 
 /// Marks a request that a member has passed on.

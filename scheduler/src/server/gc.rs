@@ -17,11 +17,11 @@ use skerry_proto::types::StoreId;
 use skerry_security::{Peer, Scopes};
 use tonic::Request;
 
-use super::LeaderState;
 use super::reply::{Reply, admit, reply};
 use crate::cluster::Cluster;
 use crate::cluster::collection::Advance;
 use crate::gc::{Barrier, BarrierName, Marks, Report, Scope};
+use crate::leader_state::LeaderState;
 
 /// The id sent by clients without a keyspace.
 const NO_KEYSPACE: u32 = u32::MAX;

@@ -11,9 +11,9 @@ use skerry_proto::keyspacepb::{
 };
 use tonic::Request;
 
-use super::LeaderState;
 use super::reply::{Reply, admit, reply};
 use crate::Error;
+use crate::leader_state::LeaderState;
 
 pub(super) struct Keyspaces {
     leader_state: Arc<LeaderState>,

@@ -9,11 +9,12 @@ use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::PeerId;
 use skerry_raftstore::message::effects::RegionReport;
 
-use super::{COMPATIBLE_VERSION, LeaderState};
+use super::COMPATIBLE_VERSION;
 use crate::cluster::Decision;
-use crate::members::member_list::is_healthy;
-use crate::members::{Group, MemberList};
+use crate::leader_state::LeaderState;
+use crate::members::Group;
 use crate::persist::Change;
+use crate::state::member_list::{MemberList, is_healthy};
 use crate::{Error, Result};
 
 /// A new leader ignores priorities for this long. The Rust client does not survive two changes in quick succession.

@@ -35,7 +35,6 @@ mod gc;
 mod guard;
 pub mod health;
 mod keyspaces;
-mod leader_state;
 pub(crate) mod members;
 pub(crate) mod moves;
 mod parts;
@@ -72,12 +71,12 @@ use tonic::transport::server::Connected;
 
 pub use self::gateway::Gateway;
 pub use self::guard::refusing_foreign_sites;
-use self::leader_state::Home;
-pub use self::leader_state::LeaderState;
 pub(crate) use self::reply::COMPATIBLE_VERSION;
 use crate::config::SchedulerConfig;
+use crate::config::names::Pair;
+use crate::leader_state::Home;
+pub use crate::leader_state::LeaderState;
 use crate::members::clock::MajorityClock;
-use crate::names::Pair;
 use crate::persist::{self, Change, Storage};
 use crate::{Error, Result, api};
 

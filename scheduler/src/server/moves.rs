@@ -7,10 +7,10 @@ use bytes::Bytes;
 use skerry_proto::pdpb::{GetOperatorResponse, OperatorStatus, ResponseHeader};
 use skerry_proto::types::RegionId;
 
-use super::LeaderState;
 use crate::cluster::Cluster;
 use crate::cluster::scatter::BatchOutcome;
-use crate::operator::Ending;
+use crate::leader_state::LeaderState;
+use crate::schedule::operator::Ending;
 use crate::{Error, Result};
 
 /// The interval between polls for finished splits.

@@ -9,9 +9,9 @@ use bytes::Bytes;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::LeaderState;
 use crate::Result;
-use crate::region_tree::RegionRecord;
+use crate::leader_state::LeaderState;
+use crate::state::region_tree::RegionRecord;
 
 /// Regions per chunk: a few hundred microseconds of work.
 const PART: usize = 2_048;

@@ -1,7 +1,6 @@
 //! `pdpb.PD`: one short method per RPC. Each checks the header, calls the cluster and builds the response. The other
 //! methods of the service return UNIMPLEMENTED.
 
-use super::relay::Batch;
 use std::sync::Arc;
 
 use skerry_proto::grpc::STORE_HEADER;
@@ -14,13 +13,15 @@ use slog::info;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::relay::Batch;
 use super::reply::{Reply, admit, header, reply, status};
 use super::streams::heartbeats;
-use super::{LeaderState, gc, moves};
+use super::{gc, moves};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::region_tree::RegionRecord;
-use crate::stores::StoreRecord;
+use crate::leader_state::LeaderState;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::StoreRecord;
 use crate::tso::LOGICAL_MAX;
 
 pub(super) struct Placement {

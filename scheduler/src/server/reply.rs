@@ -4,7 +4,7 @@
 use skerry_proto::pdpb::{RequestHeader, ResponseHeader};
 use tonic::{Code, Response, Status};
 
-use super::LeaderState;
+use crate::leader_state::LeaderState;
 use crate::{Error, Result};
 
 pub(super) type Reply<T> = std::result::Result<Response<T>, Status>;

@@ -28,11 +28,11 @@ use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::LeaderState;
 use super::reply::{admit, header, reply, stopping};
 use crate::Error;
 use crate::cluster::Instruction;
-use crate::operator::Order;
+use crate::leader_state::LeaderState;
+use crate::schedule::operator::Order;
 
 /// The capacity of a store's outbound queue. Overflow is dropped: the next heartbeat gets the instruction again.
 const HEARTBEAT_ANSWERS_MAX: usize = 64;

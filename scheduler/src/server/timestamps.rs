@@ -15,7 +15,7 @@ use skerry_base::time::fatal;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Durability;
 
-use super::leader_state::{LeaderState, every};
+use crate::leader_state::{LeaderState, every};
 use crate::persist::Change;
 use crate::planted::planted;
 use crate::tso::{Allocation, Oracle};

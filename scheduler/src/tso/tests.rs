@@ -1,4 +1,4 @@
-//! Golden scripts of `src/scripts/tso`, and the invariants under random clocks, restarts and lost writes.
+//! Golden scripts of `src/tso/scripts`, and the invariants under random clocks, restarts and lost writes.
 
 use std::error::Error;
 
@@ -87,7 +87,7 @@ impl goldenscript::Runner for Runner {
 
 #[test]
 fn scripts() {
-    let mut scripts: Vec<_> = std::fs::read_dir("src/scripts/tso")
+    let mut scripts: Vec<_> = std::fs::read_dir("src/tso/scripts")
         .expect("the folder is part of the crate")
         .map(|entry| entry.expect("readable").path())
         .collect();

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_raftstore::peer::PeerStatus;
-use skerry_scheduler::backups::Schedule;
+use skerry_scheduler::health::backups::Schedule;
 
 use crate::Settings;
 use crate::clients::{KEYS, key};

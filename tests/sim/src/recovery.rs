@@ -16,7 +16,7 @@ use skerry_proto::repairpb::{Inventory, Order, order};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::ColumnFamily;
 use skerry_raftstore::engine::keys::data_key;
-use skerry_scheduler::majority::{Plan, Survey, Survivor};
+use skerry_scheduler::recovery::majority::{Plan, Survey, Survivor};
 
 use super::clients::{Client, KEYS, Profile, key};
 use super::invariants::{BEST_SURVIVES, Broken, hold};

@@ -30,11 +30,11 @@ use skerry_raftstore::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use skerry_raftstore::region::check_merge;
 use skerry_scheduler::cluster::{Cluster, Decision, Instruction};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::majority::has_live_majority;
-use skerry_scheduler::moment::Moment as Reading;
-use skerry_scheduler::operator::Order;
 use skerry_scheduler::persist::{Change, Storage};
-use skerry_scheduler::region_tree::RegionRecord;
+use skerry_scheduler::recovery::majority::has_live_majority;
+use skerry_scheduler::schedule::operator::Order;
+use skerry_scheduler::state::moment::Moment as Reading;
+use skerry_scheduler::state::region_tree::RegionRecord;
 use skerry_scheduler::tso::{Allocation, Oracle};
 
 use super::Settings;
@@ -269,7 +269,7 @@ impl Scheduler {
     /// Returns the tombstone message for a replica that hears from no peer, if it deserves one.
     pub(super) fn judge_orphan(&self, orphan: &OrphanedPeer, own: &Region) -> Option<RaftMessage> {
         // The readings of this scheduler have no wall time.
-        let described = |record: &skerry_scheduler::stores::StoreRecord| metapb::Store {
+        let described = |record: &skerry_scheduler::state::stores::StoreRecord| metapb::Store {
             last_heartbeat: record
                 .heartbeat
                 .as_ref()

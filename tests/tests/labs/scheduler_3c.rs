@@ -16,8 +16,8 @@ use skerry_proto::types::{ClusterId, RegionId, StoreId};
 use skerry_scheduler::cluster::{Cluster, Decision};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::error::{Error, Result};
-use skerry_scheduler::moment::Moment;
-use skerry_scheduler::region_tree::RegionRecord;
+use skerry_scheduler::state::moment::Moment;
+use skerry_scheduler::state::region_tree::RegionRecord;
 
 /// When everything happens, unless a lab lets time pass.
 pub(crate) const NOW: Moment = Moment { monotonic: Duration::from_secs(60), wall_ms: 0 };

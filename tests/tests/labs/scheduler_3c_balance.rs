@@ -15,10 +15,10 @@ use serde_json::json;
 use skerry_proto::metapb::{self, Peer};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::types::{RegionId, StoreId};
-use skerry_scheduler::balance::Name;
 use skerry_scheduler::cluster::Cluster;
-use skerry_scheduler::moment::Moment;
-use skerry_scheduler::operator::{Kind, Operator, Step, ordered};
+use skerry_scheduler::schedule::balance::Name;
+use skerry_scheduler::schedule::operator::{Kind, Operator, Step, ordered};
+use skerry_scheduler::state::moment::Moment;
 
 use crate::scheduler_3c::{CLUSTER, NOW, carry_out, cluster_of, region, register, report};
 

@@ -21,8 +21,8 @@ use skerry_backup::{Meter, Repository};
 use skerry_base::time::{self, Clock};
 use skerry_client::grpc::SchedulerClient;
 use skerry_proto::types::Ts;
-use skerry_scheduler::backups::{SCHEDULE_KEY, STATUS_KEY, Schedule, Status};
-use skerry_scheduler::server::LeaderState;
+use skerry_scheduler::health::backups::{SCHEDULE_KEY, STATUS_KEY, Schedule, Status};
+use skerry_scheduler::leader_state::LeaderState;
 use slog::{Logger, info, warn};
 use tokio::sync::oneshot;
 

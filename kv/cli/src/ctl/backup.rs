@@ -21,7 +21,7 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::format;
-use skerry_scheduler::backups::Schedule;
+use skerry_scheduler::health::backups::Schedule;
 
 use super::gauge::{MIB, size, with_gauge};
 use super::{Answer, passed_through, table, titled};

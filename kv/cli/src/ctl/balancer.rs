@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use serde_json::{Map, Value, json};
-use skerry_scheduler::names::{self, Pair};
+use skerry_scheduler::config::names::{self, Pair};
 
 use super::http::Http;
 use super::named::{StoreName, with_ids};

@@ -6,7 +6,7 @@ use clap::Subcommand;
 use futures_util::TryStreamExt;
 use serde_json::{Value, json};
 use skerry_client::{Client, Scan, Swapped};
-use skerry_scheduler::durations::parse_duration;
+use skerry_scheduler::config::durations::parse_duration;
 
 use super::pairs::{ScanArguments, done, listed, not_found, unescaped, values};
 use super::{Answer, escape, load, unescape};

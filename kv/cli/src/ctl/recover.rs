@@ -1,5 +1,5 @@
 //! `skerry ctl recover`: rebuilds the regions that have lost their majority, by the plan of
-//! [`skerry_scheduler::majority`]. Without `--yes` it only prints that plan. Safe to interrupt and to repeat.
+//! [`skerry_scheduler::recovery::majority`]. Without `--yes` it only prints that plan. Safe to interrupt and to repeat.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use skerry_proto::repairpb::repair_client::RepairClient;
 use skerry_proto::repairpb::{Inventory, Order, RebuildRequest, Receiver};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::KeyRange;
-use skerry_scheduler::majority::{Plan, Survey, Survivor};
+use skerry_scheduler::recovery::majority::{Plan, Survey, Survivor};
 
 use super::http::Http;
 use super::{Answer, escape_briefly, table, titled};

@@ -6,11 +6,11 @@ use std::path::Path;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_scheduler::members::MemberList;
 use skerry_scheduler::members::group::REGION;
 use skerry_scheduler::members::identity::{self, Recovery};
 use skerry_scheduler::persist::{Change, Storage};
-use skerry_scheduler::recover::{self, Witness};
+use skerry_scheduler::recovery::rebuild::{self, Witness};
+use skerry_scheduler::state::member_list::MemberList;
 use slog::{Discard, Logger, o};
 
 use super::open_data;
@@ -54,7 +54,7 @@ pub fn from_stores(
     config: &SchedulerConfig,
     path: &Path,
 ) -> Result<()> {
-    let mut rows = recover::rows(witnesses, lost, config.replicas_max, SystemClock.wall_ms())?;
+    let mut rows = rebuild::rows(witnesses, lost, config.replicas_max, SystemClock.wall_ms())?;
     rows.push(Change::MemberList(MemberList::recovered_at(SystemClock.wall_ms())));
     let (_directory, engine) = open_data(path)?;
     if identity::read(&*engine)?.is_some() {
@@ -63,6 +63,6 @@ pub fn from_stores(
             path.display()
         )));
     }
-    recover::write(&Storage::new(engine.clone()), &rows)?;
+    rebuild::write(&Storage::new(engine.clone()), &rows)?;
     Ok(engine.close(VIEWS_TIMEOUT)?)
 }

@@ -1,11 +1,11 @@
 //! The `ctl` lines that the page offers for copying. `tests/tests/processes/page/` parses every one that it sees.
 
-use crate::balance::{BalancerStatus, Name};
 use crate::cluster::summaries::StoreSummary;
 use crate::health::{Command, command};
-use crate::region_tree::RegionRecord;
+use crate::schedule::balance::{BalancerStatus, Name};
 use crate::server::members::Listed;
-use crate::stores::Liveness;
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::Liveness;
 
 pub(super) fn of_store(summary: &StoreSummary, balancers: &[BalancerStatus]) -> Vec<Command> {
     let id = summary.record.store.id;

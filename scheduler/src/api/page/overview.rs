@@ -13,15 +13,15 @@ use skerry_proto::types::Ts;
 use super::{commands, compact};
 use crate::api::operators::{EndedShape, OperatorShape};
 use crate::api::{Api, Refusal};
-use crate::balance::BalancerStatus;
 use crate::cluster::collection::GcStatus;
 use crate::cluster::summaries::StoreSummary;
 use crate::health::{Condition, Facts, command};
-use crate::moment::Moment;
-use crate::operator::{Ended, Operator};
-use crate::region_tree::{Flow, RegionRecord};
+use crate::schedule::balance::BalancerStatus;
+use crate::schedule::operator::{Ended, Operator};
 use crate::server::members::Listed;
-use crate::stores::is_reserved_label;
+use crate::state::moment::Moment;
+use crate::state::region_tree::{Flow, RegionRecord};
+use crate::state::stores::is_reserved_label;
 
 /// The most running operators that are listed.
 const RUNNING_MAX: usize = 20;

@@ -14,7 +14,7 @@ use crate::Error;
 use crate::api::input::{Parameters, region_id};
 use crate::api::{Api, Refusal};
 use crate::health::{Condition, Survey};
-use crate::region_tree::HOT_RATE;
+use crate::state::region_tree::HOT_RATE;
 
 /// One entry per region in each column, in the order of keys: about 20 bytes for a region.
 #[derive(Default, Serialize)]

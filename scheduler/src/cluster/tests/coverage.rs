@@ -1,8 +1,8 @@
 //! Checks that every operator name and every rejection reason appears in some golden script.
 
-use crate::balance::Name;
-use crate::filter::Reason;
-use crate::operator::limits::Way;
+use crate::schedule::balance::Name;
+use crate::schedule::filter::Reason;
+use crate::schedule::operator::limits::Way;
 
 /// The operator names of checkers.
 const CHECKS: [&str; 19] = [
@@ -32,7 +32,7 @@ const FOR_LOAD: [&str; 3] = ["move-hot-replica", "move-hot-leader", "split-hot-r
 
 /// All placement scripts, concatenated.
 fn scripts() -> String {
-    let files = std::fs::read_dir("src/scripts/placement").expect("the folder is there");
+    let files = std::fs::read_dir("src/cluster/scripts/placement").expect("the folder is there");
     let text = |file: std::io::Result<std::fs::DirEntry>| {
         std::fs::read_to_string(file.expect("an entry").path()).expect("text")
     };

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use skerry_proto::pdpb::RegionHeartbeatRequest;
 
-use crate::operator::{Order, Step, ordered};
+use crate::schedule::operator::{Order, Step, ordered};
 
 /// A region's state at its leader.
 #[derive(Clone)]

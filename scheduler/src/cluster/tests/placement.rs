@@ -1,6 +1,6 @@
-//! Runs the golden scripts of `src/scripts/placement` on a model cluster. Leaders execute instructions immediately,
-//! unless the script wants to see them; learners have their data two heartbeats later. Time passes in tenths of a
-//! second; stores send a heartbeat every second unless silenced.
+//! Runs the golden scripts of `src/cluster/scripts/placement` on a model cluster. Leaders execute instructions
+//! immediately, unless the script wants to see them; learners have their data two heartbeats later. Time passes in
+//! tenths of a second; stores send a heartbeat every second unless silenced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,9 +12,9 @@ use super::model::Truth;
 use super::rules::parse_edit;
 use super::world::{Traffic, World};
 use super::*;
-use crate::balance::Name;
 use crate::cluster::control::AdminRequest;
-use crate::operator::limits::Way;
+use crate::schedule::balance::Name;
+use crate::schedule::operator::limits::Way;
 
 /// Script commands.
 #[derive(goldenscript::Command)]
@@ -443,7 +443,9 @@ impl World {
         let ended = self.cluster.ended_operators().expect("bootstrapped");
         let ended: Vec<_> = ended.take_while(|it| it.at.monotonic > since.monotonic).collect();
         if ended.len() <= 6 {
-            let line = |it: &&crate::operator::Ended| format!("{}: {}\n", it.operator, it.ending);
+            let line = |it: &&crate::schedule::operator::Ended| {
+                format!("{}: {}\n", it.operator, it.ending)
+            };
             return ended.iter().rev().map(line).collect();
         }
         let mut counts: BTreeMap<String, usize> = BTreeMap::new();
@@ -585,7 +587,7 @@ impl World {
             Command::Why => cluster.explain_balancers(now).expect("bootstrapped"),
             Command::Balancers => {
                 let statuses = cluster.balancers(now).expect("bootstrapped");
-                let line = |it: crate::balance::BalancerStatus| {
+                let line = |it: crate::schedule::balance::BalancerStatus| {
                     let pause = it.pauses_for.map(|it| format!(", pauses for {} s", it.as_secs()));
                     let (name, stores) = (it.spec.name.text(), it.spec.stores);
                     format!("{name} {stores:?}{}", pause.unwrap_or_default())
@@ -630,7 +632,7 @@ fn print_several(several: &crate::cluster::scatter::BatchOutcome) -> String {
 }
 
 fn scripts() -> Vec<std::path::PathBuf> {
-    let mut scripts: Vec<_> = std::fs::read_dir("src/scripts/placement")
+    let mut scripts: Vec<_> = std::fs::read_dir("src/cluster/scripts/placement")
         .expect("the folder is part of the crate")
         .map(|entry| entry.expect("readable").path())
         .collect();

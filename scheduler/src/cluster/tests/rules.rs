@@ -7,7 +7,7 @@ use skerry_proto::codec::encode_bytes;
 
 use super::world::World;
 use super::*;
-use crate::rules::{Edit, Role, Rule};
+use crate::schedule::rules::{Edit, Role, Rule};
 
 /// `app/near` and `2 voter zone=a,b disk!=hdd from:k to:m apart:zone isolated:zone index:1 override`, or `delete`.
 pub(super) fn parse_edit(name: &str, text: &str) -> Edit {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::model::{Truth, apply, note_pending};
 use super::*;
-use crate::balance::Name;
-use crate::operator::Order;
+use crate::schedule::balance::Name;
+use crate::schedule::operator::Order;
 
 /// A region's client traffic per second.
 #[derive(Clone, Copy)]

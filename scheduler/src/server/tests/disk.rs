@@ -20,8 +20,9 @@ use tokio::task::{JoinHandle, yield_now};
 use super::harness::{Served, region, store, within_patience};
 use crate::Result;
 use crate::config::SchedulerConfig;
+use crate::leader_state::LeaderState;
 use crate::persist::{Change, Storage};
-use crate::server::{LeaderState, Scheduler};
+use crate::server::Scheduler;
 
 type EngineResult<T> = skerry_raftstore::Result<T>;
 

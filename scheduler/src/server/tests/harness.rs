@@ -19,7 +19,8 @@ use tonic::Streaming;
 
 use crate::Result;
 use crate::config::SchedulerConfig;
-use crate::server::{Gateway, LeaderState, Scheduler, advertised};
+use crate::leader_state::LeaderState;
+use crate::server::{Gateway, Scheduler, advertised};
 
 /// The timeout that keeps tests from hanging.
 const PATIENCE: Duration = Duration::from_secs(20);

@@ -7,7 +7,7 @@ use skerry_proto::types::Ts;
 
 use super::harness::{Served, store};
 use super::http::tell;
-use crate::keyspace::VERSION_LABEL;
+use crate::state::keyspace::VERSION_LABEL;
 
 /// The scope of a client without a keyspace.
 const CLUSTER: u32 = u32::MAX;

@@ -11,8 +11,8 @@ use skerry_proto::pdpb::{ChangePeer, SplitId};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{PeerId, RegionId, StoreId, Ts};
 use skerry_scheduler::cluster::{Cluster, Instruction};
-use skerry_scheduler::operator::{Kind, Order};
-use skerry_scheduler::region_tree::RegionRecord;
+use skerry_scheduler::schedule::operator::{Kind, Order};
+use skerry_scheduler::state::region_tree::RegionRecord;
 
 use super::{
     BALANCE_KNOWS, Broken, EPOCH_KNOWN_GROWS, ID_ONCE, ONE_OPERATOR, STAMPS_GROW, TERM_KNOWN_GROWS,

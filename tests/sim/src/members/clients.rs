@@ -17,10 +17,10 @@ use skerry_proto::types::{ClusterId, Ts};
 use skerry_raftstore::message::effects::RegionReport;
 use skerry_scheduler::cluster::{Cluster, Decision};
 use skerry_scheduler::gc::{Barrier, BarrierName};
+use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::group::EPOCH;
-use skerry_scheduler::moment::Moment as Reading;
 use skerry_scheduler::persist::Change;
-use skerry_scheduler::server::LeaderState;
+use skerry_scheduler::state::moment::Moment as Reading;
 
 use crate::chance::Chance;
 use crate::clocks::check_time;

@@ -15,12 +15,12 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::Durability;
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::clock::MajorityClock;
 use skerry_scheduler::members::founding::Known;
 use skerry_scheduler::members::group::LastReport;
 use skerry_scheduler::members::{Group, identity};
 use skerry_scheduler::persist::Storage;
-use skerry_scheduler::server::LeaderState;
 
 use super::clients::{Ledger, first_rows};
 use crate::chance::Chance;

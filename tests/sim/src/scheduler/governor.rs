@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use skerry_base::planted::plant;
 use skerry_raftstore::engine::Durability;
-use skerry_scheduler::balance::Name;
 use skerry_scheduler::persist::Change;
+use skerry_scheduler::schedule::balance::Name;
 
 use super::*;
 use crate::clocks::check_time;

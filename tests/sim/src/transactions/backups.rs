@@ -25,7 +25,7 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
-use skerry_scheduler::backups::Status;
+use skerry_scheduler::health::backups::Status;
 use tokio::sync::oneshot;
 
 use super::client::App;

@@ -14,7 +14,7 @@ use skerry_backup::Repository;
 use skerry_client::{Error, Options, Result, Scan, Transaction};
 use skerry_proto::kvrpcpb::BatchRollbackRequest;
 use skerry_proto::types::Ts;
-use skerry_scheduler::backups::Status;
+use skerry_scheduler::health::backups::Status;
 use tokio_stream::StreamExt;
 
 use super::deletions::Model;

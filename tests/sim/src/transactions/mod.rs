@@ -41,7 +41,7 @@ use skerry_proto::gcpb::{RangeDeletion, ReportResponse};
 use skerry_proto::kvrpcpb;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::Ts;
-use skerry_scheduler::backups::Status;
+use skerry_scheduler::health::backups::Status;
 
 use super::chance::Chance;
 use super::invariants::cycles::Cycles;

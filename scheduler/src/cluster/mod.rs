@@ -1,0 +1,673 @@
+//! The scheduler's state machine, which owns all state except timestamps. Pure: it takes events with their time, and
+//! returns answers and changes to persist. No disk, clock, task or socket.
+//!
+//! # How
+//!
+//! ```text
+//!              event, Moment                Decision { answer, changes }
+//!   server ───────────────────────► Cluster ─────────────────────────────► server
+//!             install(changes) ▲                                             │
+//!                              └────────── changes are on disk ◄─────────────┘
+//! ```
+//!
+//! 1. Each event is one method. Queries take `&self`.
+//! 2. *Heartbeats* ([`Cluster::store_heartbeat`], [`Cluster::region_heartbeat`], [`Cluster::report_split`]) update the
+//!    state immediately. [`Cluster::take_region_changes`] returns the changed regions, to be written shortly after.
+//! 3. *Decisions* ([`Cluster::bootstrap`], [`Cluster::put_store`], [`Cluster::put_settings`],
+//!    [`Cluster::allocate_ids`], [`Cluster::ask_split`], [`Cluster::next_step`], [`Cluster::tick`], and those in
+//!    [`collection`], [`control`], [`scatter`] and [`store_life`]) do not change durable state themselves (they take
+//!    ids and start operators, but losing those is harmless). The caller persists `changes`, passes them to
+//!    [`Cluster::install`], and only then sends the answer. Each decision must be installed before the next is made.
+//! 4. After a restart the rows from disk are installed the same way ([`Cluster::restore`]).
+//!
+//! # A cluster of API version 2
+//!
+//! Bootstrap creates one region over all keys, whatever the API version. The first store splits it at the
+//! boundaries that its version needs. The scheduler compares boundaries and never decodes them.
+//!
+//! # Invariants
+//!
+//! * A decision is on disk before its answer is sent, so it survives a crash.
+//! * Before bootstrap there are no stores or regions, and queries about them fail.
+//! * A region has a leader only if a heartbeat has named one since the process started. Until then, clients get no
+//!   leader, or in a group the last one that was saved ([`failover`]).
+//!
+//! [`steps`] turns the plans of [`crate::schedule::checkers`] and [`crate::schedule::balance`] into instructions for
+//! leaders; [`explain`] gives the reasons.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::metapb::{self, NodeState, Peer, Region};
+use skerry_proto::pdpb::{RegionHeartbeatRequest, SplitId, StoreStats};
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{ClusterId, PeerId, RegionId, StoreId};
+use skerry_raftstore::engine::format;
+
+use self::etcd_keys::EtcdKeys;
+use crate::config::effective::Schedule;
+use crate::config::{REPLICAS_LIMIT, SchedulerConfig};
+use crate::gc::{Collection, GcSchedule};
+use crate::persist::Change;
+use crate::schedule::balance::Balancers;
+use crate::schedule::operator::Operators;
+use crate::schedule::operator::limits::StoreLimits;
+use crate::schedule::rules::Rules;
+use crate::schedule::waiting::RepairQueue;
+use crate::state::ids::IdAllocator;
+use crate::state::keyspace::{Keyspaces, default_keyspace};
+use crate::state::member_list::MemberList;
+use crate::state::moment::Moment;
+use crate::state::region_tree::{RegionRecord, RegionTree, Tally};
+use crate::state::stores::{Liveness, StoreRecord, StoreTimeouts, Stores};
+use crate::{Error, Result};
+
+pub mod alarms;
+mod batch_scan;
+pub mod collection;
+pub mod control;
+pub mod corruption;
+pub mod etcd;
+pub mod etcd_keys;
+pub mod explain;
+pub mod failover;
+pub mod keyspaces;
+pub mod old_copy;
+mod patrol;
+pub mod quotas;
+pub(crate) mod range_deletions;
+mod resolved;
+mod rules;
+pub mod scatter;
+pub mod steps;
+pub mod store_life;
+pub mod summaries;
+mod timestamp_lead;
+pub mod upgrade;
+
+pub use self::patrol::StuckRepairs;
+pub use self::steps::Instruction;
+
+/// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
+pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
+
+/// An answer that may be sent once its changes, if any, are durable and installed.
+#[derive(Debug, PartialEq)]
+#[must_use]
+pub struct Decision<T> {
+    pub answer: T,
+    /// Must be written first, in one batch.
+    pub changes: Vec<Change>,
+}
+
+/// The result of a store heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HeartbeatReply {
+    /// The lowest version among the stores.
+    pub cluster_version: String,
+    /// Whether the store is serving or being removed.
+    pub state: NodeState,
+    /// The data format that the cluster uses.
+    pub format: u32,
+    /// Whether the store was not up before. Regions may have been waiting for it.
+    pub has_come_up: bool,
+}
+
+/// All scheduler state except timestamps. See the module docs.
+#[derive(Debug)]
+pub struct Cluster {
+    id: ClusterId,
+    /// The replica count to record at bootstrap.
+    replicas_max: u32,
+    /// When silent stores count as disconnected.
+    disconnected: Duration,
+    /// `None` until bootstrap.
+    settings: Option<metapb::Cluster>,
+    /// The data format in use ([`upgrade`]).
+    format: u32,
+    /// Settings that can be changed at runtime.
+    schedule: Schedule,
+    rules: Rules,
+    ids: IdAllocator,
+    stores: Stores,
+    regions: RegionTree,
+    operators: Operators,
+    /// Repairs that wait for their turn.
+    waiting: RepairQueue,
+    limits: StoreLimits,
+    balancers: Balancers,
+    /// When this process started.
+    began: Moment,
+    /// The time of the last event, and the longest gap between events that does not count as a pause.
+    awake: Moment,
+    pause_threshold: Duration,
+    /// Whether enough is known to compare stores.
+    is_prepared: bool,
+    patrol: patrol::Patrol,
+    /// The region count of each offline store when it was first seen offline.
+    leaving: BTreeMap<StoreId, usize>,
+    /// Manually added learners, until they are promoted or removed. Not persisted.
+    kept_learners: BTreeMap<RegionId, BTreeSet<StoreId>>,
+    /// Recent scatter groups. Not persisted.
+    groups: scatter::Groups,
+    /// Regions whose row on disk is out of date.
+    unsaved: BTreeSet<RegionId>,
+    /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
+    timestamps_ms: u64,
+    /// The limit that stores are told, if it has a row, and the highest that an earlier leader state can have told
+    /// them. See [`old_copy`].
+    watermark_ms: Option<u64>,
+    inherited_watermark_ms: u64,
+    timestamp_lead: Option<[u64; 2]>,
+    collection: Collection,
+    gc_schedule: GcSchedule,
+    /// By timestamp.
+    range_deletions: BTreeMap<u64, RangeDeletion>,
+    keyspaces: Keyspaces,
+    etcd_keys: EtcdKeys,
+    /// Empty for a scheduler that has always been the only one.
+    member_list: MemberList,
+    /// Stores that have lately given up corrupted replicas. Not persisted.
+    corruptions: BTreeMap<StoreId, corruption::Corruption>,
+}
+
+impl Cluster {
+    /// Rebuilds the cluster from persisted rows. Rows written by one run of the process are consistent; if regions
+    /// overlap anyway, the higher version wins.
+    pub fn restore(
+        id: ClusterId,
+        config: &SchedulerConfig,
+        rows: Vec<Change>,
+        now: Moment,
+    ) -> Cluster {
+        assert_ne!(id.get(), 0, "0 means that no cluster is named");
+        let mut cluster = Cluster {
+            id,
+            replicas_max: config.replicas_max,
+            disconnected: config.patience().disconnected,
+            settings: None,
+            format: format::FIRST,
+            schedule: Schedule::new(config.settings()),
+            rules: Rules::default(),
+            ids: IdAllocator::new(config.id_batch),
+            stores: Stores::default(),
+            regions: RegionTree::default(),
+            operators: Operators::default(),
+            waiting: RepairQueue::default(),
+            limits: StoreLimits::default(),
+            balancers: Balancers::new(id.get()),
+            began: now,
+            awake: now,
+            pause_threshold: (config.patience().disconnected / 2)
+                .max(2 * Duration::from_millis(config.schedule_interval_ms)),
+            is_prepared: false,
+            patrol: patrol::Patrol::default(),
+            leaving: BTreeMap::new(),
+            kept_learners: BTreeMap::new(),
+            groups: scatter::Groups::default(),
+            unsaved: BTreeSet::new(),
+            timestamps_ms: 0,
+            watermark_ms: None,
+            inherited_watermark_ms: 0,
+            timestamp_lead: None,
+            collection: Collection::new(now),
+            gc_schedule: config.gc_schedule(),
+            range_deletions: BTreeMap::new(),
+            keyspaces: Keyspaces::default(),
+            etcd_keys: EtcdKeys::default(),
+            member_list: MemberList::default(),
+            corruptions: BTreeMap::new(),
+        };
+        cluster.install(rows, now);
+        cluster.ids.skip_to_bound();
+        cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
+        if cluster.format < format::HISTORY {
+            cluster.install(vec![range_deletions::unknown_before(cluster.timestamps_ms)], now);
+        }
+        cluster
+    }
+
+    /// Applies changes that have been persisted.
+    pub fn install(&mut self, changes: Vec<Change>, now: Moment) {
+        for change in changes {
+            match change {
+                Change::ClusterId(id) => assert_eq!(id, self.id, "rows of another cluster"),
+                Change::Cluster(settings) => {
+                    self.settings = Some(settings);
+                    self.patrol.unsettle();
+                }
+                Change::Format(format) => {
+                    self.format = format;
+                    self.patrol.unsettle();
+                }
+                Change::Store(store) => {
+                    if self.stores.install(store, now) {
+                        self.patrol.unsettle();
+                    }
+                }
+                Change::StoreGone(id) => self.stores.remove(id),
+                Change::StoreForgotten(id) => self.stores.forget(id),
+                Change::Tuning(id, tuning) => {
+                    self.stores.tune(id, tuning);
+                    self.patrol.unsettle();
+                }
+                Change::TuningGone(_) => {}
+                Change::Settings(settings) => self.schedule.install(settings),
+                Change::Balancers(specs) => self.balancers.install(specs),
+                Change::Rules(book) => {
+                    self.rules = Rules::new(book).expect("checked when it was edited or read");
+                    self.patrol.unsettle();
+                }
+                Change::Region(region) => {
+                    // Fails only if a newer record exists, which should win.
+                    let _ = self.regions.accept(RegionRecord::loaded(region, now));
+                }
+                Change::RegionGone(id) => self.regions.remove(id),
+                Change::IdBound(bound) => self.ids.reserved(bound),
+                Change::TimestampLimit(limit_ms) => self.timestamps_ms = limit_ms,
+                Change::TimestampLead(period) => self.timestamp_lead = Some(period),
+                Change::Watermark(limit_ms) => self.watermark_ms = Some(limit_ms),
+                Change::SafePoint(gc) => self.collection.marks.install_gc(gc),
+                Change::TxnSafePoint(txn) => self.collection.marks.install_txn(txn),
+                Change::KeyspacePoints(id, points) => {
+                    self.collection.marks.install_points(id, points)
+                }
+                Change::Barrier(name, barrier) => {
+                    self.collection.marks.install_barrier(name, barrier);
+                }
+                Change::BarrierGone(name) => self.collection.marks.remove_barrier(&name),
+                Change::RangeDeletion(it) => drop(self.range_deletions.insert(it.ts, it)),
+                Change::RangeDeletionGone(ts) => drop(self.range_deletions.remove(&ts)),
+                Change::Keyspace(keyspace) => self.keyspaces.install(keyspace),
+                Change::EtcdKey(pair) => self.etcd_keys.install(pair),
+                Change::EtcdKeyGone(key) => self.etcd_keys.remove(&key),
+                Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
+                Change::MemberList(member_list) => self.member_list = member_list,
+                Change::LastLeader(id, store) => self.regions.set_last_leader(id, store),
+                Change::SilentSince(id, since_ms) => self.stores.set_silent_since(id, since_ms),
+                Change::Temporary(temporary) => self.install_temporary(temporary, now),
+            }
+        }
+        self.align_default_rule();
+    }
+
+    // ---- The cluster as a whole ---------------------------------------------------------------------
+
+    /// The id, which every request must name.
+    pub fn id(&self) -> ClusterId {
+        self.id
+    }
+
+    /// When this process started.
+    pub fn began(&self) -> Moment {
+        self.began
+    }
+
+    /// When silent stores count as disconnected and down.
+    pub fn patience(&self) -> StoreTimeouts {
+        let down = Duration::from_millis(self.schedule.current().max_store_down_time_ms);
+        StoreTimeouts { disconnected: self.disconnected, down: down.max(self.disconnected) }
+    }
+
+    /// Detects pauses of the scheduler itself. Ticks call this many times a second, so a long gap means that the
+    /// process or its virtual machine was suspended. Such a gap does not count as silence of the stores.
+    pub fn wake(&mut self, now: Moment) {
+        let pause = now.since(self.awake);
+        if pause > self.pause_threshold {
+            self.stores.discount_pause(pause);
+        }
+        if !pause.is_zero() {
+            self.awake = now;
+        }
+    }
+
+    /// Whether there is a first region.
+    pub fn is_bootstrapped(&self) -> bool {
+        self.settings.is_some()
+    }
+
+    /// The settings that stores and clients may ask for.
+    pub fn settings(&self) -> Result<metapb::Cluster> {
+        self.settings.ok_or(Error::NotBootstrapped)
+    }
+
+    /// Registers the first store and region. If several stores try, the first wins.
+    pub fn bootstrap(
+        &self,
+        store: Option<metapb::Store>,
+        region: Option<Region>,
+        now: Moment,
+    ) -> Result<Decision<()>> {
+        if self.is_bootstrapped() {
+            return Err(Error::AlreadyBootstrapped);
+        }
+        let store = store.ok_or_else(|| invalid("bootstrap without a store"))?;
+        let region = region.ok_or_else(|| invalid("bootstrap without a region"))?;
+        let store = self.stores.admit(store)?;
+        check_region(&region)?;
+        if region.bounds() != KeyBounds::ALL {
+            return Err(invalid(format!(
+                "the first region must cover all keys, not {}",
+                region.bounds()
+            )));
+        }
+        let [peer] = region.peers[..] else {
+            return Err(invalid(format!("the first region must have one peer: {region}")));
+        };
+        if peer.store_id != store.id {
+            return Err(invalid(format!(
+                "the first region is not on store {}: {region}",
+                store.id
+            )));
+        }
+        let settings = metapb::Cluster { id: self.id.get(), max_peer_count: self.replicas_max };
+        let first_format = upgrade::first_format(&store);
+        let mut changes = vec![
+            Change::Cluster(settings),
+            Change::Store(store),
+            Change::Region(region),
+            Change::Keyspace(default_keyspace(now.wall_ms)),
+        ];
+        changes.extend(first_format);
+        Ok(Decision { answer: (), changes })
+    }
+
+    /// Replaces the cluster-wide settings.
+    pub fn put_settings(&self, settings: Option<metapb::Cluster>) -> Result<Decision<()>> {
+        let known = self.settings()?;
+        let settings = settings.ok_or_else(|| invalid("no settings"))?;
+        if settings.id != known.id {
+            return Err(invalid(format!("settings of another cluster, {}", settings.id)));
+        }
+        if settings.max_peer_count == 0 {
+            return Err(invalid("max_peer_count is 0"));
+        }
+        if settings.max_peer_count > REPLICAS_LIMIT {
+            let count = settings.max_peer_count;
+            let reason = format!("max-replicas is {count}; it must be from 1 to {REPLICAS_LIMIT}");
+            return Err(invalid(reason));
+        }
+        let changes = if settings == known { vec![] } else { vec![Change::Cluster(settings)] };
+        Ok(Decision { answer: (), changes })
+    }
+
+    // ---- Ids ----------------------------------------------------------------------------------------
+
+    /// Takes `count` consecutive ids (at least one) and returns the largest.
+    pub fn allocate_ids(&mut self, count: u64) -> Result<Decision<u64>> {
+        if count > IDS_PER_REQUEST_MAX {
+            return Err(invalid(format!("{count} ids are more than {IDS_PER_REQUEST_MAX}")));
+        }
+        let taken = self.ids.take(count.max(1));
+        let changes = taken.bound.map(Change::IdBound).into_iter().collect();
+        Ok(Decision { answer: taken.last, changes })
+    }
+
+    /// Allocates ids for the new regions and peers of a split of `region` at `count` keys.
+    pub fn ask_split(
+        &mut self,
+        region: Option<Region>,
+        count: u32,
+    ) -> Result<Decision<Vec<SplitId>>> {
+        self.settings()?;
+        let region = region.ok_or_else(|| invalid("no region to split"))?;
+        check_region(&region)?;
+        let known = self.regions.get(region.region_id()).ok_or(Error::UnknownRegion(region.id))?;
+        if region.epoch().is_stale(&known.region.epoch()) {
+            return Err(Error::StaleRegion(format!("{region} is older than {}", known.region)));
+        }
+        if count == 0 {
+            return Err(invalid("a split needs at least one split key"));
+        }
+        let ids_each = 1 + region.peers.len() as u64;
+        let Decision { answer: last, changes } = self.allocate_ids(ids_each * u64::from(count))?;
+        let mut next = last + 1 - ids_each * u64::from(count);
+        let mut ids = Vec::with_capacity(count as usize);
+        for _ in 0..count {
+            let new_peer_ids = (next + 1..next + ids_each).collect();
+            ids.push(SplitId { new_region_id: next, new_peer_ids });
+            next += ids_each;
+        }
+        Ok(Decision { answer: ids, changes })
+    }
+
+    // ---- Stores -------------------------------------------------------------------------------------
+
+    /// Registers a store, when it starts or its metadata changes.
+    pub fn put_store(&self, store: Option<metapb::Store>, now: Moment) -> Result<Decision<()>> {
+        self.settings()?;
+        let store = store.ok_or_else(|| invalid("no store"))?;
+        self.stores.expect_not_forgotten(StoreId::new(store.id))?;
+        self.check_format(&store)?;
+        self.check_generation(&store)?;
+        if let Some(changes) = self.succession(&store, now)? {
+            return Ok(Decision { answer: (), changes });
+        }
+        let store = self.stores.admit(store)?;
+        if let Some(changes) = self.inheritance(&store) {
+            return Ok(Decision { answer: (), changes });
+        }
+        let known = self.stores.get(StoreId::new(store.id));
+        let unchanged = known.is_some_and(|record| record.store == store);
+        let changes = if unchanged { vec![] } else { vec![Change::Store(store)] };
+        Ok(Decision { answer: (), changes })
+    }
+
+    /// Looks up a store, including tombstones.
+    pub fn store(&self, id: StoreId) -> Result<&StoreRecord> {
+        self.settings()?;
+        self.stores.get(id).ok_or(Error::NoSuchStore(id.get()))
+    }
+
+    /// All stores, by id.
+    pub fn stores(&self) -> Result<impl Iterator<Item = &StoreRecord>> {
+        self.settings()?;
+        Ok(self.stores.iter())
+    }
+
+    pub fn store_heartbeat(&mut self, stats: StoreStats, now: Moment) -> Result<HeartbeatReply> {
+        self.settings()?;
+        self.wake(now);
+        let (id, patience) = (StoreId::new(stats.store_id), self.patience());
+        let before = self.stores.registered(id)?.liveness(now, patience);
+        let record = self.stores.heartbeat(stats, self.regions.on(id).leaders.iter(), now)?;
+        let is_up = record.liveness(now, patience) == Liveness::Up;
+        let (state, has_come_up) = (record.store.node_state(), is_up && before != Liveness::Up);
+        if has_come_up {
+            // Regions may have waited for it.
+            self.patrol.unsettle();
+        }
+        self.update_prepared(now);
+        Ok(HeartbeatReply {
+            cluster_version: self.version()?,
+            state,
+            format: self.format,
+            has_come_up,
+        })
+    }
+
+    /// Counts a store's stream of region heartbeats as it opens (1) or ends (-1).
+    pub fn count_stream(&mut self, store: StoreId, change: i32) {
+        self.stores.count_stream(store, change);
+    }
+
+    /// The lowest version among the stores; empty if there is none.
+    pub fn version(&self) -> Result<String> {
+        self.settings()?;
+        let version = self.stores.cluster_version();
+        Ok(version.map(|version| version.to_string()).unwrap_or_default())
+    }
+
+    // ---- Regions ------------------------------------------------------------------------------------
+
+    /// Records a leader's report. [`Cluster::next_step`] computes the response.
+    pub fn region_heartbeat(&mut self, report: RegionHeartbeatRequest, now: Moment) -> Result<()> {
+        self.settings()?;
+        self.wake(now);
+        let region =
+            report.region.as_ref().ok_or_else(|| invalid("a heartbeat without a region"))?;
+        check_region(region)?;
+        let leader = report.leader.ok_or_else(|| invalid("a heartbeat without a leader"))?;
+        if region.peer_by_id(PeerId::new(leader.id)).map(|peer| peer.store())
+            != Some(leader.store())
+        {
+            return Err(invalid(format!("leader {leader} is not a peer of {region}")));
+        }
+        self.stores.registered(leader.store())?;
+        let (id, known) = (region.region_id(), self.regions.get(region.region_id()).cloned());
+        self.accept(RegionRecord::reported(report, known.as_deref(), now), now)?;
+        self.update_prepared(now);
+        let record = self.regions.get(id).expect("it was accepted").clone();
+        if let Some(known) = known {
+            self.note_arrivals(&known, &record);
+        }
+        self.operators.on_report(&record, now);
+        self.forget_learners(&record);
+        Ok(())
+    }
+
+    /// Credits stores with the replicas that received their data between two reports of a region.
+    fn note_arrivals(&mut self, before: &RegionRecord, after: &RegionRecord) {
+        if before.pending_peers.is_empty() && before.region.peers == after.region.peers {
+            return;
+        }
+        let was_empty = |peer: &&Peer| {
+            let is_new = before.region.peer_by_id(peer.peer_id()).is_none();
+            is_new || before.pending_peers.iter().any(|pending| pending.id == peer.id)
+        };
+        for peer in after.region.peers.iter().filter(was_empty).filter(|it| after.is_well(it)) {
+            self.stores.replica_arrived(peer.store(), after.weight());
+        }
+    }
+
+    /// Records a split into `regions`, given left to right. The region that keeps the old id keeps its leader. The
+    /// others are assumed to be led from the same store until they report, because that store campaigns first: a client
+    /// without a leader waits, while one with the wrong leader is redirected. Regions with a newer record are skipped.
+    pub fn report_split(&mut self, regions: Vec<Region>, now: Moment) -> Result<()> {
+        self.settings()?;
+        for region in &regions {
+            check_region(region)?;
+        }
+        if regions.windows(2).any(|pair| pair[0].end_key != pair[1].start_key) {
+            return Err(invalid("the regions of a split are not next to each other"));
+        }
+        // Looked up before any is accepted: the new ones may push the old record out.
+        let known = |region: &Region| self.regions.get(region.region_id()).cloned();
+        let known: Vec<_> = regions.iter().map(known).collect();
+        let candidate = known.iter().flatten().find_map(|record| record.leader);
+        for (region, known) in regions.into_iter().zip(known) {
+            let record = match known {
+                Some(known) => known.with_region(region),
+                None => {
+                    RegionRecord::with_assumed_leader(region, candidate.map(|peer| peer.store()))
+                }
+            };
+            match self.accept(record, now) {
+                Ok(()) | Err(Error::StaleRegion(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the region changes since the last call. Written as one batch, they make the rows match the tree.
+    pub fn take_region_changes(&mut self) -> Vec<Change> {
+        let ids = std::mem::take(&mut self.unsaved);
+        let change = |id| match self.regions.get(id) {
+            Some(record) => Change::Region(record.region.clone()),
+            None => Change::RegionGone(id),
+        };
+        ids.into_iter().flat_map(|id| [Some(change(id)), self.last_leader(id)]).flatten().collect()
+    }
+
+    /// The region that contains `key`.
+    pub fn region_by_key(&self, key: &[u8]) -> Result<Option<Arc<RegionRecord>>> {
+        self.settings()?;
+        Ok(self.regions.by_key(key).cloned())
+    }
+
+    /// The region before the one that contains `key`.
+    pub fn region_before_key(&self, key: &[u8]) -> Result<Option<Arc<RegionRecord>>> {
+        self.settings()?;
+        Ok(self.regions.previous(key).cloned())
+    }
+
+    pub fn region_by_id(&self, id: RegionId) -> Result<Option<Arc<RegionRecord>>> {
+        self.settings()?;
+        Ok(self.regions.get(id).cloned())
+    }
+
+    /// A store's replica counts and sizes, as reported by leaders.
+    pub fn holdings(&self, store: StoreId) -> Result<&Tally> {
+        self.settings()?;
+        Ok(self.regions.on(store))
+    }
+
+    /// How many regions are known.
+    pub fn region_count(&self) -> Result<usize> {
+        self.settings()?;
+        Ok(self.regions.len())
+    }
+
+    /// The regions of a range in the order of their keys, at most `limit`.
+    pub fn scan(&self, range: KeyBounds<'_>, limit: usize) -> Result<Vec<Arc<RegionRecord>>> {
+        self.settings()?;
+        Ok(self.regions.scan(range, limit))
+    }
+
+    fn accept(&mut self, mut record: RegionRecord, now: Moment) -> Result<()> {
+        let id = record.id();
+        let known = self.regions.get(id);
+        let unsplit = known.filter(|known| record.region.bounds().encloses(&known.region.bounds()));
+        record.split_at = unsplit.map_or(now, |known| known.split_at);
+        let saved = known.is_some_and(|known| {
+            known.region == record.region
+                && (!self.is_group() || known.likely_leader() == record.likely_leader())
+        });
+        let replaced = self.regions.accept(record)?;
+        if !saved {
+            self.unsaved.insert(id);
+        }
+        for gone in &replaced {
+            self.kept_learners.remove(gone);
+            self.operators.displaced(*gone, id, now);
+        }
+        self.unsaved.extend(replaced);
+        Ok(())
+    }
+}
+
+fn invalid(reason: impl Into<String>) -> Error {
+    Error::InvalidValue(reason.into())
+}
+
+/// Validates a region sent by a store.
+fn check_region(region: &Region) -> Result<()> {
+    if region.id == 0 {
+        return Err(invalid("a region needs an id other than 0"));
+    }
+    let epoch = region.region_epoch.unwrap_or_default();
+    if epoch.conf_ver == 0 || epoch.version == 0 {
+        // Both start at 1, so zero means unset.
+        return Err(invalid(format!("region {} has no epoch: {epoch}", region.id)));
+    }
+    if region.bounds().is_empty() {
+        return Err(invalid(format!("region {} has no keys: {}", region.id, region.bounds())));
+    }
+    if region.peers.is_empty() {
+        return Err(invalid(format!("region {} has no peers", region.id)));
+    }
+    if region.peers.iter().any(|peer| peer.id == 0 || peer.store_id == 0) {
+        return Err(invalid(format!("a peer without an id or a store: {region}")));
+    }
+    let stores: BTreeSet<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
+    if stores.len() < region.peers.len() {
+        return Err(invalid(format!("two peers on one store: {region}")));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests;

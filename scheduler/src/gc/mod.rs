@@ -1,0 +1,73 @@
+//! Garbage collection: the safe points, the barriers that hold them back, and the stores' progress.
+//! The cluster owns it ([`crate::cluster::collection`]).
+//!
+//! * [`marks`]: the two safe points and their barriers. Persisted, since clients rely on them.
+//! * [`round`]: the stores' progress through a round. In memory: a restart repeats the round.
+//! * [`ranges`]: the union of the key ranges that stores report.
+//! * [`wire`]: protobuf conversions for reports and orders.
+//!
+//! # How old versions are collected
+//!
+//! ```text
+//! time ──►   ...          gc safe point      txn safe point            now
+//!            collected ───────┤                    │◄── life time ───────┤
+//!                             └── locks are being resolved ──┘
+//! ```
+//!
+//! 1. The *txn safe point* rises to `now - life time`, or as far as barriers let it, and is made durable. From now on
+//!    no transaction may read below it, and none that began at or below it may lock.
+//! 2. *Announce*: stores learn the new safe point, wait for the requests they admitted earlier to finish, and
+//!    acknowledge. A store that is out of contact for longer than its lease stops serving transactions until it
+//!    reconnects, so the round waits no longer than that.
+//! 3. *Resolve*: leaders resolve the locks of those transactions, and report the ranges that are free of them. No such
+//!    lock can be created any more, so once the ranges cover all keys none is left, despite any splits and leader
+//!    changes.
+//! 4. *Collect*: the *gc safe point* rises to the same timestamp, and leaders drop the versions that are invisible at
+//!    or above it.
+//!
+//! Clients may drive collection by raising the safe points themselves. Announce and resolve still run before anything
+//! is dropped.
+//!
+//! # Keyspaces
+//!
+//! Each keyspace has its own safe points and barriers ([`Marks::of`]); stores know only the cluster's. Raising one
+//! keyspace's safe points moves no others. The cluster's safe points never pass a keyspace's barrier or the target of a
+//! client that drives a keyspace, and they follow once those of all keyspaces have risen. So the keyspace that retains
+//! the most decides when disk space is reclaimed.
+//!
+//! **Invariant.** Safe points never decrease, and a round collects nothing above the lowest barrier at its start.
+
+pub mod marks;
+pub mod ranges;
+pub mod round;
+pub mod wire;
+
+use std::time::Duration;
+
+use crate::state::moment::Moment;
+pub use marks::{Barrier, BarrierName, Marks, Points, Scope};
+pub use round::{Order, Phase, Report, Round};
+
+/// When automatic garbage collection runs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GcSchedule {
+    /// Versions younger than this are kept. Zero disables automatic collection.
+    pub life_time: Duration,
+    /// Time between rounds.
+    pub interval: Duration,
+}
+
+/// All garbage collection state.
+#[derive(Debug)]
+pub struct Collection {
+    /// Persisted.
+    pub marks: Marks,
+    /// In memory only.
+    pub round: Round,
+}
+
+impl Collection {
+    pub fn new(now: Moment) -> Collection {
+        Collection { marks: Marks::default(), round: Round::new(now) }
+    }
+}

@@ -1,0 +1,262 @@
+//! Rebuilds a scheduler whose disk is lost from the state of the stores.
+//!
+//! Stores know the cluster id, each other, their regions, and roughly which timestamps were issued. Counters that only
+//! the scheduler knew restart above any value that may have been issued:
+//!
+//! | what | from |
+//! | --- | --- |
+//! | cluster id, settings | the id that all stores agree on; the replica count of the configuration |
+//! | ids | the highest of any store, region or replica, plus [`IDS_UNSEEN`] |
+//! | timestamps | the highest timestamp estimate or clock of any store, plus [`TIME_UNSEEN_MS`] |
+//! | safe points | the highest of any store |
+//! | keyspace ids | region boundaries |
+//! | regions and their leaders | later heartbeats |
+//!
+//! Recovery fails if a region names a store that has neither reported nor been declared lost: it might know higher ids.
+//!
+//! What it does not do: restore runtime settings, placement rules, balancers, store weights and limits, barriers, or
+//! the names, states, configuration and safe points of keyspaces. The cluster goes on in the first data format, until
+//! an operator finishes its upgrade again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
+use skerry_proto::metapb::{Cluster, NodeState, Store, StoreState};
+use skerry_proto::types::{ClusterId, KeyspaceId, Ts};
+
+use crate::persist::{Change, Storage};
+use crate::state::keyspace::{DEFAULT_ID, default_keyspace};
+use crate::{Error, Result};
+
+/// Margin for ids that no store has seen: those issued to clients or reserved in a batch.
+pub const IDS_UNSEEN: u64 = 1_000_000;
+/// Margin for timestamps ahead of the stores' estimates.
+pub const TIME_UNSEEN_MS: u64 = 60_000;
+
+/// One store's input to recovery.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Witness {
+    pub cluster_id: u64,
+    /// The metadata it registers with.
+    pub store: Store,
+    /// The highest id that it has seen.
+    pub id_max: u64,
+    /// All stores that its regions name.
+    pub named: BTreeSet<u64>,
+    /// The start and end keys of its regions.
+    pub boundaries: BTreeSet<Vec<u8>>,
+    /// Its estimated upper bound of all issued timestamps; 0 if it has seen none.
+    pub timestamp: u64,
+    /// Its clock.
+    pub wall_ms: u64,
+    /// Below this timestamp it may have collected versions.
+    pub safe_point: u64,
+}
+
+/// Builds the rows of the replacement scheduler. `lost` lists stores that will not come back.
+pub fn rows(
+    witnesses: &[Witness],
+    lost: &BTreeSet<u64>,
+    replicas_max: u32,
+    now_ms: u64,
+) -> Result<Vec<Change>> {
+    let first = witnesses.first().ok_or_else(|| refused("no store was asked".to_string()))?;
+    if let Some(other) = witnesses.iter().find(|other| other.cluster_id != first.cluster_id) {
+        return Err(refused(format!(
+            "store {} belongs to cluster {}, store {} to cluster {}",
+            first.store.id, first.cluster_id, other.store.id, other.cluster_id
+        )));
+    }
+    let present: BTreeMap<u64, &Witness> =
+        witnesses.iter().map(|witness| (witness.store.id, witness)).collect();
+    let named = witnesses.iter().flat_map(|witness| witness.named.iter().copied());
+    let missing: BTreeSet<u64> =
+        named.filter(|id| !present.contains_key(id) && !lost.contains(id)).collect();
+    if !missing.is_empty() {
+        let missing: Vec<String> = missing.iter().map(u64::to_string).collect();
+        return Err(refused(format!(
+            "regions name stores that were not asked: {}. Ask them too, or say that they are lost",
+            missing.join(", ")
+        )));
+    }
+    let highest = |of: fn(&Witness) -> u64| witnesses.iter().map(of).max().unwrap_or(0);
+    let lost_max = lost.last().copied().unwrap_or(0);
+    let ids = highest(|witness| witness.id_max.max(witness.store.id)).max(lost_max) + IDS_UNSEEN;
+    let witnessed_ms =
+        highest(|witness| Ts::from(witness.timestamp).physical_ms().max(witness.wall_ms));
+    let safe_point = highest(|witness| witness.safe_point);
+    let mut changes = vec![
+        Change::ClusterId(ClusterId::new(first.cluster_id)),
+        Change::Cluster(Cluster { id: first.cluster_id, max_peer_count: replicas_max }),
+        Change::IdBound(ids),
+        Change::TimestampLimit(witnessed_ms.max(now_ms) + TIME_UNSEEN_MS),
+        Change::Keyspace(default_keyspace(now_ms)),
+    ];
+    changes.extend(keyspaces(witnesses, now_ms).into_iter().map(Change::Keyspace));
+    if safe_point > 0 {
+        changes.extend([Change::SafePoint(safe_point), Change::TxnSafePoint(safe_point)]);
+    }
+    changes.extend(present.values().map(|witness| {
+        let (state, node_state) = (StoreState::Up.into(), NodeState::Serving.into());
+        Change::Store(Store { state, node_state, ..witness.store.clone() })
+    }));
+    // Mark lost stores offline, so that their replicas are rebuilt elsewhere.
+    changes.extend(lost.iter().map(|id| {
+        let (id, address) = (*id, format!("lost-store-{id}"));
+        let (state, node_state) = (StoreState::Offline.into(), NodeState::Removing.into());
+        let physically_destroyed = true;
+        Change::Store(Store {
+            id,
+            address,
+            state,
+            node_state,
+            physically_destroyed,
+            ..Store::default()
+        })
+    }));
+    Ok(changes)
+}
+
+/// Returns a record for each keyspace but the default, so that no new tenant gets its id and data. Regions are split at
+/// the bounds of every keyspace, and never merged there. The records are disabled, because the keyspace may have been
+/// retired.
+fn keyspaces(witnesses: &[Witness], now_ms: u64) -> Vec<KeyspaceMeta> {
+    let boundaries: BTreeSet<&Vec<u8>> =
+        witnesses.iter().flat_map(|witness| &witness.boundaries).collect();
+    let starting_at = |key: &Vec<u8>| {
+        let [_, high, middle, low] = *key.first_chunk()?;
+        let id = KeyspaceId::try_from(u32::from_be_bytes([0, high, middle, low])).ok()?;
+        let bounds = [KeyMode::Raw, KeyMode::Transactional].map(|mode| keyspace_bounds(mode, id));
+        let is_split = bounds.iter().any(|(start, end)| start == key && boundaries.contains(end));
+        is_split.then_some(id.get())
+    };
+    let ids: BTreeSet<u32> = boundaries.iter().copied().filter_map(starting_at).collect();
+    ids.into_iter().filter(|id| *id != DEFAULT_ID).map(|id| lost_keyspace(id, now_ms)).collect()
+}
+
+pub(crate) fn lost_keyspace(id: u32, now_ms: u64) -> KeyspaceMeta {
+    let (name, state) = (format!("recovered-{id}"), KeyspaceState::Disabled.into());
+    KeyspaceMeta { id: Some(id), name, state, ..default_keyspace(now_ms) }
+}
+
+/// Writes the rows. Fails unless the storage is empty.
+pub fn write(storage: &Storage, rows: &[Change]) -> Result<()> {
+    if !storage.load()?.is_empty() {
+        return Err(refused(
+            "scheduler data already exists; recover into an empty folder".to_string(),
+        ));
+    }
+    storage.write(rows, skerry_raftstore::engine::Durability::Synced)
+}
+
+fn refused(reason: String) -> Error {
+    Error::Recover(reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use skerry_raftstore::engine::memory::MemoryEngine;
+
+    use super::*;
+    use crate::state::keyspace::Keyspaces;
+
+    const MINUTE_MS: u64 = 60_000;
+
+    fn witness(store_id: u64, id_max: u64) -> Witness {
+        Witness {
+            cluster_id: 7,
+            store: Store { id: store_id, address: format!("s{store_id}:1"), ..Store::default() },
+            id_max,
+            named: [1, 4, 5].into(),
+            ..Witness::default()
+        }
+    }
+
+    fn reason(witnesses: &[Witness], lost: &[u64]) -> String {
+        let lost = lost.iter().copied().collect();
+        rows(witnesses, &lost, 3, 0).expect_err("it is refused").to_string()
+    }
+
+    #[test]
+    fn ids_and_timestamps_go_on_above_all_that_any_store_has_seen() {
+        let mut witnesses = [witness(1, 90), witness(4, 1_004), witness(5, 7)];
+        witnesses[0].timestamp = Ts::compose(50 * MINUTE_MS, 3).get();
+        witnesses[1].wall_ms = 40 * MINUTE_MS;
+        witnesses[2].safe_point = 44;
+        let rows = rows(&witnesses, &BTreeSet::new(), 3, 45 * MINUTE_MS).expect("all are there");
+        assert!(rows.contains(&Change::IdBound(1_004 + IDS_UNSEEN)));
+        assert!(rows.contains(&Change::TimestampLimit(51 * MINUTE_MS)));
+        assert!(rows.contains(&Change::SafePoint(44)) && rows.contains(&Change::TxnSafePoint(44)));
+        let stores = rows.iter().filter(|row| matches!(row, Change::Store(_))).count();
+        assert_eq!(stores, 3);
+    }
+
+    #[test]
+    fn a_store_that_others_name_must_be_asked_or_be_lost() {
+        let two = [witness(1, 9), witness(4, 9)];
+        assert!(reason(&two, &[]).contains("that were not asked: 5."));
+        let rows = rows(&two, &[5].into(), 3, 0).expect("it is known to be lost");
+        assert!(rows.contains(&Change::IdBound(9 + IDS_UNSEEN)));
+        let stores = rows.iter().filter_map(|row| match row {
+            Change::Store(store) => {
+                Some((store.id, store.node_state(), store.physically_destroyed))
+            }
+            _ => None,
+        });
+        let expected = [
+            (1, NodeState::Serving, false),
+            (4, NodeState::Serving, false),
+            (5, NodeState::Removing, true),
+        ];
+        assert_eq!(stores.collect::<Vec<_>>(), expected, "what is lost is emptied at once");
+    }
+
+    #[test]
+    fn what_was_put_together_survives_a_loss_of_power_and_is_not_written_over() {
+        let rows = rows(&[witness(1, 9)], &[4, 5].into(), 3, 0).expect("the others are lost");
+        let engine = Arc::new(MemoryEngine::new());
+        write(&Storage::new(Arc::clone(&engine) as Arc<_>), &rows).expect("there was nothing");
+        let found = Storage::new(Arc::new(engine.crash(0)));
+        assert_eq!(found.load().expect("the rows are good").len(), rows.len());
+        let refused = write(&found, &rows[..1]).expect_err("a scheduler lives there");
+        assert!(refused.to_string().contains("data already"), "{refused}");
+    }
+
+    #[test]
+    fn stores_of_two_clusters_have_no_scheduler_in_common() {
+        let other = Witness { cluster_id: 8, ..witness(4, 9) };
+        assert!(reason(&[witness(1, 9), other], &[]).contains("store 4 to cluster 8"));
+        assert!(reason(&[], &[]).contains("no store"));
+    }
+
+    #[test]
+    fn the_ids_of_keyspaces_are_not_issued_again() {
+        let mut witnesses = [witness(1, 9), witness(4, 9), witness(5, 9)];
+        let bounds = |mode, id: u32| keyspace_bounds(mode, id.try_into().expect("an id"));
+        for (mode, id) in [(KeyMode::Raw, 0), (KeyMode::Raw, 1), (KeyMode::Transactional, 255)] {
+            let (start, end) = bounds(mode, id);
+            witnesses[0].boundaries.insert(start);
+            witnesses[1].boundaries.insert(end);
+        }
+        // Other splits are not keyspaces.
+        witnesses[2].boundaries = [vec![], b"rabbit".to_vec(), bounds(KeyMode::Raw, 900).0].into();
+        let mut keyspaces = Keyspaces::default();
+        for row in rows(&witnesses, &BTreeSet::new(), 3, 0).expect("all are there") {
+            if let Change::Keyspace(keyspace) = row {
+                keyspaces.install(keyspace);
+            }
+        }
+        assert_eq!(keyspaces.next_id().expect("some are left"), 256);
+        let all = keyspaces.list(0, 0);
+        let found: Vec<_> = all.iter().map(|it| (&it.name[..], it.state())).collect();
+        let expected = [
+            ("DEFAULT", KeyspaceState::Enabled),
+            ("recovered-1", KeyspaceState::Disabled),
+            ("recovered-255", KeyspaceState::Disabled),
+        ];
+        assert_eq!(found, expected);
+    }
+}

@@ -1,0 +1,230 @@
+//! `balance-hot-region`: evens out the load of stores. A leader carries reads and writes ([`RegionRecord::rate`]);
+//! every replica carries writes. The cheapest remedy that helps is used:
+//!
+//! 1. *Transfer leadership* from the store with the most leader load, for its busiest region that a follower can take.
+//! 2. *Move a replica* from the store with the most write load to one with less.
+//! 3. *Move the leader's replica* from the store with the most leader load to one with less.
+//! 4. *Split* a region if another store could take half its load, but not all.
+//!
+//! The last three cost a copy or cannot be undone, so they are only for regions that stay hot
+//! ([`ClusterView::stays_hot`]).
+//!
+//! **Invariants.** Each move narrows the gap in write load between two stores, or narrows the gap in leader load
+//! without widening that in write load, so balancing terminates. A split halves the size, and is not requested below
+//! [`SPLIT_MIB_MIN`] or if the last split did not shrink the region. So one hot key, or the tail of a queue, causes
+//! only a few splits.
+//!
+//! What it does not do: it does not know which keys of a region are hot, and does not count reads at followers.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skerry_proto::pdpb::CheckPolicy;
+use skerry_proto::types::{RegionId, StoreId};
+
+use super::leader::hand_over;
+use super::region::move_one;
+use super::{Report, is_at_rest, stores_up};
+use crate::schedule::checkers::replica::is_steady;
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::filter::{leader_target, replica_place};
+use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
+use crate::schedule::rules::Fit;
+use crate::state::moment::Moment;
+use crate::state::region_tree::{HOT_RATE, RegionRecord};
+
+/// Percent of the mean by which two stores must differ.
+const TOLERANCE_PERCENT: i64 = 25;
+
+/// The number of busiest regions considered.
+const LOOKED_AT: usize = 32;
+
+/// Smaller regions are not split: sizes are known in whole MiB.
+const SPLIT_MIB_MIN: u64 = 2;
+
+/// Requested splits, with the region's MiB and the time. A region that has not shrunk since either cannot be split, or
+/// grows at its end, where the load stays. Another split would not help.
+pub(super) type Splits = BTreeMap<RegionId, (u64, Moment)>;
+
+/// A split is remembered this long, and then for as long as its region stays hot.
+const SPLIT_MEMORY: Duration = Duration::from_secs(3_600);
+
+/// One kind of load on the stores.
+struct Loads {
+    /// The lowest first.
+    stores: Vec<(i64, StoreId)>,
+    /// The highest, and its store.
+    most: i64,
+    busy: StoreId,
+    tolerance: i64,
+}
+
+impl Loads {
+    fn of(stores: &[StoreId], load: impl Fn(StoreId) -> i64) -> Option<Loads> {
+        let mut stores: Vec<_> = stores.iter().map(|id| (load(*id), *id)).collect();
+        stores.sort_unstable();
+        let (most, busy) = *stores.last()?;
+        let mean = stores.iter().map(|(load, _)| load).sum::<i64>() / stores.len() as i64;
+        let tolerance = (mean * TOLERANCE_PERCENT / 100).max(HOT_RATE as i64);
+        Some(Loads { stores, most, busy, tolerance })
+    }
+
+    fn is_even(&self) -> bool {
+        self.most - self.stores[0].0 <= self.tolerance
+    }
+
+    /// The stores that can take `rate` from the busiest store without overtaking it. For a lasting load, it is enough
+    /// that the maximum of the two falls by the tolerance.
+    fn takers(&self, rate: u64, lasts: bool) -> impl Iterator<Item = StoreId> {
+        let rate = i64::try_from(rate).unwrap_or(i64::MAX);
+        let limit = self.most - if lasts { rate.min(self.tolerance) } else { rate };
+        let able =
+            self.stores.iter().take_while(move |(load, _)| load.saturating_add(rate) <= limit);
+        able.map(|(_, store)| *store)
+    }
+}
+
+pub(super) fn plan(
+    view: &ClusterView<'_>,
+    splits: &mut Splits,
+    report: &mut Report,
+) -> Option<Plan> {
+    splits.retain(|id, (_, asked)| {
+        view.now.since(*asked) < SPLIT_MEMORY
+            || view.regions.get(*id).is_some_and(|it| view.stays_hot(it))
+    });
+    let mut stores = stores_up(view);
+    stores.retain(|id| !view.no_leaders.contains(id));
+    let Some(led) = Loads::of(&stores, |id| view.rate_score(id)) else {
+        report.summary = "no store may lead".to_string();
+        return None;
+    };
+    let (busy, most, (least, idle)) = (led.busy, led.most, led.stores[0]);
+    if led.is_even() {
+        report.summary =
+            format!("even: {busy} serves {most} bytes a second, {idle} serves {least}");
+        return move_written(view, &stores, report);
+    }
+    report.summary =
+        format!("{busy} serves {most} bytes a second, and none of that load can go elsewhere");
+    let hot = || busiest(view, &view.regions.on(busy).hot);
+    let lasting = || hot().filter(|record| view.stays_hot(record));
+    hot()
+        .find_map(|record| transfer(view, record, &led, report))
+        .or_else(|| move_written(view, &stores, report))
+        .or_else(|| lasting().find_map(|record| move_leader(view, record, &led, report)))
+        .or_else(|| lasting().find_map(|record| split(view, record, &led, splits, report)))
+}
+
+/// Whether the move does not widen the gap in write load between the two stores.
+pub(super) fn keeps_writes_even(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    from: StoreId,
+    to: StoreId,
+) -> bool {
+    let rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
+    rate == 0 || view.write_score(to).saturating_add(rate) <= view.write_score(from)
+}
+
+/// The busiest regions that have neither an operator nor a cooldown.
+fn busiest<'a>(
+    view: &'a ClusterView<'_>,
+    rates: &'a BTreeSet<(u64, RegionId)>,
+) -> impl Iterator<Item = &'a RegionRecord> {
+    let records = rates.iter().rev().take(LOOKED_AT).filter_map(|(_, id)| view.regions.get(*id));
+    records.map(|record| &**record).filter(|record| is_at_rest(view, record))
+}
+
+fn transfer(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    led: &Loads,
+    report: &mut Report,
+) -> Option<Plan> {
+    let (id, rate) = (record.id(), record.rate());
+    for store in led.takers(rate, view.stays_hot(record)) {
+        let Some(heir) = record.region.peer_on_store(store) else { continue };
+        if !is_steady(view, record) {
+            report.note(|| format!("{id} has a replica that is not keeping up"));
+        } else if let Err(reason) = leader_target(view, record, heir) {
+            report.note(|| format!("{id} cannot be led from {store}: it {reason}"));
+        } else {
+            let load = view.rate_score(store);
+            report.summary =
+                format!("hands {id} with {rate} bytes a second to {store}, which serves {load}");
+            return Some(hand_over(record, heir, "balance-hot-region", Kind::HotRegion));
+        }
+    }
+    None
+}
+
+fn move_written(view: &ClusterView<'_>, stores: &[StoreId], report: &mut Report) -> Option<Plan> {
+    let writes = Loads::of(stores, |id| view.write_score(id)).filter(|it| !it.is_even())?;
+    let hot = busiest(view, &view.regions.on(writes.busy).written);
+    hot.filter(|record| view.stays_hot(record)).find_map(|record| {
+        let takers: Vec<StoreId> = writes.takers(record.write_rate(), true).collect();
+        let (to, goal) = move_one(view, record, writes.busy, &takers, report)?;
+        report.summary = format!("moves {} from {} to {to}", record.id(), writes.busy);
+        Some(for_load(record, "move-hot-replica", Task::Reach(goal)))
+    })
+}
+
+fn move_leader(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    led: &Loads,
+    report: &mut Report,
+) -> Option<Plan> {
+    let is_able = |to: &StoreId| {
+        could_take_over(view, record, led.busy, *to)
+            && keeps_writes_even(view, record, led.busy, *to)
+    };
+    let takers: Vec<StoreId> = led.takers(record.rate(), true).filter(is_able).collect();
+    let (to, goal) = move_one(view, record, led.busy, &takers, report)?;
+    report.summary = format!("moves {} and its leader from {} to {to}", record.id(), led.busy);
+    Some(for_load(record, "move-hot-leader", Task::Reach(goal.led_from(to))))
+}
+
+/// Whether `to` may take over both the leader's replica and leadership.
+fn could_take_over(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    from: StoreId,
+    to: StoreId,
+) -> bool {
+    let Some(store) = view.stores.get(to) else { return false };
+    let has_claim = |fit: Fit<'_>| fit.moved(from, store).claim(to) >= fit.claim(from);
+    replica_place(view, record, store, Some(from)).is_ok() && view.fit(record).is_none_or(has_claim)
+}
+
+fn split(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    led: &Loads,
+    splits: &mut Splits,
+    report: &mut Report,
+) -> Option<Plan> {
+    let (id, rate) = (record.id(), record.rate());
+    let could_lead = |to: StoreId| match record.region.peer_on_store(to) {
+        Some(peer) => leader_target(view, record, peer).is_ok(),
+        None => could_take_over(view, record, led.busy, to),
+    };
+    let has_taker = |rate| led.takers(rate, true).any(could_lead);
+    let helps = has_taker(rate / 2) && !has_taker(rate);
+    if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(view, record) {
+        return None;
+    }
+    if splits.get(&id).is_some_and(|(size_mib, _)| record.size_mib >= *size_mib) {
+        report.note(|| format!("{id} was to be split, and has not become smaller"));
+        return None;
+    }
+    splits.insert(id, (record.size_mib, view.now));
+    report.summary = format!("splits {id}, which has {rate} bytes a second");
+    let step = Step::Split { policy: CheckPolicy::Approximate, keys: Vec::new() };
+    Some(for_load(record, "split-hot-region", Task::Do(step)))
+}
+
+fn for_load(record: &RegionRecord, name: &'static str, task: Task) -> Plan {
+    Plan { region: record.id(), name, kind: Kind::HotRegion, priority: Priority::Balance, task }
+}

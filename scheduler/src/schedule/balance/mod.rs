@@ -1,0 +1,392 @@
+//! Balancers improve the distribution of healthy regions. Each compares whole stores and plans to move one replica or
+//! leader at a time. The cluster calls it repeatedly, until it has no plan or a limit is reached.
+//!
+//! | name | what it does | on by default |
+//! | --- | --- | --- |
+//! | `balance-leader` | evens out leader counts, by weight | yes |
+//! | `balance-region` | evens out data, by weight and free space | yes |
+//! | `balance-hot-region` | moves leaders and replicas of regions under load, and splits them | yes |
+//! | `evict-slow-store` | moves all leaders off a slow store | yes |
+//! | `evict-leader` | moves all leaders off the given stores | no |
+//! | `grant-leader` | moves all possible leaders to the given stores | no |
+//! | `shuffle-leader`, `shuffle-region` | makes random moves, for tests | no |
+//!
+//! **Invariants.** A balancer never touches a region that has an operator. It moves replicas only in fully replicated,
+//! healthy regions, and leadership only if every replica is healthy or dead. Each move improves the balance even with
+//! all running operators counted as done, so balancing terminates; it resumes only at a significant difference
+//! ([`Hysteresis`]). No balancer undoes another's work, and balancing moves a busy region's leadership at most once a
+//! minute.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skerry_base::time::splitmix64;
+use skerry_proto::types::{RegionId, StoreId};
+
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::operator::{Kind, Plan};
+use crate::state::moment::Moment;
+use crate::state::region_tree::{HOT_RATE, RegionRecord};
+use crate::{Error, Result};
+
+mod hot;
+mod leader;
+mod region;
+mod shuffle;
+mod slow;
+mod stores;
+
+/// Regions sampled per store.
+const TRIES: usize = 10;
+
+/// Bytes per second at which a region counts as busy. Well below [`HOT_RATE`], so that a region whose rate hovers
+/// around that value is not moved back and forth.
+const BUSY_RATE: u64 = HOT_RATE / 2;
+
+/// The most reasons kept per decision.
+const REASONS_MAX: usize = 16;
+
+/// The available balancers. See the table in the module docs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum Name {
+    BalanceLeader,
+    BalanceRegion,
+    BalanceHotRegion,
+    EvictSlowStore,
+    EvictLeader,
+    GrantLeader,
+    ShuffleLeader,
+    ShuffleRegion,
+}
+
+impl Name {
+    pub(crate) const ALL: [Name; 8] = [
+        Name::BalanceLeader,
+        Name::BalanceRegion,
+        Name::BalanceHotRegion,
+        Name::EvictSlowStore,
+        Name::EvictLeader,
+        Name::GrantLeader,
+        Name::ShuffleLeader,
+        Name::ShuffleRegion,
+    ];
+
+    /// The name in the API and on disk.
+    pub fn text(self) -> &'static str {
+        match self {
+            Name::BalanceLeader => "balance-leader",
+            Name::BalanceRegion => "balance-region",
+            Name::BalanceHotRegion => "balance-hot-region",
+            Name::EvictSlowStore => "evict-slow-store",
+            Name::EvictLeader => "evict-leader",
+            Name::GrantLeader => "grant-leader",
+            Name::ShuffleLeader => "shuffle-leader",
+            Name::ShuffleRegion => "shuffle-region",
+        }
+    }
+
+    /// Parses a name, with or without PD's `-scheduler` suffix.
+    pub fn parse(text: &str) -> Result<Name> {
+        let short = text.strip_suffix("-scheduler").unwrap_or(text);
+        let known = Name::ALL.into_iter().find(|name| name.text() == short);
+        known.ok_or_else(|| {
+            let all = Name::ALL.map(Name::text).join(", ");
+            Error::InvalidValue(format!("no balancer is called {text:?}; there are {all}"))
+        })
+    }
+
+    /// Whether the balancer takes a list of stores.
+    pub fn has_stores(self) -> bool {
+        matches!(self, Name::EvictLeader | Name::GrantLeader)
+    }
+
+    fn kind(self) -> Kind {
+        match self {
+            Name::BalanceRegion | Name::ShuffleRegion => Kind::Region,
+            Name::BalanceHotRegion => Kind::HotRegion,
+            _ => Kind::Leader,
+        }
+    }
+}
+
+/// An enabled balancer. Durable.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spec {
+    pub name: Name,
+    /// The stores it applies to, if it takes any.
+    #[serde(default)]
+    pub stores: BTreeSet<u64>,
+}
+
+/// A balancer's latest decision and its reasons.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    pub at: Moment,
+    pub summary: String,
+    /// The obstacles, one sentence per region and store.
+    pub reasons: Vec<String>,
+}
+
+impl Report {
+    fn of(now: Moment, summary: impl Into<String>) -> Report {
+        Report { at: now, summary: summary.into(), reasons: Vec::new() }
+    }
+
+    fn note(&mut self, reason: impl FnOnce() -> String) {
+        if self.reasons.len() < REASONS_MAX {
+            let reason = reason();
+            if !self.reasons.contains(&reason) {
+                self.reasons.push(reason);
+            }
+        }
+    }
+}
+
+/// A deterministic random number generator.
+#[derive(Debug)]
+pub struct SeededRng {
+    seed: u64,
+    drawn: u64,
+}
+
+impl SeededRng {
+    pub fn new(seed: u64) -> SeededRng {
+        SeededRng { seed, drawn: 0 }
+    }
+
+    fn draw(&mut self) -> u64 {
+        self.drawn += 1;
+        splitmix64(self.seed ^ self.drawn.rotate_left(32))
+    }
+}
+
+/// Keeps a balancer from reacting to small differences: it starts when stores differ by the tolerance, and then
+/// continues until they are as even as moves can make them.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Hysteresis {
+    is_moving: bool,
+}
+
+impl Hysteresis {
+    /// Whether a difference is worth moving something. `begins_above` is larger than `ends_at`.
+    fn is_worth(&mut self, difference: f64, begins_above: f64, ends_at: f64) -> bool {
+        let threshold = if self.is_moving { ends_at } else { begins_above };
+        self.is_moving = difference > threshold;
+        self.is_moving
+    }
+
+    /// Returns to the starting threshold, after no move was possible.
+    fn rest(&mut self) {
+        self.is_moving = false;
+    }
+}
+
+/// A balancer and its state.
+#[derive(Debug)]
+struct Balancer {
+    spec: Spec,
+    paused_until: Option<Moment>,
+    hysteresis: Hysteresis,
+    report: Report,
+}
+
+/// A balancer's status, for display.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BalancerStatus {
+    pub spec: Spec,
+    /// The remaining pause.
+    pub pauses_for: Option<Duration>,
+    /// The latest decision.
+    pub report: Report,
+}
+
+/// All enabled balancers.
+#[derive(Debug)]
+pub struct Balancers {
+    on: Vec<Balancer>,
+    rng: SeededRng,
+    slow_store: slow::SlowStore,
+    splits: hot::Splits,
+    /// Stores whose leaders are being evicted.
+    no_leaders: BTreeSet<StoreId>,
+}
+
+impl Balancers {
+    /// Enables the default balancers.
+    pub fn new(seed: u64) -> Balancers {
+        let on = [
+            Name::BalanceLeader,
+            Name::BalanceRegion,
+            Name::BalanceHotRegion,
+            Name::EvictSlowStore,
+        ];
+        let specs = on.map(|name| Spec { name, stores: BTreeSet::new() });
+        let mut balancers = Balancers {
+            on: Vec::new(),
+            rng: SeededRng::new(seed),
+            slow_store: slow::SlowStore::default(),
+            splits: hot::Splits::default(),
+            no_leaders: BTreeSet::new(),
+        };
+        balancers.install(specs.to_vec());
+        balancers
+    }
+
+    /// Enables exactly these balancers. Those already enabled keep their state.
+    pub fn install(&mut self, specs: Vec<Spec>) {
+        let mut before = std::mem::take(&mut self.on);
+        let balancer = |spec: Spec| {
+            let known = before.iter().position(|balancer| balancer.spec.name == spec.name);
+            match known {
+                Some(place) => Balancer { spec, ..before.swap_remove(place) },
+                None => Balancer {
+                    spec,
+                    paused_until: None,
+                    hysteresis: Hysteresis::default(),
+                    report: Report::default(),
+                },
+            }
+        };
+        self.on = specs.into_iter().map(balancer).collect();
+        if self.specs_of(Name::EvictSlowStore).next().is_none() {
+            self.slow_store = slow::SlowStore::default();
+        }
+        self.note_evictions();
+    }
+
+    fn note_evictions(&mut self) {
+        let wanted = self.specs_of(Name::EvictLeader).flat_map(|spec| &spec.stores);
+        let wanted = wanted.copied().map(StoreId::new);
+        self.no_leaders = wanted.chain(self.slow_store.store()).collect();
+    }
+
+    pub fn specs(&self) -> Vec<Spec> {
+        self.on.iter().map(|balancer| balancer.spec.clone()).collect()
+    }
+
+    /// Stores whose leaders are being evicted.
+    pub fn no_leaders(&self) -> &BTreeSet<StoreId> {
+        &self.no_leaders
+    }
+
+    /// Pauses a balancer, or resumes it with `None`. Returns false if it is not enabled.
+    pub fn pause(&mut self, name: Name, until: Option<Moment>) -> bool {
+        let found = self.on.iter_mut().find(|balancer| balancer.spec.name == name);
+        found.map(|balancer| balancer.paused_until = until).is_some()
+    }
+
+    pub fn statuses(&self, now: Moment) -> Vec<BalancerStatus> {
+        let standing = |balancer: &Balancer| BalancerStatus {
+            spec: balancer.spec.clone(),
+            pauses_for: balancer
+                .paused_until
+                .map(|until| until.since(now))
+                .filter(|left| !left.is_zero()),
+            report: balancer.report.clone(),
+        };
+        self.on.iter().map(standing).collect()
+    }
+
+    pub fn len(&self) -> usize {
+        self.on.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.on.is_empty()
+    }
+
+    /// Returns the next plan of the balancer at index `place`, if any.
+    pub fn next(&mut self, place: usize, view: &ClusterView<'_>) -> Option<Plan> {
+        let now = view.now;
+        let granted: BTreeSet<StoreId> = self
+            .specs_of(Name::GrantLeader)
+            .flat_map(|spec| &spec.stores)
+            .copied()
+            .map(StoreId::new)
+            .collect();
+        let balancer = self.on.get_mut(place)?;
+        if balancer.paused_until.is_some_and(|until| !until.since(now).is_zero()) {
+            balancer.report = Report::of(now, "paused");
+            return None;
+        }
+        balancer.paused_until = None;
+        let name = balancer.spec.name;
+        let (running, limit) = (view.operators.count(name.kind()), limit(name.kind(), view));
+        if running >= limit {
+            let kind = name.kind().name();
+            let summary =
+                format!("{running} operators of kind {kind} are running, which is the limit");
+            balancer.report = Report::of(now, summary);
+            return None;
+        }
+        let mut report = Report::of(now, "");
+        let (hysteresis, rng, slow_store) =
+            (&mut balancer.hysteresis, &mut self.rng, &mut self.slow_store);
+        let slow_before = slow_store.store();
+        let stores: Vec<StoreId> = balancer.spec.stores.iter().copied().map(StoreId::new).collect();
+        let plan = match name {
+            Name::BalanceLeader => leader::plan(view, &granted, hysteresis, rng, &mut report),
+            Name::BalanceRegion => region::plan(view, hysteresis, rng, &mut report),
+            Name::BalanceHotRegion => hot::plan(view, &mut self.splits, &mut report),
+            Name::EvictSlowStore => slow::plan(view, slow_store, rng, &mut report),
+            Name::EvictLeader => stores::evict(view, &stores, "evict-leader", rng, &mut report),
+            Name::GrantLeader => stores::grant(view, &stores, rng, &mut report),
+            Name::ShuffleLeader => shuffle::leader(view, rng, &mut report),
+            Name::ShuffleRegion => shuffle::region(view, rng, &mut report),
+        };
+        balancer.report = report;
+        if self.slow_store.store() != slow_before {
+            self.note_evictions();
+        }
+        plan
+    }
+
+    fn specs_of(&self, name: Name) -> impl Iterator<Item = &Spec> {
+        self.on.iter().map(|balancer| &balancer.spec).filter(move |spec| spec.name == name)
+    }
+}
+
+/// How many operators of a kind may run.
+pub fn limit(kind: Kind, view: &ClusterView<'_>) -> usize {
+    let settings = view.settings;
+    let limit = match kind {
+        Kind::Leader => settings.leader_schedule_limit,
+        Kind::Region => settings.region_schedule_limit,
+        Kind::Replica | Kind::Split => settings.replica_schedule_limit,
+        Kind::HotRegion => settings.hot_region_schedule_limit,
+        Kind::Merge => settings.merge_schedule_limit,
+        Kind::Admin => u32::MAX,
+    };
+    usize::try_from(limit).unwrap_or(usize::MAX)
+}
+
+/// The stores that are up, by id.
+fn stores_up(view: &ClusterView<'_>) -> Vec<StoreId> {
+    let ids = view.stores.iter().map(|record| record.id());
+    ids.filter(|id| view.is_up(*id)).collect()
+}
+
+/// Stores by score, the highest first.
+fn by_score(stores: &[StoreId], score: impl Fn(StoreId) -> f64) -> Vec<(StoreId, f64)> {
+    let mut scored: Vec<(StoreId, f64)> = stores.iter().map(|id| (*id, score(*id))).collect();
+    scored.sort_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
+    scored
+}
+
+fn mean(scored: &[(StoreId, f64)]) -> f64 {
+    scored.iter().map(|(_, score)| score).sum::<f64>() / scored.len().max(1) as f64
+}
+
+/// Whether no operator involves the region.
+fn is_free(view: &ClusterView<'_>, id: RegionId) -> bool {
+    !view.operators.is_busy(id)
+}
+
+/// Whether the region has no operator and, if busy, no recent leader move by a balancer. Each move stalls its clients.
+fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+    let id = record.id();
+    let is_busy = record.rate() >= BUSY_RATE;
+    is_free(view, id) && !(is_busy && view.operators.has_just_moved(id))
+}

@@ -1,0 +1,150 @@
+//! `balance-region`: moves replicas from full stores to empty ones.
+//!
+//! 1. Stores that are up are sorted by their score. If fullest and emptiest differ by no more than the tolerance,
+//!    nothing is done.
+//! 2. Sources are tried fullest first, sampling a few regions of each: first replicas that need a snapshot anyway, then
+//!    followers, then leaders.
+//! 3. Targets are tried emptiest first. A target must be eligible, no closer to the other replicas, and still emptier
+//!    than the source after the move.
+//!
+//! **It never undoes the work of [`super::hot`].** In a region that stays hot it does not move the leader's replica,
+//! and moves another only if that does not widen the gap in write load.
+
+use skerry_proto::types::{RegionId, StoreId};
+
+use super::hot::keeps_writes_even;
+use super::{Hysteresis, Report, SeededRng, TRIES, by_score, is_free, mean, stores_up};
+use crate::schedule::checkers::replica::{heirs, is_whole};
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::filter::{crowds, replica_source, replica_target, snapshot_sender};
+use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
+use crate::state::region_tree::RegionRecord;
+
+/// Balancing starts only at a difference of more than this many average regions.
+const REGIONS_MIN: f64 = 3.0;
+
+/// Balancing stops at this fraction of the tolerance.
+const REST: f64 = 0.2;
+
+pub(super) fn plan(
+    view: &ClusterView<'_>,
+    hysteresis: &mut Hysteresis,
+    rng: &mut SeededRng,
+    report: &mut Report,
+) -> Option<Plan> {
+    let scored = by_score(&stores_up(view), |id| view.region_score(id, 0));
+    let (Some(fullest), Some(emptiest)) = (scored.first(), scored.last()) else {
+        report.summary = "no store is up".to_string();
+        return None;
+    };
+    let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
+    let usual = usual_weight(view, &scored);
+    let begins_above = tolerance.max(REGIONS_MIN * usual);
+    let difference = fullest.1 - emptiest.1;
+    if !hysteresis.is_worth(difference, begins_above, tolerance * REST) {
+        report.summary = format!(
+            "even: {} has {:.0}, {} has {:.0}; a difference of {begins_above:.0} would be moved",
+            fullest.0, fullest.1, emptiest.0, emptiest.1
+        );
+        return None;
+    }
+    let mut is_possible = false;
+    for (place, (source, score)) in scored.iter().enumerate() {
+        // The stores with a lower score, emptiest first.
+        let targets: Vec<StoreId> =
+            scored[place + 1..].iter().rev().map(|(target, _)| *target).collect();
+        if score - emptiest.1 <= tolerance * REST {
+            break;
+        }
+        for id in candidates(view, *source, rng) {
+            let Some(record) = view.regions.get(id) else { continue };
+            let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
+            let after = view.region_score(*source, -size);
+            let improves = |target: &&StoreId| {
+                after > view.region_score(**target, size)
+                    && keeps_load(view, record, *source, **target)
+            };
+            let better: Vec<StoreId> = targets.iter().filter(improves).copied().collect();
+            is_possible |= !better.is_empty();
+            if let Some((_, goal)) = move_one(view, record, *source, &better, report) {
+                report.summary = format!("moves {id} off {source}");
+                let (name, kind, priority) = ("balance-region", Kind::Region, Priority::Balance);
+                return Some(Plan { region: id, name, kind, priority, task: Task::Reach(goal) });
+            }
+        }
+    }
+    if is_possible {
+        report.summary = "no useful move is possible now".to_string();
+    } else {
+        hysteresis.rest();
+        report.summary = "as even as moves can make it".to_string();
+    }
+    None
+}
+
+/// Whether the move preserves the work of the hot region balancer. See the module docs.
+fn keeps_load(view: &ClusterView<'_>, record: &RegionRecord, from: StoreId, to: StoreId) -> bool {
+    !view.stays_hot(record)
+        || (!record.is_led_from(from) && keeps_writes_even(view, record, from, to))
+}
+
+/// The average weight of a replica, in terms of scores.
+fn usual_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
+    let count: usize = scored.iter().map(|(id, _)| view.regions.replicas_on(*id)).sum();
+    scored.iter().map(|(_, score)| score).sum::<f64>() / count.max(1) as f64
+}
+
+/// Samples regions with a replica on `source`, cheapest to move first.
+fn candidates(view: &ClusterView<'_>, source: StoreId, rng: &mut SeededRng) -> Vec<RegionId> {
+    let tally = view.regions.on(source);
+    let pending = tally.pending.iter().copied().take(TRIES);
+    let picks: Vec<RegionId> = (0..TRIES).filter_map(|_| tally.replicas.pick(rng.draw())).collect();
+    let is_led_here =
+        |id: &RegionId| view.regions.get(*id).is_some_and(|record| record.is_led_from(source));
+    let (led, following): (Vec<RegionId>, Vec<RegionId>) = picks.into_iter().partition(is_led_here);
+    let all = pending.chain(following).chain(led);
+    all.filter(|id| is_free(view, *id)).collect()
+}
+
+/// Plans a move of the replica on `source` to the first eligible store of `targets`. Returns that store and the goal.
+pub(super) fn move_one(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    source: StoreId,
+    targets: &[StoreId],
+    report: &mut Report,
+) -> Option<(StoreId, Goal)> {
+    let id = record.id();
+    if !is_whole(view, record, Some(source)) {
+        report.note(|| format!("{id} is not whole"));
+        return None;
+    }
+    let leader = record.leader?.store();
+    let checks = [replica_source(view, record, source), snapshot_sender(view, record, leader)];
+    for (store, check) in [source, leader].into_iter().zip(checks) {
+        if let Err(reason) = check {
+            report.note(|| format!("{id} cannot move: {store} {reason}"));
+            return None;
+        }
+    }
+    let own = view.stores.get(source)?;
+    let heirs = heirs(view, record);
+    // Under a rule for the leader, the new replica may be the only one to take over.
+    let must_lead = !view.is_plain(record) && heirs == [source] && leader == source;
+    let target = targets.iter().copied().find(|target| {
+        let Some(store) = view.stores.get(*target) else { return false };
+        if let Err(reason) = replica_target(view, record, store, Some(source)) {
+            report.note(|| format!("{id} cannot move to {target}: it {reason}"));
+            return false;
+        }
+        if must_lead && view.no_leaders.contains(target) {
+            return false;
+        }
+        let is_worse = crowds(view, record, own, store);
+        if is_worse {
+            report.note(|| format!("{id} would be less isolated on {target}"));
+        }
+        !is_worse
+    })?;
+    Some((target, Goal::unchanged(record).moved(source, target).with_heirs(heirs)))
+}

@@ -1,0 +1,97 @@
+//! `evict-slow-store`: moves leaders off a store that reports being slow, for instance from a failing disk, until it
+//! has been healthy for a while. A write always waits for the leader's disk, but only for the faster half of the
+//! followers.
+//!
+//! 1. Stores report a score in their heartbeats: 1 is healthy, [`SLOW`] and above is slow, 100 is the worst.
+//! 2. The slowest store is chosen, unless most stores are slow. Then the cause is load rather than a disk, and eviction
+//!    would only crowd leaders onto the remaining stores.
+//! 3. Its leaders are evicted, as with `evict-leader`, until its score has stayed at or below [`WELL`] for
+//!    [`RECOVERY`]. Then `balance-leader` brings leaders back.
+//!
+//! **Invariant.** At most one store is evicted at a time. Other slow stores keep their leaders, but get no new ones
+//! ([`crate::schedule::filter`]).
+
+use std::time::Duration;
+
+use skerry_proto::types::StoreId;
+
+use super::{Report, SeededRng, stores, stores_up};
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::operator::Plan;
+use crate::state::moment::Moment;
+use crate::state::stores::{Liveness, SLOW};
+
+/// The highest score that counts as healthy.
+const WELL: u64 = 10;
+
+/// How long a store must stay healthy before it leads again: even a failing disk has good minutes.
+const RECOVERY: Duration = Duration::from_secs(600);
+
+/// The slow store that is being evicted, if any.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SlowStore {
+    store: Option<StoreId>,
+    /// When it became healthy again.
+    well_since: Option<Moment>,
+}
+
+impl SlowStore {
+    pub(super) fn store(&self) -> Option<StoreId> {
+        self.store
+    }
+
+    /// Picks a slow store, or releases the current one if it has recovered or is gone.
+    fn look(&mut self, view: &ClusterView<'_>) {
+        let Some(store) = self.store else {
+            self.store = slowest(view);
+            self.well_since = None;
+            return;
+        };
+        let score = view.slow_score(store);
+        let is_there = matches!(view.liveness(store), Liveness::Up | Liveness::Disconnected);
+        self.well_since = match score <= WELL && view.is_up(store) {
+            true => self.well_since.or(Some(view.now)),
+            false => None,
+        };
+        let has_recovered = self.well_since.is_some_and(|since| view.now.since(since) >= RECOVERY);
+        if has_recovered || !is_there {
+            *self = SlowStore::default();
+        }
+    }
+}
+
+/// The slowest slow store, unless most stores are slow.
+fn slowest(view: &ClusterView<'_>) -> Option<StoreId> {
+    let all = stores_up(view);
+    let slow: Vec<StoreId> =
+        all.iter().copied().filter(|id| view.slow_score(*id) >= SLOW).collect();
+    let worst = slow.iter().copied().max_by_key(|id| (view.slow_score(*id), *id));
+    worst.filter(|_| slow.len() * 2 <= all.len() && all.len() > 1)
+}
+
+pub(super) fn plan(
+    view: &ClusterView<'_>,
+    slow_store: &mut SlowStore,
+    rng: &mut SeededRng,
+    report: &mut Report,
+) -> Option<Plan> {
+    slow_store.look(view);
+    let Some(store) = slow_store.store else {
+        report.summary = "no store is slow, or most are".to_string();
+        return None;
+    };
+    let plan = stores::evict(view, &[store], "evict-slow-store", rng, report);
+    if plan.is_none() {
+        let (score, left) = (view.slow_score(store), view.regions.on(store).leaders.len());
+        report.summary = match slow_store.well_since {
+            Some(since) => {
+                let (well, wanted) = (view.now.since(since).as_secs(), RECOVERY.as_secs());
+                format!(
+                    "{store} has been healthy for {well} s of {wanted} and leads {left} regions"
+                )
+            }
+            None => format!("{store} is slow (score {score}) and leads {left} regions"),
+        };
+    }
+    plan
+}

@@ -1,0 +1,49 @@
+//! Handles learners without an operator, such as those left by a scheduler restart.
+//!
+//! 1. A learner that has caught up, on a store that is up, is promoted if the region lacks voters. Under placement
+//!    rules [`super::rule`] decides that.
+//! 2. A learner is removed if its store is down or being emptied, or its leader has not heard from it for the down
+//!    timeout. Otherwise the region would wait for it for ever.
+//! 3. A learner is also removed if its data is overdue for its size, unless it was added manually. The failure counts
+//!    against its store ([`crate::state::stores::Intake`]), and the region gets its replica elsewhere.
+//!
+//! What it does not do: it leaves a learner alone while it catches up. [`super::replica`] removes surplus learners.
+
+use skerry_proto::metapb::Peer;
+
+use super::Verdict;
+use crate::planted::planted;
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
+use crate::state::region_tree::RegionRecord;
+
+/// The name of the operator that abandons a learner.
+pub const GIVE_UP: &str = "remove-starved-learner";
+
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    let learners = || record.region.peers.iter().filter(|peer| peer.is_learner());
+    let plan = |name, task| {
+        let (kind, priority) = (Kind::Replica, Priority::Repair);
+        Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
+    };
+    let ready = learners().find(|peer| record.is_well(peer) && view.is_up(peer.store()));
+    planted!(LearnerPromotedUnseen, let ready = learners().find(|peer| view.is_up(peer.store())));
+    let lacks_voters = record.voters().count() < view.replicas_max && view.is_plain(record);
+    if let Some(ready) = ready.filter(|_| lacks_voters) {
+        return plan("promote-learner", Task::Do(Step::Promote(*ready)));
+    }
+    // For a learner the leader's report alone is enough: no quorum depends on it.
+    let is_hopeless = |peer: &&Peer| {
+        view.must_leave(record, peer) || record.silence_of(peer) > view.patience.down
+    };
+    if let Some(hopeless) = learners().find(is_hopeless) {
+        let goal = Goal::unchanged(record).without(hopeless.store());
+        return plan("remove-lost-learner", Task::Reach(goal));
+    }
+    let is_starved = |peer: &&Peer| view.is_starved(record, peer) && !view.is_kept(record, peer);
+    if let Some(starved) = learners().find(is_starved) {
+        let goal = Goal::unchanged(record).without(starved.store());
+        return plan(GIVE_UP, Task::Reach(goal));
+    }
+    Verdict::Well
+}

@@ -1,0 +1,219 @@
+//! Merges a small region into a neighbour, so that deleted data does not leave thousands of empty regions.
+//!
+//! 1. A region is a *source* if its leader has measured it, it is small, and it is neither hot nor recently split.
+//! 2. Its *target* is the smaller neighbour that is likewise at rest, if a store would not split the result again.
+//! 3. The operator moves the source's replicas to the target's stores, then tells its leader to merge
+//!    (`raftstore/src/peer/merge.rs`). Balancers leave the target alone meanwhile.
+//!
+//! **Invariants.** No merge removes a boundary of the API version, of a keyspace or of a placement rule. None starts
+//! unless every store of both regions has marked its directory with a format that has merges.
+
+use std::time::Duration;
+
+use skerry_proto::codec::{KeyMode, V1_LAST_CUT, decode_bytes, keyspace_prefix};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::pdpb::StoreStats;
+use skerry_proto::types::KeyspaceId;
+use skerry_raftstore::engine::format;
+use skerry_raftstore::region::{is_joint, precedes};
+
+use super::Verdict;
+use super::replica::heirs;
+use crate::planted::planted;
+use crate::schedule::balance::limit;
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::filter::{replica_place_among, snapshot_sender, takes_replica_now};
+use crate::schedule::operator::{Goal, Kind, Operator, Plan, Priority, Step, Task};
+use crate::state::keyspace::VERSION_LABEL;
+use crate::state::region_tree::RegionRecord;
+
+/// Why a merge does not start.
+type Obstacle = String;
+
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    // A merge that has to wait is no problem, so it never counts as stuck.
+    let has_slot = view.operators.count(Kind::Merge) < limit(Kind::Merge, view);
+    let is_wanted = has_slot && !view.is_heartbeat && is_small(view, record);
+    match is_wanted.then(|| choose(view, record)) {
+        Some(Ok(task)) => {
+            let (name, kind, priority) = ("merge-region", Kind::Merge, Priority::Balance);
+            Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
+        }
+        _ => Verdict::Well,
+    }
+}
+
+/// Says why a small region is not being merged.
+pub fn explain(view: &ClusterView<'_>, record: &RegionRecord) -> Option<String> {
+    if !is_small(view, record) || view.operators.is_busy(record.id()) {
+        return None;
+    }
+    choose(view, record).err().map(|obstacle| format!("small, but not merged: {obstacle}"))
+}
+
+fn is_small(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+    let settings = view.settings;
+    record
+        .size_bound
+        .is_some_and(|bytes| bytes.div_ceil(1 << 20).max(1) <= settings.max_merge_region_size)
+        && record.keys <= settings.max_merge_region_keys
+}
+
+/// Returns the merge into the smaller of the neighbours that qualify.
+fn choose(view: &ClusterView<'_>, source: &RegionRecord) -> Result<Task, Obstacle> {
+    is_at_rest(view, source)?;
+    let Region { start_key, end_key, .. } = &source.region;
+    let right = view.regions.by_key(end_key).filter(|_| !end_key.is_empty());
+    let mut neighbours: Vec<_> =
+        view.regions.previous(start_key).into_iter().chain(right).collect();
+    neighbours.sort_by_key(|record| record.size_bound.unwrap_or(u64::MAX));
+    let mut obstacles = Vec::new();
+    for target in neighbours {
+        let fits = is_at_rest(view, target).and_then(|()| fit_together(view, source, target));
+        match fits.and_then(|()| task(view, source, target)) {
+            Ok(task) if may_move_now(view, source, target) => return Ok(task),
+            Ok(_) => {
+                obstacles.push(format!("the stores of {} take no replica just now", target.id()))
+            }
+            Err(obstacle) => obstacles.push(obstacle),
+        }
+    }
+    Err(if obstacles.is_empty() { "it has no neighbour".to_string() } else { obstacles.join("; ") })
+}
+
+fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
+    let (id, interval) =
+        (record.id(), Duration::from_millis(view.settings.split_merge_interval_ms));
+    let reason = match record.size_bound {
+        _ if view.now.since(record.split_at) < interval => "is younger than split-merge-interval",
+        _ if view.operators.is_busy(id) => "is part of another operator",
+        _ if view.operators.has_just_failed_to_merge(id) => "has just failed to merge",
+        _ if !record.hot_for().is_zero() => "is hot",
+        None => "has not been measured yet",
+        Some(_) => return Ok(()),
+    };
+    Err(format!("{id} {reason}"))
+}
+
+/// Checks that neither the stores nor the scheduler would split the merged region.
+fn fit_together(
+    view: &ClusterView<'_>,
+    source: &RegionRecord,
+    target: &RegionRecord,
+) -> Result<(), Obstacle> {
+    let bytes = [source, target].iter().filter_map(|it| it.size_bound).fold(0, u64::saturating_add);
+    let keys = source.keys.saturating_add(target.keys);
+    let exceeds = |amount: u64, limit: u64| limit > 0 && amount >= limit;
+    let would_split =
+        |it: &StoreStats| exceeds(bytes, it.split_size) || exceeds(keys, it.split_keys);
+    let mut stores = target.region.peers.iter().filter_map(|peer| stats_of(view, peer));
+    match stores.any(would_split) || exceeds(bytes >> 20, view.settings.split_size_mib) {
+        true => Err(format!("together with {} it would be split again", target.id())),
+        false => Ok(()),
+    }
+}
+
+/// Whether the limits on moves allow the replicas that the source needs on the target's stores.
+fn may_move_now(view: &ClusterView<'_>, source: &RegionRecord, target: &RegionRecord) -> bool {
+    let sends = |leader: Peer| snapshot_sender(view, source, leader.store()).is_ok();
+    let mut missing =
+        target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none());
+    missing.all(|peer| {
+        let store = view.stores.get(peer.store());
+        source.leader.is_some_and(sends)
+            && store.is_some_and(|it| takes_replica_now(view, source, it).is_ok())
+    })
+}
+
+/// Returns the merge of `source` into `target`, if that is safe. Sizes and ages do not matter here.
+pub fn task(
+    view: &ClusterView<'_>,
+    source: &RegionRecord,
+    target: &RegionRecord,
+) -> Result<Task, Obstacle> {
+    check_boundary(view, &source.region, &target.region)?;
+    for record in [source, target] {
+        check_health(view, record)?;
+    }
+    if view.operators.is_busy(target.id()) {
+        return Err(format!("{} is part of another operator", target.id()));
+    }
+    for peer in
+        target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none())
+    {
+        let store = view.stores.get(peer.store()).expect("it is up");
+        let others = || view.peer_stores(target, Some(peer.store()));
+        let placed = replica_place_among(view, source, store, None, others);
+        placed.map_err(|reason| format!("{} {reason}", peer.store()))?;
+    }
+    let goal = Goal::unchanged(target).with_heirs(heirs(view, source));
+    Ok(Task::Merge(goal, target.region.clone()))
+}
+
+fn check_boundary(
+    view: &ClusterView<'_>,
+    source: &Region,
+    target: &Region,
+) -> Result<(), Obstacle> {
+    let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
+    let rules = |region: &Region| view.rules.at(&region.start_key).collect::<Vec<_>>();
+    let reason = match () {
+        () if !precedes(left, right) => "is not a neighbour",
+        () if is_fixed(view, &left.end_key) => "lies across a boundary that clients rely on",
+        () if rules(left) != rules(right) => "has other placement rules",
+        () => return Ok(()),
+    };
+    Err(format!("{} {reason}", target.region_id()))
+}
+
+/// Whether a boundary belongs to the API version or to a keyspace.
+fn is_fixed(view: &ClusterView<'_>, boundary: &[u8]) -> bool {
+    let Ok((key, [])) = decode_bytes(boundary) else { return false };
+    match view.stores.iter().any(|store| store.label(VERSION_LABEL) == Some("2")) {
+        true => key.len() <= keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len(),
+        false => key == V1_LAST_CUT,
+    }
+}
+
+fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obstacle> {
+    let peers = || record.region.peers.iter();
+    let is_marked =
+        |peer: &Peer| stats_of(view, peer).is_some_and(|it| it.format >= format::MERGES);
+    let is_well = |peer: &Peer| view.is_up(peer.store()) && record.is_well(peer);
+    let formats = (view.format >= format::MERGES, peers().all(is_marked));
+    planted!(FormatIgnored, let formats = (true, true));
+    let id = record.id();
+    if !formats.0 {
+        return Err(
+            "the cluster's format has no merges; see `skerry ctl upgrade status`".to_string()
+        );
+    }
+    if record.leader.is_none() || is_joint(&record.region) || !peers().all(is_well) {
+        return Err(format!("not every replica of {id} is healthy"));
+    }
+    match formats.1 {
+        true => Ok(()),
+        false => Err(format!("a store of {id} has not taken up the cluster's format yet")),
+    }
+}
+
+fn stats_of<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
+    Some(&view.stores.get(peer.store())?.heartbeat.as_ref()?.stats)
+}
+
+/// Returns the reason if `operator` is a merge that can no longer succeed.
+pub fn cancel_reason(
+    view: &ClusterView<'_>,
+    operator: &Operator,
+    source: &RegionRecord,
+) -> Option<String> {
+    let target = operator.merge_target()?;
+    let is_unchanged = view.regions.get(target.region_id()).is_some_and(|it| it.region == *target);
+    match (operator.versions_passed(source), operator.step()) {
+        (0, _) if is_unchanged => None,
+        (0, _) => Some(format!("{} has changed", target.region_id())),
+        // The source is frozen, and the stores settle the rest among themselves.
+        (1, Some(Step::Merge(_))) => None,
+        _ => Some("the region was split, or has given the merge up".to_string()),
+    }
+}

@@ -1,0 +1,250 @@
+//! Checks the number and placement of the replicas of a plain region ([`crate::schedule::rules`]).
+//!
+//! The first case that applies wins:
+//!
+//! 1. *Too many voters*: remove one. Prefer a voter that must leave its store, then an unhealthy one, then the worst
+//!    placed, then the one on the fullest store, so a removal never loses an existing quorum. The leader is removed
+//!    only if it alone must leave.
+//! 2. *Too few*: add a replica on the best store, as a learner until it has the data, and one at a time. Otherwise
+//!    every write to a single-replica region would wait for an empty replica.
+//! 3. *Dead*: replace a voter that neither the scheduler nor its leader hears from ([`ClusterView::is_dead`]), keeping
+//!    the number of voters constant. If its store returns before the new replica has its data, the old one stays.
+//! 4. *Leaving*: the same for a store that is being emptied; a leader there transfers leadership first.
+//! 5. *Not needed*: remove the remaining learners, except manually added ones.
+//! 6. *Misplaced*: move a voter if another store is farther from the other replicas, by the location labels. Only the
+//!    patrol checks this.
+//!
+//! Cases 2 to 4 wait while a learner is catching up, since it will become the missing voter.
+//!
+//! The best store has the fewest other replicas nearby, and then the lowest score.
+
+use skerry_proto::metapb::{Peer, PeerRole};
+use skerry_proto::types::StoreId;
+
+use super::{Blocked, Verdict};
+use crate::planted::planted;
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::filter::{Refusal, leader_target, replica_target, snapshot_sender};
+use crate::schedule::location::{Crowding, broken_isolation};
+use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::StoreRecord;
+
+#[cfg(feature = "planted-bugs")]
+mod planted;
+
+/// The name of the operator that replaces a dead replica.
+pub const REPLACE_DOWN: &str = "replace-down-replica";
+
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    let (voters, wanted) = (record.voters().count(), view.replicas_max);
+    if voters > wanted {
+        return remove_voter(view, record);
+    }
+    let leaving = || record.voters().find(|peer| view.must_leave(record, peer));
+    let is_catching_up =
+        |peer: &Peer| peer.is_learner() && !record.is_well(peer) && !view.is_starved(record, peer);
+    let is_needed = voters < wanted || leaving().is_some();
+    if is_needed && record.region.peers.iter().any(is_catching_up) {
+        // A learner is catching up, and will become the missing voter.
+        return Verdict::Well;
+    }
+    if voters < wanted {
+        return add_voter(view, record);
+    }
+    let dead = record.voters().find(|peer| view.is_dead(record, peer));
+    if let Some(peer) = dead {
+        planted!(DeadReplicaDropped, return planted::drop_replica(record, peer));
+        return replace(view, record, peer, REPLACE_DOWN);
+    }
+    if let Some(peer) = leaving() {
+        return replace(view, record, peer, "replace-offline-replica");
+    }
+    let is_unwanted = |peer: &&Peer| peer.is_learner() && !view.is_kept(record, peer);
+    if let Some(learner) = record.region.peers.iter().find(is_unwanted) {
+        let goal = Goal::unchanged(record).without(learner.store());
+        return plan(record, "remove-extra-learner", goal);
+    }
+    misplaced(view, record)
+}
+
+fn plan(record: &RegionRecord, name: &'static str, goal: Goal) -> Verdict {
+    let (kind, priority) = (Kind::Replica, Priority::Repair);
+    Verdict::Do(Plan { region: record.id(), name, kind, priority, task: Task::Reach(goal) })
+}
+
+fn remove_voter(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    let leader = record.leader.map(|leader| leader.id);
+    let heirs = heirs(view, record);
+    let rank = |peer: &&Peer| {
+        let store = peer.store();
+        let crowding = view.stores.get(store).map(|it| {
+            Crowding::of(it, &view.peer_stores(record, Some(store)), view.settings.into())
+        });
+        (view.must_leave(record, peer), !record.is_well(peer), crowding)
+    };
+    let heavier = |a: &&Peer, b: &&Peer| {
+        let score = |peer: &Peer| view.region_score(peer.store(), 0);
+        rank(a).cmp(&rank(b)).then(score(a).total_cmp(&score(b))).then(a.id.cmp(&b.id))
+    };
+    let others = || record.voters().filter(|peer| Some(peer.id) != leader);
+    let leaves = |peer: &Peer| view.must_leave(record, peer);
+    // Remove the leader if only it must leave. Otherwise a good replica is dropped and the leader's is copied anyway.
+    let leader_leaves = record.leader.filter(|leader| {
+        leaves(leader) && !others().any(leaves) && heirs.iter().any(|it| *it != leader.store())
+    });
+    match leader_leaves.as_ref().or_else(|| others().max_by(heavier)) {
+        Some(peer) => {
+            let goal = Goal::unchanged(record).without(peer.store()).with_heirs(heirs);
+            planted!(TwoRemovals, let goal = planted::remove_another(goal, record, peer.id, leader));
+            plan(record, "remove-extra-replica", goal)
+        }
+        None => Verdict::Well,
+    }
+}
+
+fn add_voter(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    let wish = || format!("add a replica to {}", record.voters().count());
+    match best_target(view, record, None) {
+        Ok(store) => plan(record, "make-up-replica", Goal::unchanged(record).with_voter(store)),
+        Err(refusals) => Verdict::Stuck(Blocked::new(wish(), refusals)),
+    }
+}
+
+/// Replaces a voter with an existing learner or a new replica.
+fn replace(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    leaving: &Peer,
+    name: &'static str,
+) -> Verdict {
+    let is_ready =
+        |peer: &&Peer| peer.is_learner() && record.is_well(peer) && view.is_up(peer.store());
+    let ready = record.region.peers.iter().find(is_ready).map(Peer::store);
+    let target = match ready {
+        Some(store) => Ok(store),
+        None => best_target(view, record, Some(leaving.store())),
+    };
+    match target {
+        Ok(store) => {
+            let goal = Goal::unchanged(record).without(leaving.store()).with_voter(store);
+            plan(record, name, goal.with_heirs(heirs(view, record)))
+        }
+        Err(refusals) => {
+            let state = view.liveness(leaving.store()).to_string().to_lowercase();
+            let wish = format!("replace {leaving} (its store is {state})");
+            Verdict::Stuck(Blocked::new(wish, refusals))
+        }
+    }
+}
+
+fn misplaced(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    if view.settings.location_labels.is_empty() || view.is_heartbeat {
+        return Verdict::Well;
+    }
+    let view = &ClusterView { is_optional: true, ..*view };
+    let crowding = |store: &StoreRecord, leaves| {
+        Crowding::of(store, &view.peer_stores(record, leaves), view.settings.into())
+    };
+    let placed = record.voters().filter_map(|peer| view.stores.get(peer.store()));
+    let worst = placed.map(|store| (crowding(store, Some(store.id())), store)).max_by(|a, b| {
+        let score = |store: &StoreRecord| view.region_score(store.id(), 0);
+        a.0.cmp(&b.0).then(score(a.1).total_cmp(&score(b.1)))
+    });
+    let Some((now, worst)) = worst else { return Verdict::Well };
+    let leaves = Some(worst.id());
+    match best_target(view, record, leaves) {
+        Ok(better) => {
+            let then = view.stores.get(better).map(|store| crowding(store, leaves));
+            if then.is_none_or(|then| then >= now) {
+                return Verdict::Well;
+            }
+            let goal = Goal::unchanged(record).without(worst.id()).with_voter(better);
+            let task = Task::Reach(goal.with_heirs(heirs(view, record)));
+            // This is an optimisation, so it must not use a repair slot.
+            let (kind, priority) = (Kind::Region, Priority::Balance);
+            let name = "move-to-better-place";
+            Verdict::Do(Plan { region: record.id(), name, kind, priority, task })
+        }
+        Err(refusals) => {
+            let peer_stores = view.peer_stores(record, leaves);
+            match broken_isolation(worst, &peer_stores, view.settings.into()) {
+                Some(place) => {
+                    let wish = format!("move the replica on {} out of {place}", worst.id());
+                    Verdict::Stuck(Blocked::new(wish, refusals))
+                }
+                None => Verdict::Well,
+            }
+        }
+    }
+}
+
+/// The best store for a new replica, or why no store will do.
+pub fn best_target(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    leaves: Option<StoreId>,
+) -> Result<StoreId, Vec<Refusal>> {
+    let Some(leader) = record.leader else { return Err(Vec::new()) };
+    if let Err(reason) = snapshot_sender(view, record, leader.store()) {
+        return Err(vec![Refusal { store: leader.store(), reason }]);
+    }
+    let peer_stores = view.peer_stores(record, leaves);
+    let mut refusals = Vec::new();
+    let mut best: Option<(Crowding, f64, StoreId)> = None;
+    for store in view.stores.iter().filter(|store| !store.is_tombstone()) {
+        if let Err(reason) = replica_target(view, record, store, leaves) {
+            refusals.push(Refusal { store: store.id(), reason });
+            continue;
+        }
+        let crowding = Crowding::of(store, &peer_stores, view.settings.into());
+        let candidate = (crowding, view.region_score(store.id(), 0), store.id());
+        let is_better = |known: &(Crowding, f64, StoreId)| {
+            candidate.0.cmp(&known.0).then(candidate.1.total_cmp(&known.1)).is_lt()
+        };
+        if best.as_ref().is_none_or(is_better) {
+            best = Some(candidate);
+        }
+    }
+    best.map(|(_, _, store)| store).ok_or(refusals)
+}
+
+/// Stores that may take over leadership when the leader's replica moves, fewest leaders first.
+pub fn heirs(view: &ClusterView<'_>, record: &RegionRecord) -> Vec<StoreId> {
+    let may_lead = |peer: &&Peer| leader_target(view, record, peer).is_ok();
+    let mut heirs: Vec<StoreId> = record.voters().filter(may_lead).map(Peer::store).collect();
+    let score = |store: &StoreId| view.leader_score(*store, 0);
+    heirs.sort_by(|a, b| score(a).total_cmp(&score(b)).then(a.cmp(b)));
+    heirs
+}
+
+/// Whether a balancer may transfer the region's leadership: every replica is either settled and healthy, or dead.
+/// Missing replicas do not matter, as there may never be stores for them.
+pub fn is_steady(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+    let is_well = |peer: &Peer| {
+        view.is_dead(record, peer) || (is_settled(view, record, peer) && record.is_well(peer))
+    };
+    let is_led = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
+    is_led && record.region.peers.iter().all(is_well)
+}
+
+/// Whether the region has exactly the required replicas, all healthy, so that a balancer may move one. The replica on
+/// `leaves` may be unhealthy.
+pub fn is_whole(view: &ClusterView<'_>, record: &RegionRecord, leaves: Option<StoreId>) -> bool {
+    let peers = &record.region.peers;
+    let is_well = |peer: &Peer| {
+        is_settled(view, record, peer) && (Some(peer.store()) == leaves || record.is_well(peer))
+    };
+    let is_led = record.leader.is_some_and(|leader| view.is_reachable(leader.store()));
+    let is_complete = view.fit(record).map_or(peers.len() == view.replicas_max, |fit| {
+        let is_split = view.rules.boundaries(record.region.bounds()).next().is_none();
+        is_split && fit.lacking().next().is_none() && fit.assigned() == peers.len()
+    });
+    is_led && is_complete && peers.iter().all(is_well)
+}
+
+/// Whether a replica is in a permanent role: a voter, or a learner where the rules ask for learners.
+fn is_settled(view: &ClusterView<'_>, record: &RegionRecord, peer: &Peer) -> bool {
+    let wants_learners = || view.rules.at(&record.region.start_key).any(|rule| !rule.votes());
+    peer.role() == PeerRole::Voter || (peer.is_learner() && wants_learners())
+}

@@ -1,0 +1,268 @@
+//! Checks a region against its placement rules ([`crate::schedule::rules`]). Replicas that are dead, or on a store that
+//! is being emptied, serve no rule. The first possible action wins:
+//!
+//! 1. *Split* a region that spans different rules. Nothing else is done until then.
+//! 2. *Fill* a free slot, voters first, with an existing learner or on the best store. If that makes a voter redundant,
+//!    the new one replaces it.
+//! 3. *Change a role*, if the only stores for a slot have replicas of the other kind.
+//! 4. *Transfer leadership* to the replica with the best claim.
+//! 5. *Remove* a replica that no rule needs.
+//! 6. *Spread* the replicas of a rule by its location labels. Only the patrol checks this.
+//!
+//! **Invariant.** A voter is removed without replacement only when all voter slots are filled, and a healthy voter only
+//! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
+
+use skerry_proto::metapb::Peer;
+use skerry_proto::pdpb::CheckPolicy;
+use skerry_proto::types::StoreId;
+
+use super::replica::{REPLACE_DOWN, heirs, is_whole};
+use super::{Blocked, Verdict, first_to_do};
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::filter::{Reason, Refusal, leader_target, replica_target, snapshot_sender};
+use crate::schedule::location::Crowding;
+use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
+use crate::schedule::rules::{Fit, Replica, Rule};
+use crate::state::region_tree::RegionRecord;
+use crate::state::stores::StoreRecord;
+
+/// Keys of one split; the last part is split again if there are more.
+const SPLIT_KEYS_MAX: usize = 64;
+
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else {
+        return Verdict::Well;
+    };
+    let boundaries = view.rules.boundaries(record.region.bounds());
+    let keys: Vec<_> = boundaries.take(SPLIT_KEYS_MAX).cloned().collect();
+    if !keys.is_empty() {
+        let task = Task::Do(Step::Split { policy: CheckPolicy::Usekey, keys });
+        let (name, kind, priority) = ("split-by-rule", Kind::Split, Priority::Repair);
+        return Verdict::Do(Plan { region: record.id(), name, kind, priority, task });
+    }
+    let case = Case { view, record, leader: leader.store(), fit };
+    let steps = [Case::fill, Case::change_role, Case::hand_over, Case::remove, Case::spread];
+    first_to_do(steps.iter().map(|step| step(&case)))
+}
+
+/// One region under its rules.
+struct Case<'a> {
+    view: &'a ClusterView<'a>,
+    record: &'a RegionRecord,
+    leader: StoreId,
+    fit: Fit<'a>,
+}
+
+impl<'a> Case<'a> {
+    fn fill(&self) -> Verdict {
+        let lacking = |votes| self.fit.lacking().find(|rule| rule.votes() == votes);
+        first_to_do([true, false].into_iter().filter_map(lacking).map(|it| self.fill_slot(it)))
+    }
+
+    fn fill_slot(&self, rule: &Rule) -> Verdict {
+        let new = match self.recruit(&self.fit, rule.votes()) {
+            Ok(new) => new,
+            Err(refusals) => {
+                return Verdict::Stuck(Blocked::new(format!("add a replica for {rule}"), refusals));
+            }
+        };
+        let goal = Goal::unchanged(self.record).with(new.store.id(), new.votes);
+        let after = self.fit.with(new);
+        let Some(old) = self.spare(&after, |peer| new.votes && !peer.is_learner()) else {
+            return Verdict::Do(self.plan("add-by-rule", goal));
+        };
+        let name = match self.view.must_leave(self.record, old) {
+            true if self.view.is_dead(self.record, old) => REPLACE_DOWN,
+            true => "replace-offline-replica",
+            false => "move-by-rule",
+        };
+        Verdict::Do(self.plan(name, goal.without(old.store())))
+    }
+
+    /// The best voter or learner for a free slot of `fit`, or why no store will do.
+    fn recruit(&self, fit: &Fit<'a>, votes: bool) -> Result<Replica<'a>, Vec<Refusal>> {
+        let (open, mut refusals, mut able) = (fit.open(), Vec::new(), Vec::new());
+        for store in self.view.stores.iter().filter(|store| !store.is_tombstone()) {
+            let new = Replica { store, votes };
+            match self.try_replica(fit, &open, new) {
+                Ok(after) => able.push(((fit.on(store.id()).is_none(), after.closeness()), new)),
+                Err(reason) => refusals.push(Refusal { store: store.id(), reason }),
+            }
+        }
+        let score = |new: &Replica<'_>| self.view.region_score(new.store.id(), 0);
+        able.sort_by(|a, b| a.0.cmp(&b.0).then(score(&a.1).total_cmp(&score(&b.1))));
+        let ((needs_data, _), best) = able.into_iter().next().ok_or(refusals)?;
+        match snapshot_sender(self.view, self.record, self.leader) {
+            Err(reason) if needs_data => Err(vec![Refusal { store: self.leader, reason }]),
+            _ => Ok(best),
+        }
+    }
+
+    /// Returns the fit with `new` added, if it fills a slot of the `open` rules and its store is eligible.
+    fn try_replica(
+        &self,
+        fit: &Fit<'a>,
+        open: &[&Rule],
+        new: Replica<'a>,
+    ) -> Result<Fit<'a>, Reason> {
+        if !open.iter().any(|rule| new.suits(rule)) {
+            return Err(Reason::Labels);
+        }
+        // A learner that is still catching up will do: its promotion waits for the data.
+        let can_rise = |peer: &Peer| {
+            let is_alive = self.view.is_up(peer.store()) && !self.record.is_silent(peer);
+            new.votes && peer.is_learner() && is_alive
+        };
+        if !self.record.region.peer_on_store(new.store.id()).is_some_and(can_rise) {
+            replica_target(self.view, self.record, new.store, None)?;
+        }
+        let after = fit.with(new);
+        // Filling a voter slot is worth vacating a learner slot.
+        let gains = after.assigned() > fit.assigned()
+            || after.assigned_voters() > self.fit.assigned_voters();
+        match after.new_breach(fit, new.store) {
+            _ if !gains => Err(Reason::HasReplica),
+            Some(place) => Err(Reason::Isolation(place)),
+            None => Ok(after),
+        }
+    }
+
+    fn change_role(&self) -> Verdict {
+        let open = self.fit.open();
+        let changed = self.fit.replicas().iter().map(|it| Replica { votes: !it.votes, ..*it });
+        let mut useful = changed.filter(|it| open.iter().any(|rule| it.suits(rule)));
+        let goal = useful.find_map(|changed| self.with_role(changed));
+        goal.map_or(Verdict::Well, |goal| Verdict::Do(self.plan("change-role-by-rule", goal)))
+    }
+
+    /// The goal in which a replica switches role, and another replica takes over its slot if it had one.
+    fn with_role(&self, changed: Replica<'a>) -> Option<Goal> {
+        let (store, after) = (changed.store.id(), self.fit.with(changed));
+        let peer = self.record.region.peer_on_store(store)?;
+        let is_ready = self.record.is_well(peer) && self.view.is_up(store);
+        if !is_ready || after.new_breach(&self.fit, changed.store).is_some() {
+            return None;
+        }
+        let goal = Goal::unchanged(self.record).without(store);
+        if after.assigned() > self.fit.assigned() {
+            // There is no standalone demotion step: remove the voter now, and add a learner later.
+            return (!changed.votes && self.may_go(peer)).then_some(goal);
+        }
+        let successor = self.recruit(&after, !changed.votes).ok()?;
+        Some(goal.with(store, changed.votes).with(successor.store.id(), successor.votes))
+    }
+
+    fn hand_over(&self) -> Verdict {
+        let own = self.fit.claim(self.leader);
+        let (mut refusals, mut able) = (Vec::new(), Vec::new());
+        for peer in self.record.voters().filter(|peer| peer.store() != self.leader) {
+            let (store, claim) = (peer.store(), self.fit.claim(peer.store()));
+            if claim <= own {
+                continue;
+            }
+            match leader_target(self.view, self.record, peer) {
+                Ok(()) => able.push((claim, self.view.leader_score(store, 0), store)),
+                Err(reason) => refusals.push(Refusal { store, reason }),
+            }
+        }
+        match able.into_iter().min_by(|a, b| b.0.cmp(&a.0).then(a.1.total_cmp(&b.1))) {
+            Some((_, _, heir)) => {
+                Verdict::Do(self.plan("lead-by-rule", Goal::unchanged(self.record).led_from(heir)))
+            }
+            None if refusals.is_empty() => Verdict::Well,
+            None => {
+                Verdict::Stuck(Blocked::new("move the leader to where the rules require", refusals))
+            }
+        }
+    }
+
+    fn remove(&self) -> Verdict {
+        if self.record.region.peers.len() == self.fit.assigned() {
+            return Verdict::Well;
+        }
+        let Some(peer) = self.spare(&self.fit, |peer| self.may_go(peer)) else {
+            return Verdict::Well;
+        };
+        Verdict::Do(self.plan("remove-by-rule", Goal::unchanged(self.record).without(peer.store())))
+    }
+
+    /// Whether a replica may be removed without replacement. See the module's invariant.
+    fn may_go(&self, peer: &Peer) -> bool {
+        let Case { view, record, leader, fit } = self;
+        if fit.lacking().any(Rule::votes) {
+            return false;
+        }
+        if peer.is_learner() {
+            return !view.is_kept(record, peer);
+        }
+        let has_heir = || heirs(view, record).iter().any(|heir| heir != leader);
+        let keeps_majority = !record.is_well(peer) || record.voters().all(|it| record.is_well(it));
+        keeps_majority && (peer.store() != *leader || has_heir())
+    }
+
+    /// The least valuable of the replicas that `fit` can do without.
+    fn spare(&self, fit: &Fit<'a>, may_go: impl Fn(&Peer) -> bool) -> Option<&'a Peer> {
+        let Case { view, record, leader, .. } = self;
+        let ranked = record.region.peers.iter().filter(|peer| may_go(peer)).filter_map(|peer| {
+            let (rest, stays) = (fit.without(peer.store()), !view.must_leave(record, peer));
+            let worth = (stays, record.is_well(peer), rest.closeness(), peer.store() == *leader);
+            let score = view.region_score(peer.store(), 0);
+            (rest.assigned() == fit.assigned()).then_some((worth, score, peer))
+        });
+        ranked.min_by(|a, b| a.0.cmp(&b.0).then(b.1.total_cmp(&a.1))).map(|(_, _, peer)| peer)
+    }
+
+    fn spread(&self) -> Verdict {
+        let view = &ClusterView { is_optional: true, ..*self.view };
+        if view.is_heartbeat || !is_whole(view, self.record, None) {
+            return Verdict::Well;
+        }
+        let is_possible = |(from, to): &(StoreId, &StoreRecord)| {
+            snapshot_sender(view, self.record, self.leader).is_ok()
+                && replica_target(view, self.record, to, Some(*from)).is_ok()
+        };
+        let judged = self.larger_places().into_iter().filter(is_possible).map(|(from, to)| {
+            (self.fit.moved(from, to).closeness(), view.region_score(to.id(), 0), from, to.id())
+        });
+        let best = judged.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        if let Some((_, _, from, to)) = best.filter(|best| best.0 < self.fit.closeness()) {
+            let plan =
+                self.plan("move-to-better-place", Goal::unchanged(self.record).moved(from, to));
+            return Verdict::Do(Plan { kind: Kind::Region, priority: Priority::Balance, ..plan });
+        }
+        self.fit.breaches().pop().map_or(Verdict::Well, |(store, place)| {
+            let wish = format!("move the replica on {store} out of {place}");
+            Verdict::Stuck(Blocked::new(wish, Vec::new()))
+        })
+    }
+
+    /// Moves after which a replica would have fewer others of its rule close to it.
+    fn larger_places(&self) -> Vec<(StoreId, &'a StoreRecord)> {
+        let mut moves = Vec::new();
+        for (rule, stores) in self.fit.served() {
+            for from in &stores {
+                let now = Crowding::of(from, &stores, rule.into());
+                if now.is_none() {
+                    continue;
+                }
+                let rest: Vec<_> =
+                    stores.iter().copied().filter(|it| it.id() != from.id()).collect();
+                let admitted = self.view.stores.iter().filter(|to| rule.admits(to));
+                let better = admitted.filter(|to| Crowding::of(to, &rest, rule.into()) < now);
+                moves.extend(better.map(|to| (from.id(), to)));
+            }
+        }
+        moves
+    }
+
+    fn plan(&self, name: &'static str, goal: Goal) -> Plan {
+        let task = Task::Reach(goal.with_heirs(heirs(self.view, self.record)));
+        Plan {
+            region: self.record.id(),
+            name,
+            kind: Kind::Replica,
+            priority: Priority::Repair,
+            task,
+        }
+    }
+}

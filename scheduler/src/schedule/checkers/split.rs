@@ -1,0 +1,23 @@
+//! Requests a split of regions that have reached `split-size-mib`. Stores split at their own threshold; this setting
+//! makes regions smaller across the cluster at once. The store picks the split key.
+
+use skerry_proto::pdpb::CheckPolicy;
+
+use super::Verdict;
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
+use crate::state::region_tree::RegionRecord;
+
+pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    let limit = view.settings.split_size_mib;
+    if limit == 0 || record.size_mib < limit {
+        return Verdict::Well;
+    }
+    Verdict::Do(Plan {
+        region: record.id(),
+        name: "split-by-size",
+        kind: Kind::Split,
+        priority: Priority::Repair,
+        task: Task::Do(Step::Split { policy: CheckPolicy::Approximate, keys: Vec::new() }),
+    })
+}

@@ -1,0 +1,280 @@
+//! A read-only view of the cluster for checkers and balancers, and the scores by which they compare stores.
+//!
+//! A store's *region score* is the MiB of its replicas divided by its weight, scaled up as its disk fills: the factor
+//! starts rising at `high-space-ratio`, reaches 2 at `low-space-ratio`, and keeps rising. Its *leader score* is its
+//! leader count divided by its weight. Both include the effect of running operators.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skerry_proto::metapb::Peer;
+use skerry_proto::pdpb::StoreStats;
+use skerry_proto::types::{RegionId, StoreId};
+
+use crate::config::settings::Settings;
+use crate::schedule::checkers::merge;
+use crate::schedule::checkers::replica::REPLACE_DOWN;
+use crate::schedule::operator::limits::{StoreLimits, Way};
+use crate::schedule::operator::{Operator, Operators, Step, catch_up_timeout};
+use crate::schedule::rules::{Fit, Replica, Rules};
+use crate::schedule::waiting::{NOT_URGENT, Need, RepairQueue};
+use crate::state::moment::Moment;
+use crate::state::region_tree::{RegionRecord, RegionTree};
+use crate::state::stores::{Liveness, SLOW, StoreRecord, StoreTimeouts, Stores};
+
+/// Multiplies the down timeout for a replica that only its leader reports as down.
+const LEADER_ALONE: u32 = 6;
+
+/// A disk, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Disk {
+    pub capacity: u64,
+    pub available: u64,
+    /// The total size of the store's replicas.
+    pub own: u64,
+}
+
+impl Disk {
+    /// The fraction in use.
+    pub fn used(&self) -> f64 {
+        1.0 - self.available as f64 / self.capacity.max(1) as f64
+    }
+}
+
+/// A read-only view of the cluster at one moment.
+#[derive(Clone, Copy)]
+pub struct ClusterView<'a> {
+    pub stores: &'a Stores,
+    pub regions: &'a RegionTree,
+    pub operators: &'a Operators,
+    /// Repairs that wait for their turn.
+    pub waiting: &'a RepairQueue,
+    /// Whether the caller is optimising healthy regions rather than repairing them.
+    pub is_optional: bool,
+    /// Whether a heartbeat is being handled. Optimisations compare all stores, so they are then left to the patrol.
+    pub is_heartbeat: bool,
+    /// How fast replicas may come and go.
+    pub limits: &'a StoreLimits,
+    pub settings: &'a Settings,
+    /// Stores whose leaders are being evicted.
+    pub no_leaders: &'a BTreeSet<StoreId>,
+    /// Manually added learners, which the checkers leave alone.
+    pub kept_learners: &'a BTreeMap<RegionId, BTreeSet<StoreId>>,
+    pub rules: &'a Rules,
+    /// The replica count for regions without placement rules.
+    pub replicas_max: usize,
+    /// When a silent store counts as disconnected or down.
+    pub patience: StoreTimeouts,
+    /// Whether enough is known for decisions that compare stores.
+    pub is_prepared: bool,
+    /// The data format that the cluster uses.
+    pub format: u32,
+    pub now: Moment,
+}
+
+impl<'a> ClusterView<'a> {
+    /// Whether this learner was added manually.
+    pub fn is_kept(&self, record: &RegionRecord, learner: &Peer) -> bool {
+        let kept = self.kept_learners.get(&record.id());
+        kept.is_some_and(|stores| stores.contains(&learner.store()))
+    }
+
+    /// Whether only the default rule, which mirrors the settings, applies to the region.
+    pub fn is_plain(&self, record: &RegionRecord) -> bool {
+        self.rules.is_plain(record.region.bounds())
+    }
+
+    /// How a region fits its placement rules, unless it is plain.
+    pub fn fit(&self, record: &RegionRecord) -> Option<Fit<'a>> {
+        (!self.is_plain(record)).then(|| self.identity(record))
+    }
+
+    /// Matches the replicas that may stay to the rules at the region's start key.
+    pub fn identity(&self, record: &RegionRecord) -> Fit<'a> {
+        let staying = record.region.peers.iter().filter(|peer| !self.must_leave(record, peer));
+        let replicas = staying.filter_map(|peer| {
+            Some(Replica { store: self.stores.get(peer.store())?, votes: !peer.is_learner() })
+        });
+        Fit::new(self.rules.at(&record.region.start_key).collect(), replicas.collect())
+    }
+
+    /// An unknown store counts as a tombstone.
+    pub fn liveness(&self, id: StoreId) -> Liveness {
+        let record = self.stores.get(id);
+        record.map_or(Liveness::Tombstone, |record| record.liveness(self.now, self.patience))
+    }
+
+    pub fn is_up(&self, id: StoreId) -> bool {
+        self.liveness(id) == Liveness::Up
+    }
+
+    /// See [`StoreRecord::is_silent`].
+    pub fn is_silent(&self, id: StoreId) -> bool {
+        self.stores.get(id).is_none_or(|it| it.is_silent(self.now, self.patience))
+    }
+
+    /// The store's self-reported slow score; see [`SLOW`].
+    pub fn slow_score(&self, id: StoreId) -> u64 {
+        self.stores.get(id).map_or(0, StoreRecord::slow_score)
+    }
+
+    /// Whether the store has been heard from recently, even if it is being emptied.
+    pub fn is_reachable(&self, id: StoreId) -> bool {
+        let silence = self.stores.get(id).map(|record| record.silence(self.now));
+        silence.is_some_and(|silence| silence <= self.patience.disconnected)
+    }
+
+    /// Whether a replica should be given up. The scheduler must see the store as down *and* the leader must report the
+    /// replica as down or pending; otherwise a partition between scheduler and store would have all its data copied
+    /// elsewhere. The leader's report alone suffices after the down timeout if the store reports being slow, or else
+    /// after `LEADER_ALONE` times that timeout.
+    pub fn is_dead(&self, record: &RegionRecord, peer: &Peer) -> bool {
+        match self.liveness(peer.store()) {
+            Liveness::Tombstone => true,
+            Liveness::Down => !record.is_well(peer),
+            _ => record.silence_of(peer) > self.peer_down_timeout(peer.store()),
+        }
+    }
+
+    /// The down timeout for a replica that only its leader reports as down.
+    pub fn peer_down_timeout(&self, id: StoreId) -> Duration {
+        match self.slow_score(id) >= SLOW {
+            true => self.patience.down,
+            false => self.patience.down * LEADER_ALONE,
+        }
+    }
+
+    /// The urgency of work on this region; lower is more urgent.
+    pub fn need(&self, record: &RegionRecord) -> Need {
+        let lives = |peer: &&Peer| self.is_reachable(peer.store()) && !record.is_silent(peer);
+        if self.is_optional { NOT_URGENT } else { record.voters().filter(lives).count() }
+    }
+
+    /// Whether a learner has waited too long for its snapshot.
+    pub fn is_starved(&self, record: &RegionRecord, learner: &Peer) -> bool {
+        let since = record.pending_since(learner).filter(|_| learner.is_learner());
+        since.is_some_and(|since| self.now.since(since) > catch_up_timeout(record.size_mib))
+    }
+
+    /// Whether a replica has to go elsewhere.
+    pub fn must_leave(&self, record: &RegionRecord, peer: &Peer) -> bool {
+        self.is_dead(record, peer) || self.liveness(peer.store()) == Liveness::Offline
+    }
+
+    /// The stores of a region's voters and learners, except `but`.
+    pub fn peer_stores(&self, record: &RegionRecord, but: Option<StoreId>) -> Vec<&'a StoreRecord> {
+        let stores = record.region.peers.iter().map(Peer::store);
+        stores.filter(|id| Some(*id) != but).filter_map(|id| self.stores.get(id)).collect()
+    }
+
+    /// How many replicas may come to a store, or leave it, in a minute.
+    pub fn rate(&self, id: StoreId, way: Way) -> u32 {
+        let tuning = self.stores.get(id).map(|record| record.tuning).unwrap_or_default();
+        let own = match way {
+            Way::Add => tuning.add_limit,
+            Way::Remove => tuning.remove_limit,
+        };
+        own.unwrap_or(self.settings.store_limit)
+    }
+
+    /// The store's region score after adding `more_mib`.
+    pub fn region_score(&self, id: StoreId, more_mib: i64) -> f64 {
+        let Some(record) = self.stores.get(id) else { return 0.0 };
+        let size = i64::try_from(self.regions.on(id).size_mib).unwrap_or(i64::MAX);
+        let size =
+            size.saturating_add(self.operators.effect_on(id).size_mib).saturating_add(more_mib);
+        let pressure = record.heartbeat.as_ref().map_or(1.0, |it| self.pressure(&it.stats));
+        size.max(0) as f64 * pressure / record.tuning.region_weight
+    }
+
+    /// The store's leader score after adding `more` leaders.
+    pub fn leader_score(&self, id: StoreId, more: i64) -> f64 {
+        let Some(record) = self.stores.get(id) else { return 0.0 };
+        let leaders = i64::try_from(self.regions.on(id).leaders.len()).unwrap_or(i64::MAX);
+        let leaders = leaders + self.operators.effect_on(id).leaders + more;
+        leaders.max(0) as f64 / record.tuning.leader_weight
+    }
+
+    /// Bytes per second of the regions that the store leads, counting running operators.
+    pub fn rate_score(&self, id: StoreId) -> i64 {
+        let rate = i64::try_from(self.regions.on(id).rate).unwrap_or(i64::MAX);
+        rate.saturating_add(self.operators.effect_on(id).rate).max(0)
+    }
+
+    /// Bytes per second written to the store's hot replicas, counting running operators.
+    pub fn write_score(&self, id: StoreId) -> i64 {
+        let rate = i64::try_from(self.regions.on(id).write_rate).unwrap_or(i64::MAX);
+        rate.saturating_add(self.operators.effect_on(id).write_rate).max(0)
+    }
+
+    /// Whether a region has been hot long enough to be worth moving or splitting.
+    pub fn stays_hot(&self, record: &RegionRecord) -> bool {
+        let seconds = self.settings.hot_region_seconds;
+        seconds > 0 && record.hot_for().as_secs() >= seconds
+    }
+
+    /// The store's disk once all replicas in flight, and `more_mib`, have arrived.
+    pub fn disk(&self, store: &StoreRecord, more_mib: u64) -> Option<Disk> {
+        let stats = &store.heartbeat.as_ref()?.stats;
+        let (id, tally) = (store.id(), self.regions.on(store.id()));
+        let begun = u64::try_from(self.operators.effect_on(id).coming_mib).unwrap_or(0);
+        let coming =
+            [begun, tally.pending_mib, store.intake.arrived_mib, more_mib].into_iter().sum::<u64>();
+        (stats.capacity > 0).then(|| Disk {
+            capacity: stats.capacity,
+            available: stats.available.saturating_sub(coming << 20),
+            own: tally.size_mib << 20,
+        })
+    }
+
+    /// The factor by which a filling disk scales the region score.
+    fn pressure(&self, stats: &StoreStats) -> f64 {
+        if stats.capacity == 0 {
+            return 1.0;
+        }
+        let used = 1.0 - stats.available as f64 / stats.capacity as f64;
+        let (high, low) = (self.settings.high_space_ratio, self.settings.low_space_ratio);
+        1.0 + ((used - high) / (low - high).max(0.01)).max(0.0)
+    }
+
+    /// The dead replica that the operator is replacing, if it has come back.
+    fn revived(&self, operator: &Operator, record: &RegionRecord) -> Option<Peer> {
+        // Once the new replica has its data, it is as good as the old one.
+        let is_early = matches!(operator.step(), Some(Step::AddLearner(_)));
+        let is_back = |peer: &Peer| {
+            self.liveness(peer.store()) != Liveness::Down && !self.is_dead(record, peer)
+        };
+        let mut leaving = operator.leaving().filter(|_| is_early && operator.name == REPLACE_DOWN);
+        leaving.find(|peer| is_back(peer)).copied()
+    }
+
+    /// Returns the reason if the operator can no longer finish, or is no longer needed.
+    pub fn cancel_reason(&self, operator: &Operator, record: &RegionRecord) -> Option<String> {
+        if let Some(peer) = self.revived(operator, record) {
+            return Some(format!("{} speaks again", peer.store()));
+        }
+        if let Some(reason) = merge::cancel_reason(self, operator, record) {
+            return Some(reason);
+        }
+        let step = operator.step()?;
+        let peer = match step {
+            Step::AddLearner(peer) | Step::Promote(peer) | Step::Transfer(peer) => peer,
+            Step::EnterJoint { promote, .. } => promote,
+            Step::Remove(_) | Step::LeaveJoint | Step::Split { .. } | Step::Merge(_) => {
+                return None;
+            }
+        };
+        let (store, has_begun) = (peer.store(), step.is_waiting(record));
+        match self.liveness(store) {
+            Liveness::Up if matches!(step, Step::Transfer(_)) && self.is_silent(store) => {
+                return Some(format!("{store} does not respond"));
+            }
+            Liveness::Up => {}
+            // The store may come back, and keeps the data it has received.
+            Liveness::Disconnected if has_begun => {}
+            state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
+        }
+        let is_missed = record.silence_of(peer) > self.patience.down;
+        is_missed.then(|| format!("{}@{store} does not answer its leader", peer.peer_id()))
+    }
+}

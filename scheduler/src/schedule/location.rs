@@ -1,0 +1,74 @@
+//! Store topology, from labels, and how close together a region's replicas are.
+//!
+//! With the location labels zone and host, two stores of one host share both, two hosts of one zone share the
+//! zone. A missing label counts as an empty value. [`Crowding`] counts the other replicas that share each level. Counts
+//! are compared from the top level down, and lower is better.
+//!
+//! **Invariant.** Without location labels all stores are equivalent.
+
+use crate::config::settings::Settings;
+use crate::state::stores::StoreRecord;
+
+/// The location labels of the settings or of a placement rule.
+#[derive(Clone, Copy, Debug)]
+pub struct Topology<'a> {
+    /// From the largest unit to the smallest.
+    pub labels: &'a [String],
+    /// The label whose value no two replicas may share, or empty.
+    pub isolation_level: &'a str,
+}
+
+impl<'a> From<&'a Settings> for Topology<'a> {
+    fn from(settings: &'a Settings) -> Topology<'a> {
+        Topology { labels: &settings.location_labels, isolation_level: &settings.isolation_level }
+    }
+}
+
+/// How many of the other replicas share each unit with a store, from the largest unit down.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Crowding(Vec<usize>);
+
+impl Crowding {
+    /// The crowding of a replica on `store`, given replicas on `others`.
+    pub fn of(store: &StoreRecord, others: &[&StoreRecord], places: Topology<'_>) -> Crowding {
+        let labels = places.labels;
+        let mut counts = vec![0; labels.len()];
+        for other in others.iter().filter(|other| other.id() != store.id()) {
+            let shared = labels.iter().take_while(|key| other.label(key) == store.label(key));
+            counts.iter_mut().zip(shared).for_each(|(count, _)| *count += 1);
+        }
+        Crowding(counts)
+    }
+
+    /// The sum over replicas on all these stores.
+    pub fn among(stores: &[&StoreRecord], places: Topology<'_>) -> Crowding {
+        let mut sums = vec![0; places.labels.len()];
+        for store in stores {
+            let Crowding(counts) = Crowding::of(store, stores, places);
+            sums.iter_mut().zip(counts).for_each(|(sum, count)| *sum += count);
+        }
+        Crowding(sums)
+    }
+
+    /// Whether no unit is shared.
+    pub fn is_none(&self) -> bool {
+        self.0.iter().all(|count| *count == 0)
+    }
+}
+
+/// Describes the conflict if a replica on `store` would violate the isolation level.
+pub fn broken_isolation(
+    store: &StoreRecord,
+    others: &[&StoreRecord],
+    places: Topology<'_>,
+) -> Option<String> {
+    let labels = places.labels;
+    let level = labels.iter().position(|label| *label == places.isolation_level)?;
+    let shares = |other: &&&StoreRecord| {
+        other.id() != store.id()
+            && labels[..=level].iter().all(|key| other.label(key) == store.label(key))
+    };
+    let other = others.iter().find(shares)?;
+    let value = store.label(&labels[level]).unwrap_or("(none)");
+    Some(format!("{} {value}, where {} is", labels[level], other.id()))
+}

@@ -1,0 +1,19 @@
+//! Decides where replicas and leaders go. Checkers and balancers read a view of the cluster, and return operators.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `location`, `rules` | the topology of stores, and the placement rules |
+//! | `operator` | a change to one region, in steps, and the limits on how many run |
+//! | `waiting` | throttled repairs, most urgent first |
+//! | `cluster_view`, `filter` | what a decision may look at, and which stores it may choose |
+//! | `checkers` | find and repair the faults of one region |
+//! | `balance` | spreads healthy regions evenly |
+
+pub mod balance;
+pub mod checkers;
+pub mod cluster_view;
+pub mod filter;
+pub mod location;
+pub mod operator;
+pub mod rules;
+pub mod waiting;

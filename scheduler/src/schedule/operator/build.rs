@@ -1,0 +1,209 @@
+//! Turns a goal into a safe sequence of steps.
+//!
+//! 1. A store that needs a voter first gets a learner, unless it has one.
+//! 2. If another voter is to leave, the two are swapped through a joint configuration, which keeps the number of voters
+//!    constant. Otherwise the learner is simply promoted.
+//! 3. A leader is never demoted or removed: it first transfers leadership to a voter that stays. If there is none (in a
+//!    single-replica region), the new voter is promoted and takes over.
+//! 4. The remaining unwanted replicas are removed, learners last.
+//! 5. Finally, leadership moves to the requested store.
+//!
+//! **Invariant.** The steps lead from the record's peers to the goal, and the number of voters never drops below the
+//! smaller of its initial and final values.
+
+use skerry_proto::metapb::{Peer, PeerRole};
+use skerry_proto::types::StoreId;
+
+use super::step::Step;
+use crate::state::region_tree::RegionRecord;
+
+/// The desired placement of a region's replicas.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Goal {
+    /// Stores with a voter.
+    pub voters: Vec<StoreId>,
+    /// Stores with a learner.
+    pub learners: Vec<StoreId>,
+    /// The leader's store; `None` for any.
+    pub leader: Option<StoreId>,
+    /// Stores that may take over leadership if the leader's replica moves, best first.
+    pub heirs: Vec<StoreId>,
+}
+
+impl Goal {
+    /// The region's current placement.
+    pub fn unchanged(record: &RegionRecord) -> Goal {
+        let (learners, voters): (Vec<&Peer>, Vec<&Peer>) =
+            record.region.peers.iter().partition(|peer| peer.is_learner());
+        let stores = |peers: Vec<&Peer>| peers.into_iter().map(Peer::store).collect();
+        Goal { voters: stores(voters), learners: stores(learners), leader: None, heirs: Vec::new() }
+    }
+
+    /// Adds a voter, promoting the store's learner if it has one.
+    pub fn with_voter(mut self, store: StoreId) -> Goal {
+        self.learners.retain(|learner| *learner != store);
+        self.voters.push(store);
+        self
+    }
+
+    /// Sets the store's replica to a voter or a learner.
+    pub fn with(self, store: StoreId, votes: bool) -> Goal {
+        let mut goal = self.without(store);
+        match votes {
+            true => goal.voters.push(store),
+            false => goal.learners.push(store),
+        }
+        goal
+    }
+
+    /// Moves a replica, keeping its role.
+    pub fn moved(self, from: StoreId, to: StoreId) -> Goal {
+        let votes = !self.learners.contains(&from);
+        self.without(from).with(to, votes)
+    }
+
+    pub fn without(mut self, store: StoreId) -> Goal {
+        self.voters.retain(|voter| *voter != store);
+        self.learners.retain(|learner| *learner != store);
+        self
+    }
+
+    pub fn with_heirs(self, heirs: Vec<StoreId>) -> Goal {
+        Goal { heirs, ..self }
+    }
+
+    pub fn led_from(self, store: StoreId) -> Goal {
+        Goal { leader: Some(store), ..self }
+    }
+
+    /// How many new replicas it needs.
+    pub fn new_replicas(&self, record: &RegionRecord) -> usize {
+        let is_new = |store: &&StoreId| record.region.peer_on_store(**store).is_none();
+        self.voters.iter().chain(&self.learners).filter(is_new).count()
+    }
+}
+
+/// Builds the steps, taking the ids of new replicas from `ids`. The region must have a leader and not be in a joint
+/// configuration. Returns `None` if the goal is unreachable.
+pub fn steps(
+    record: &RegionRecord,
+    goal: &Goal,
+    ids: impl Iterator<Item = u64>,
+) -> Option<Vec<Step>> {
+    let leader = record.leader?;
+    let peers = record.region.peers.clone();
+    let mut builder = Builder { goal, peers, leader, steps: Vec::new() };
+    builder.build(ids)?;
+    Some(builder.steps)
+}
+
+struct Builder<'a> {
+    goal: &'a Goal,
+    /// After the steps so far.
+    peers: Vec<Peer>,
+    leader: Peer,
+    steps: Vec<Step>,
+}
+
+impl Builder<'_> {
+    fn build(&mut self, mut ids: impl Iterator<Item = u64>) -> Option<()> {
+        let goal = self.goal;
+        for store in &goal.voters {
+            match self.on(*store) {
+                Some(peer) if peer.is_learner() => self.give_vote(peer),
+                Some(_) => {}
+                None => {
+                    let learner = self.add_learner(*store, ids.next()?);
+                    self.give_vote(learner);
+                }
+            }
+        }
+        for store in &goal.learners {
+            if self.on(*store).is_none() {
+                self.add_learner(*store, ids.next()?);
+            }
+        }
+        while let Some(leaving) = self.leaving() {
+            if leaving.id == self.leader.id {
+                let heir = self.heir()?;
+                self.transfer(heir);
+            }
+            self.push(Step::Remove(leaving));
+        }
+        let unwanted = |peer: &&Peer| {
+            peer.is_learner()
+                && !goal.learners.contains(&peer.store())
+                && !goal.voters.contains(&peer.store())
+        };
+        while let Some(learner) = self.peers.iter().find(unwanted).copied() {
+            self.push(Step::Remove(learner));
+        }
+        let wanted = goal.leader.and_then(|store| self.on(store));
+        if let Some(leader) = wanted.filter(|wanted| wanted.id != self.leader.id) {
+            self.transfer(leader);
+        }
+        Some(())
+    }
+
+    fn add_learner(&mut self, store: StoreId, id: u64) -> Peer {
+        let learner = Peer { id, store_id: store.get(), role: PeerRole::Learner.into() };
+        self.push(Step::AddLearner(learner));
+        learner
+    }
+
+    /// Promotes a learner, swapping it with a leaving voter if there is one.
+    fn give_vote(&mut self, learner: Peer) {
+        let Some(leaving) = self.leaving() else { return self.push(Step::Promote(learner)) };
+        if leaving.id == self.leader.id {
+            // No other voter can lead. Promote now, and remove the leader later, once the new voter can take over.
+            let Some(heir) = self.heir() else { return self.push(Step::Promote(learner)) };
+            self.transfer(heir);
+        }
+        self.push(Step::EnterJoint { promote: learner, demote: leaving });
+        self.push(Step::LeaveJoint);
+        let demoted = Peer { role: PeerRole::Learner.into(), ..leaving };
+        if !self.goal.learners.contains(&demoted.store()) {
+            self.push(Step::Remove(demoted));
+        }
+    }
+
+    /// The next voter to remove. The leader comes last.
+    fn leaving(&self) -> Option<Peer> {
+        let voters = self.peers.iter().filter(|peer| !peer.is_learner());
+        let leaving = voters.filter(|peer| !self.goal.voters.contains(&peer.store()));
+        leaving.min_by_key(|peer| peer.id == self.leader.id).copied()
+    }
+
+    /// A voter that stays and may lead.
+    fn heir(&self) -> Option<Peer> {
+        let stays = |store: &&StoreId| {
+            self.goal.voters.contains(store) && self.on(**store).is_some_and(|it| !it.is_learner())
+        };
+        let wanted = self.goal.leader.as_slice().iter().chain(&self.goal.heirs);
+        let known = wanted.filter(stays).find_map(|store| self.on(*store));
+        // Fall back to a voter promoted by these steps, which is known to have the data.
+        let new = || {
+            let is_new = |peer: &&Peer| {
+                self.steps
+                    .iter()
+                    .any(|step| matches!(step, Step::Promote(new) if new.id == peer.id))
+            };
+            self.peers.iter().find(is_new).copied()
+        };
+        known.or_else(new)
+    }
+
+    fn transfer(&mut self, heir: Peer) {
+        self.leader = heir;
+        self.push(Step::Transfer(heir));
+    }
+
+    fn push(&mut self, step: Step) {
+        self.peers = step.applied(&self.peers);
+        self.steps.push(step);
+    }
+
+    fn on(&self, store: StoreId) -> Option<Peer> {
+        self.peers.iter().find(|peer| peer.store() == store).copied()
+    }
+}

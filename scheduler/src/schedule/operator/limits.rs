@@ -1,0 +1,109 @@
+//! Token buckets that limit how many replicas are added to, and removed from, each store per minute.
+//!
+//! A replica of typical size costs one token, a smaller one less, and an empty one a tenth: a move has overhead beyond
+//! its bytes, and competes with clients. A bucket holds half a minute's tokens, so that an idle store can start
+//! quickly.
+
+use std::collections::BTreeMap;
+
+use skerry_proto::types::StoreId;
+
+use crate::state::moment::Moment;
+
+/// The size at which a replica costs a whole token.
+const USUAL_SIZE_MIB: u64 = 20;
+
+/// Smaller replicas are charged as this size.
+const SMALLEST_MIB: u64 = 2;
+
+/// Fixed-point units per token.
+const TOKEN: u64 = 1_000;
+
+/// Whether a limit applies to adding or to removing replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Way {
+    Add,
+    Remove,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Bucket {
+    parts: u64,
+    at: Moment,
+}
+
+/// All buckets. A missing bucket counts as full.
+#[derive(Debug, Default)]
+pub struct StoreLimits {
+    buckets: BTreeMap<(StoreId, Way), Bucket>,
+}
+
+impl StoreLimits {
+    /// Whether a replica of this size may be added or removed now, at `rate` per minute.
+    pub fn allows(&self, store: StoreId, way: Way, size_mib: u64, rate: u32, now: Moment) -> bool {
+        self.parts(store, way, rate, now) >= cost(size_mib).min(capacity(rate))
+    }
+
+    /// Charges for a replica. The bucket never goes below zero.
+    pub fn take(&mut self, store: StoreId, way: Way, size_mib: u64, rate: u32, now: Moment) {
+        let parts = self.parts(store, way, rate, now).saturating_sub(cost(size_mib));
+        self.buckets.insert((store, way), Bucket { parts, at: now });
+    }
+
+    fn parts(&self, store: StoreId, way: Way, rate: u32, now: Moment) -> u64 {
+        let Some(bucket) = self.buckets.get(&(store, way)) else { return capacity(rate) };
+        let elapsed_ms = u64::try_from(now.since(bucket.at).as_millis()).unwrap_or(u64::MAX);
+        let gained = elapsed_ms.saturating_mul(u64::from(rate) * TOKEN) / 60_000;
+        bucket.parts.saturating_add(gained).min(capacity(rate))
+    }
+}
+
+fn cost(size_mib: u64) -> u64 {
+    TOKEN * size_mib.clamp(SMALLEST_MIB, USUAL_SIZE_MIB) / USUAL_SIZE_MIB
+}
+
+fn capacity(rate: u32) -> u64 {
+    (u64::from(rate) * TOKEN / 2).max(TOKEN)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    const STORE: StoreId = StoreId::new(4);
+
+    fn at(seconds: u64) -> Moment {
+        Moment { monotonic: Duration::from_secs(seconds), wall_ms: 0 }
+    }
+
+    /// Adds replicas until the limit is reached, and returns their number.
+    fn begun(limits: &mut StoreLimits, size_mib: u64, now: Moment) -> usize {
+        let mut count = 0;
+        while limits.allows(STORE, Way::Add, size_mib, 10, now) {
+            limits.take(STORE, Way::Add, size_mib, 10, now);
+            count += 1;
+        }
+        count
+    }
+
+    #[test]
+    fn a_store_takes_as_many_replicas_as_its_rate_allows() {
+        let mut limits = StoreLimits::default();
+        assert_eq!(begun(&mut limits, 96, at(0)), 5, "half a minute's worth at once");
+        assert_eq!(begun(&mut limits, 96, at(5)), 0);
+        assert_eq!(begun(&mut limits, 96, at(6)), 1);
+        assert_eq!(begun(&mut limits, 96, at(18)), 2);
+        assert_eq!(begun(&mut limits, 96, at(500)), 5, "rest does not add up for ever");
+        assert!(limits.allows(STORE, Way::Remove, 96, 10, at(500)), "each way has its own");
+        assert!(limits.allows(StoreId::new(5), Way::Add, 96, 10, at(500)));
+    }
+
+    #[test]
+    fn small_replicas_cost_little() {
+        let mut limits = StoreLimits::default();
+        assert_eq!(begun(&mut limits, 1, at(0)), 50);
+        assert_eq!(begun(&mut limits, 10, at(60)), 10);
+    }
+}

@@ -1,0 +1,382 @@
+//! An operator is a change to a region, as a sequence of steps that are sent to its leader one at a time.
+//!
+//! # The life of an operator
+//!
+//! 1. A checker, a balancer or a user makes a [`Plan`] from the region's current state. [`Operators::start`] turns it
+//!    into an operator, unless the region has one of at least equal priority.
+//! 2. The current step is sent to the leader immediately, and again with every heartbeat: stores do not remember
+//!    instructions, and messages may be lost.
+//! 3. Only heartbeats show progress (`Operator::progress`). A step is done when the region has exactly the expected
+//!    peers. Any other change of peers came from elsewhere, and cancels the operator. A learner that has fallen behind
+//!    again is not promoted until it catches up.
+//! 4. The operator ends as done, timed out, cancelled with a reason, or replaced, and moves to the history.
+//!
+//! Store scores count a running operator as if it had finished ([`Effect`]). Otherwise concurrent decisions would all
+//! choose the same store.
+//!
+//! **Invariants.** A region has at most one operator. Operators are in memory only: a scheduler restart drops them, and
+//! half-finished work is detected from the regions' state.
+
+use std::fmt;
+use std::time::Duration;
+
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::{RegionId, StoreId};
+
+use crate::planted::planted;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+
+pub mod build;
+mod controller;
+pub mod limits;
+mod step;
+
+pub use self::build::Goal;
+pub use self::controller::{Ended, Operators};
+pub use self::step::{Order, Step, ordered};
+
+/// How long a leader may take to execute and report a step. This normally takes milliseconds; the instruction is resent
+/// meanwhile.
+const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The base timeout for a new replica to receive its data.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The additional timeout per MiB, enough for a poor network under load.
+const CATCH_UP_PER_MIB: Duration = Duration::from_secs(6);
+
+/// How long a new replica of this size may take to get its data.
+pub fn catch_up_timeout(size_mib: u64) -> Duration {
+    let size = u32::try_from(size_mib).unwrap_or(u32::MAX);
+    CATCH_UP_TIMEOUT.saturating_add(CATCH_UP_PER_MIB.saturating_mul(size))
+}
+
+/// What an operator is for. Each kind has a limit of its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// Requested manually.
+    Admin,
+    /// A region has too few, too many or badly placed replicas.
+    Replica,
+    /// Replicas are spread evenly.
+    Region,
+    /// Leaders are spread evenly.
+    Leader,
+    /// Hot regions are spread.
+    HotRegion,
+    /// A region is split.
+    Split,
+    /// A small region is merged into a neighbour.
+    Merge,
+}
+
+impl Kind {
+    /// The name used in the APIs.
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Admin => "admin",
+            Kind::Replica => "replica",
+            Kind::Region => "region",
+            Kind::Leader => "leader",
+            Kind::HotRegion => "hot-region",
+            Kind::Split => "split",
+            Kind::Merge => "merge",
+        }
+    }
+}
+
+/// An operator replaces one of lower priority on the same region.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Priority {
+    /// An optimisation.
+    Balance,
+    /// For safety of the data.
+    Repair,
+    /// Requested manually.
+    Admin,
+}
+
+/// A proposed operator, before ids are allocated.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Plan {
+    pub region: RegionId,
+    /// Identifies the origin and purpose, such as `balance-leader`.
+    pub name: &'static str,
+    /// Selects the concurrency limit.
+    pub kind: Kind,
+    pub priority: Priority,
+    pub task: Task,
+}
+
+/// The content of a plan.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Task {
+    /// Reach this placement.
+    Reach(Goal),
+    /// Run one step that needs no new replica.
+    Do(Step),
+    /// Reach this placement, which is that of a neighbour, and then merge into that.
+    Merge(Goal, Region),
+}
+
+/// How an operator ended.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Ending {
+    /// All steps are done.
+    Done,
+    /// A step took too long.
+    TimedOut(String),
+    /// It became obsolete, or was cancelled manually.
+    Cancelled(String),
+    /// An operator of higher priority took over.
+    Replaced,
+}
+
+impl fmt::Display for Ending {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Ending::Done => formatter.write_str("done"),
+            Ending::TimedOut(step) => write!(formatter, "timed out: {step}"),
+            Ending::Cancelled(reason) => write!(formatter, "cancelled: {reason}"),
+            Ending::Replaced => formatter.write_str("replaced by a more important one"),
+        }
+    }
+}
+
+/// The changes that operators will make to a store, beyond those that heartbeats already show.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Effect {
+    /// Replicas.
+    pub regions: i64,
+    /// MiB of replicas.
+    pub size_mib: i64,
+    /// MiB of incoming replicas only, since removals free disk space with a delay.
+    pub coming_mib: i64,
+    pub leaders: i64,
+    /// Bytes a second of the regions led.
+    pub rate: i64,
+    /// Bytes a second that are written to hot replicas.
+    pub write_rate: i64,
+    /// Replicas that are on their way here and have no data yet.
+    pub arriving: i64,
+    /// New replicas that get their snapshot from this store.
+    pub sending_snapshots: i64,
+}
+
+/// A running change to one region.
+#[derive(Clone, Debug)]
+pub struct Operator {
+    pub region: RegionId,
+    /// See [`Plan::name`].
+    pub name: &'static str,
+    pub kind: Kind,
+    pub priority: Priority,
+    pub steps: Vec<Step>,
+    /// The number of completed steps.
+    pub done: usize,
+    pub created: Moment,
+    /// When its current step began, or was seen to be accepted.
+    step_since: Moment,
+    /// Whether the current step is only waiting for a replica to catch up.
+    is_waiting: bool,
+    /// When an instruction was last sent.
+    pub sent_at: Option<Moment>,
+    /// Peers before the current step, by id.
+    peers: Vec<Peer>,
+    /// Peers at the end.
+    peers_at_end: Vec<Peer>,
+    /// The region's epoch version when the operator began.
+    version: u64,
+    /// The outstanding effect on each store.
+    effects: Vec<(StoreId, Effect)>,
+}
+
+/// An operator's state after a heartbeat.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Progress {
+    Running,
+    Over(Ending),
+}
+
+impl Operator {
+    fn new(plan: Plan, steps: Vec<Step>, record: &RegionRecord, now: Moment) -> Operator {
+        let peers = ordered(&record.region.peers);
+        let peers_at_end = steps.iter().fold(peers.clone(), |peers, step| step.applied(&peers));
+        let Plan { region, name, kind, priority, .. } = plan;
+        let mut operator = Operator {
+            region,
+            name,
+            kind,
+            priority,
+            steps,
+            done: 0,
+            created: now,
+            step_since: now,
+            is_waiting: false,
+            sent_at: None,
+            peers,
+            peers_at_end,
+            version: record.region.epoch().version,
+            effects: Vec::new(),
+        };
+        operator.effects = operator.effects_beyond(record);
+        operator
+    }
+
+    /// The current step; `None` if all are done.
+    pub fn step(&self) -> Option<&Step> {
+        self.steps.get(self.done)
+    }
+
+    /// The replicas that the operator has yet to remove.
+    pub fn leaving(&self) -> impl Iterator<Item = &Peer> {
+        let stays = |peer: &Peer| self.peers_at_end.iter().any(|it| it.id == peer.id);
+        self.peers.iter().filter(move |peer| !stays(peer))
+    }
+
+    /// The outstanding effect on each store.
+    pub fn effects(&self) -> impl Iterator<Item = (StoreId, Effect)> {
+        self.effects.iter().copied()
+    }
+
+    /// The order for the leader, unless the current step is only waiting.
+    pub fn order(&self, record: &RegionRecord) -> Option<Order> {
+        let step = self.step().filter(|step| !self.is_waiting_for(step, record))?;
+        let is_frozen = matches!(step, Step::Merge(_)) && self.versions_passed(record) > 0;
+        (!is_frozen).then(|| step.order())
+    }
+
+    /// The neighbour that the operator merges its region into.
+    pub fn merge_target(&self) -> Option<&Region> {
+        if let Some(Step::Merge(target)) = self.steps.last() { Some(target) } else { None }
+    }
+
+    /// By how much the region's version has risen since the operator began. A freeze adds one, and a thaw another.
+    pub fn versions_passed(&self, record: &RegionRecord) -> u64 {
+        record.region.epoch().version.saturating_sub(self.version)
+    }
+
+    /// Whether `step` is only waiting for a replica to catch up.
+    fn is_waiting_for(&self, step: &Step, record: &RegionRecord) -> bool {
+        planted!(PromoteBeforeData if !matches!(step, Step::AddLearner(_)), return false);
+        planted!(LearnerPromotedUnseen if !matches!(step, Step::AddLearner(_)), return false);
+        step.is_waiting(record)
+    }
+
+    /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts.
+    fn progress(&mut self, record: &RegionRecord, now: Moment) -> Progress {
+        while let Some(step) = self.steps.get(self.done) {
+            let is_done = step.is_done(record, &self.peers, self.version);
+            planted!(PromoteBeforeData if self.is_waiting_for(step, record), let is_done = true);
+            if !is_done {
+                break;
+            }
+            self.peers = step.applied(&self.peers);
+            self.done += 1;
+            self.step_since = now;
+            self.is_waiting = false;
+        }
+        self.effects = self.effects_beyond(record);
+        let Some(step) = self.steps.get(self.done) else {
+            planted!(DoneStays, return Progress::Running);
+            return Progress::Over(Ending::Done);
+        };
+        if !self.is_waiting && self.is_waiting_for(step, record) {
+            self.is_waiting = true;
+            self.step_since = now;
+        }
+        // The peers must be those from before or after the current step.
+        let current = ordered(&record.region.peers);
+        let is_foreign = current != self.peers && current != step.applied(&self.peers);
+        planted!(ForeignChangeIgnored, let is_foreign = false);
+        if is_foreign {
+            let reason = format!("the peers were changed outside this operator: {}", record.region);
+            return Progress::Over(Ending::Cancelled(reason));
+        }
+        let leads = |peer: &Peer| record.leader.is_some_and(|leader| leader.id == peer.id);
+        if step.loses_vote().is_some_and(leads) {
+            let reason = format!("the replica being removed has become leader: {}", record.region);
+            return Progress::Over(Ending::Cancelled(reason));
+        }
+        self.lateness(record.size_mib, now)
+    }
+
+    /// Whether the current step has taken too long.
+    fn lateness(&self, size_mib: u64, now: Moment) -> Progress {
+        let Some(step) = self.step() else { return Progress::Running };
+        let patience = match self.is_waiting {
+            true => catch_up_timeout(size_mib),
+            false => STEP_TIMEOUT,
+        };
+        if now.since(self.step_since) <= patience {
+            return Progress::Running;
+        }
+        Progress::Over(Ending::TimedOut(step.to_string()))
+    }
+
+    /// Computes each store's difference between `record` and the operator's final state.
+    fn effects_beyond(&self, record: &RegionRecord) -> Vec<(StoreId, Effect)> {
+        let mut effects: Vec<(StoreId, Effect)> = Vec::new();
+        let mut add = |store: StoreId, change: &dyn Fn(&mut Effect)| {
+            let known = effects.iter().position(|(known, _)| *known == store);
+            let place = known.unwrap_or(effects.len());
+            if known.is_none() {
+                effects.push((store, Effect::default()));
+            }
+            change(&mut effects[place].1);
+        };
+        let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
+        let rate = i64::try_from(record.rate()).unwrap_or(i64::MAX);
+        let write_rate = i64::try_from(record.write_rate()).unwrap_or(i64::MAX);
+        let is_in = |peers: &[Peer], store| peers.iter().any(|peer| peer.store() == store);
+        // Stores that gain or lose a replica.
+        for peer in self.peers_at_end.iter().filter(|it| !is_in(&record.region.peers, it.store())) {
+            add(peer.store(), &|effect| {
+                (effect.regions, effect.size_mib, effect.coming_mib) = (1, size, size);
+                effect.write_rate = write_rate;
+            });
+        }
+        for peer in record.region.peers.iter().filter(|it| !is_in(&self.peers_at_end, it.store())) {
+            add(peer.store(), &|effect| {
+                (effect.regions, effect.size_mib, effect.write_rate) = (-1, -size, -write_rate);
+            });
+        }
+        // Only the last remaining transfer decides which store ends up leading.
+        let left = &self.steps[self.done..];
+        let heir = left.iter().rev().find_map(|step| match step {
+            Step::Transfer(heir) => Some(heir.store()),
+            _ => None,
+        });
+        if let (Some(heir), Some(leader)) = (heir, record.leader) {
+            for (store, one) in [(heir, 1), (leader.store(), -1)] {
+                add(store, &|effect| {
+                    effect.leaders += one;
+                    effect.rate += one * rate;
+                });
+            }
+        }
+        // Snapshots that have yet to be sent.
+        for step in left {
+            if let Step::AddLearner(learner) = step {
+                add(learner.store(), &|effect| effect.arriving += 1);
+                if let Some(leader) = record.leader {
+                    add(leader.store(), &|effect| effect.sending_snapshots += 1);
+                }
+            }
+        }
+        effects
+    }
+}
+
+/// `balance-region of r4: add learner p9@s3, promote p9@s3 (1 of 2 done)`.
+impl fmt::Display for Operator {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let steps: Vec<String> = self.steps.iter().map(Step::to_string).collect();
+        let (name, region, all) = (self.name, self.region, self.steps.len());
+        write!(formatter, "{name} of {region}: {} ({} of {all} done)", steps.join(", "), self.done)
+    }
+}
+
+#[cfg(test)]
+mod tests;

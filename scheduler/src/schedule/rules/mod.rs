@@ -1,0 +1,173 @@
+//! Placement rules set the number and roles of a key range's replicas, and the labels that their stores must have.
+//! Format and precedence follow PD.
+//!
+//! 1. A [`Rule`] belongs to a group; a group with its rules is a [`Bundle`]. All bundles form the [`Book`], which is
+//!    edited by users and persisted.
+//! 2. [`Rules`] is the book prepared for look-ups: the keys are divided into spans in which the same rules apply. Rules
+//!    are ordered by index and id of their group, then by their own. They add up, unless one overrides those before it
+//!    in its group, or a group overrides the groups before it.
+//! 3. A [`Fit`] says which replica of a region serves which rule. [`crate::schedule::checkers::rule`] repairs a bad
+//!    fit, and [`crate::schedule::filter`] keeps balancers from making a fit worse.
+//!
+//! The rule `pd/default` is there from the start. Its count, location labels and isolation level *are* the settings
+//! `max-replicas`, `location-labels` and `isolation-level`. Where it applies alone and without constraints, a region is
+//! *plain*: [`crate::schedule::checkers::replica`] checks it, and no fit is computed.
+//!
+//! **Invariant.** Every key has a rule for a replica that may lead, and at most one for a leader.
+//!
+//! What it does not do: witnesses, and labels that reserve a store for the rules that name them (PD's `engine`).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use skerry_base::hex::hexadecimal;
+use skerry_proto::region::{KeyBounds, is_before_end};
+
+use crate::config::settings::Settings;
+use crate::{Error, Result};
+
+mod book;
+mod fit;
+mod rule;
+
+pub use self::book::{Book, Bundle, Edit};
+pub use self::fit::{Claim, Fit, Replica};
+pub use self::rule::{Constraint, Role, Rule};
+
+/// Limits the number of rules, since all are written as one row and indexed under the cluster's mutex.
+const RULES_MAX: usize = 4_096;
+
+/// Rules that may cover one key, overridden ones included: a fit is computed with every heartbeat.
+const OVERLAP_MAX: usize = 32;
+
+/// The keys from `start` to the start of the next span.
+#[derive(Clone, Debug)]
+struct Span {
+    start: Bytes,
+    /// Positions in [`Rules::ordered`] of the rules that apply.
+    applied: Vec<usize>,
+}
+
+/// The rules, indexed by key range.
+#[derive(Clone, Debug)]
+pub struct Rules {
+    book: Book,
+    ordered: Vec<Rule>,
+    /// The first one starts at the empty key.
+    spans: Vec<Span>,
+}
+
+impl Default for Rules {
+    fn default() -> Rules {
+        Rules::new(Book::default()).expect("the default rule covers all keys")
+    }
+}
+
+impl Rules {
+    /// Indexes a book. Fails if it breaks the invariant or a limit.
+    pub fn new(book: Book) -> Result<Rules> {
+        let ordered: Vec<Rule> = book.rules().cloned().collect();
+        if ordered.len().max(book.bundles().len()) > RULES_MAX {
+            return Err(Error::InvalidValue(format!("more than {RULES_MAX} rules or groups")));
+        }
+        let mut edges: BTreeMap<Bytes, Vec<usize>> = [(Bytes::new(), Vec::new())].into();
+        for (position, rule) in ordered.iter().enumerate() {
+            edges.entry(rule.start_key.clone()).or_default().push(position);
+            if !rule.end_key.is_empty() {
+                edges.entry(rule.end_key.clone()).or_default().push(position);
+            }
+        }
+        let overriding = book.bundles().iter().filter(|bundle| bundle.group_override);
+        let overriding: BTreeSet<&str> = overriding.map(|bundle| &bundle.group_id[..]).collect();
+        let (mut covering, mut spans) = (BTreeSet::new(), Vec::<Span>::new());
+        for (start, positions) in edges {
+            // A rule appears at its start and at its end, so toggling it tracks the rules that cover this key.
+            covering = &covering ^ &BTreeSet::from_iter(positions);
+            let applied = applied(&ordered, &covering, &overriding).map_err(|problem| {
+                Error::InvalidValue(format!("keys from {:?} on {problem}", hexadecimal(&start)))
+            })?;
+            if spans.last().is_none_or(|last| last.applied != applied) {
+                spans.push(Span { start, applied });
+            }
+        }
+        Ok(Rules { book, ordered, spans })
+    }
+
+    /// Brings the default rule in line with the settings.
+    pub fn follow(&mut self, replicas_max: u32, settings: &Settings) {
+        let copies = self.ordered.iter_mut().chain(self.book.rules_mut());
+        for rule in copies.filter(|rule| rule.is_default()) {
+            rule.count = replicas_max;
+            rule.location_labels.clone_from(&settings.location_labels);
+            rule.isolation_level.clone_from(&settings.isolation_level);
+        }
+    }
+
+    /// All groups and rules.
+    pub fn book(&self) -> &Book {
+        &self.book
+    }
+
+    /// The rules that apply to a key, in their order.
+    pub fn at(&self, key: &[u8]) -> impl Iterator<Item = &Rule> + use<'_> {
+        self.spans[self.span_of(key)].applied.iter().map(|position| &self.ordered[*position])
+    }
+
+    /// The rules that apply to at least one key.
+    pub fn applying(&self) -> impl Iterator<Item = &Rule> {
+        let positions: BTreeSet<&usize> = self.spans.iter().flat_map(|it| &it.applied).collect();
+        positions.into_iter().map(|position| &self.ordered[*position])
+    }
+
+    /// The keys inside a range at which other rules start to apply.
+    pub fn boundaries(&self, range: KeyBounds<'_>) -> impl Iterator<Item = &Bytes> {
+        let later = self.spans[self.span_of(range.start) + 1..].iter().map(|span| &span.start);
+        later.take_while(move |start| is_before_end(start, range.end))
+    }
+
+    /// Whether only the default rule, without constraints, applies to a range.
+    pub fn is_plain(&self, range: KeyBounds<'_>) -> bool {
+        let is_plain = |rule: &Rule| rule.is_default() && rule.label_constraints.is_empty();
+        self.at(range.start).all(is_plain) && self.boundaries(range).next().is_none()
+    }
+
+    /// How many replicas the region that starts at a key should have, learners included.
+    pub fn replicas_at(&self, key: &[u8]) -> usize {
+        self.at(key).map(|rule| rule.count as usize).sum()
+    }
+
+    /// How many of them vote.
+    pub fn voters_at(&self, key: &[u8]) -> usize {
+        self.at(key).filter(|rule| rule.votes()).map(|rule| rule.count as usize).sum()
+    }
+
+    fn span_of(&self, key: &[u8]) -> usize {
+        self.spans.partition_point(|span| span.start <= key) - 1
+    }
+}
+
+/// Returns the `covering` rules that are not overridden, or an error if they are invalid together.
+fn applied(
+    ordered: &[Rule],
+    covering: &BTreeSet<usize>,
+    overriding_groups: &BTreeSet<&str>,
+) -> std::result::Result<Vec<usize>, String> {
+    if covering.len() > OVERLAP_MAX {
+        return Err(format!("would have more than {OVERLAP_MAX} rules"));
+    }
+    let mut applied: Vec<usize> = Vec::new();
+    for position in covering {
+        let rule = &ordered[*position];
+        applied.retain(|earlier| match ordered[*earlier].group_id == rule.group_id {
+            true => !rule.overrides,
+            false => !overriding_groups.contains(&rule.group_id[..]),
+        });
+        applied.push(*position);
+    }
+    let count = |role| applied.iter().filter(|position| ordered[**position].role == role).count();
+    match (count(Role::Leader), count(Role::Voter)) {
+        (0, 0) => Err("would have no rule for a leader or a voter".to_string()),
+        (2.., _) => Err("would have several rules for the leader".to_string()),
+        _ => Ok(applied),
+    }
+}

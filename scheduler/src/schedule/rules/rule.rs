@@ -1,0 +1,172 @@
+//! One placement rule. PD's JSON format is used both over HTTP and on disk.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::{Deserialize, Deserializer, Serialize};
+use skerry_base::hex::hexadecimal;
+use skerry_proto::codec::{decode_bytes, encode_bytes};
+use skerry_proto::region::KeyBounds;
+
+use crate::schedule::location::Topology;
+use crate::state::stores::StoreRecord;
+
+/// Group and id of the rule that mirrors the settings.
+pub(super) const DEFAULT: (&str, &str) = ("pd", "default");
+
+/// The role of a rule's replicas.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    /// They vote and may lead.
+    #[default]
+    Voter,
+    /// It leads.
+    Leader,
+    /// They vote, and hand leadership over if they are elected.
+    Follower,
+    /// They have the data and serve reads, without a vote.
+    Learner,
+}
+
+/// The comparison of a label constraint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+enum Test {
+    In,
+    /// Also matches a store without the label.
+    NotIn,
+    Exists,
+    NotExists,
+}
+
+/// A condition on one label of a store.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Constraint {
+    key: String,
+    op: Test,
+    #[serde(default, deserialize_with = "list", skip_serializing_if = "is_unset")]
+    values: Vec<String>,
+}
+
+impl Constraint {
+    fn holds_for(&self, store: &StoreRecord) -> bool {
+        let value = store.label(&self.key);
+        let is_listed = self.values.iter().any(|listed| Some(&listed[..]) == value);
+        match self.op {
+            Test::In => is_listed,
+            Test::NotIn => !is_listed,
+            Test::Exists => value.is_some(),
+            Test::NotExists => value.is_none(),
+        }
+    }
+}
+
+/// Requires `count` replicas of one role for a key range.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Rule {
+    pub group_id: String,
+    /// Unique within the group.
+    pub id: String,
+    /// The sort order within the group.
+    #[serde(skip_serializing_if = "is_unset")]
+    pub index: i64,
+    /// Whether it replaces the earlier rules of its group, in its range.
+    #[serde(rename = "override", skip_serializing_if = "is_unset")]
+    pub overrides: bool,
+    /// The first key, as a region boundary.
+    #[serde(with = "skerry_base::hex")]
+    pub start_key: Bytes,
+    /// The exclusive end; empty if unbounded.
+    #[serde(with = "skerry_base::hex")]
+    pub end_key: Bytes,
+    pub role: Role,
+    /// Parsed only to be rejected.
+    pub is_witness: bool,
+    pub count: u32,
+    /// Conditions that the replicas' stores must meet.
+    #[serde(deserialize_with = "list", skip_serializing_if = "is_unset")]
+    pub label_constraints: Vec<Constraint>,
+    /// Labels by which its replicas are kept apart, from the largest unit to the smallest.
+    #[serde(deserialize_with = "list", skip_serializing_if = "is_unset")]
+    pub location_labels: Vec<String>,
+    /// The label whose value no two of its replicas may share.
+    #[serde(skip_serializing_if = "is_unset")]
+    pub isolation_level: String,
+}
+
+impl Rule {
+    /// Whether this is the rule that mirrors the settings.
+    pub fn is_default(&self) -> bool {
+        (&self.group_id[..], &self.id[..]) == DEFAULT
+    }
+
+    /// Whether its replicas vote.
+    pub fn votes(&self) -> bool {
+        self.role != Role::Learner
+    }
+
+    pub fn bounds(&self) -> KeyBounds<'_> {
+        KeyBounds::new(&self.start_key, &self.end_key)
+    }
+
+    /// Whether a store has the labels for one of its replicas.
+    pub fn admits(&self, store: &StoreRecord) -> bool {
+        self.label_constraints.iter().all(|constraint| constraint.holds_for(store))
+    }
+
+    /// Returns the reason if the rule is invalid, worded to follow its name.
+    pub(super) fn problem(&self) -> Option<String> {
+        let level = &self.isolation_level;
+        let is_level = level.is_empty() || self.location_labels.contains(level);
+        let problems = [
+            (self.group_id.is_empty() || self.id.is_empty(), "needs a group_id and an id"),
+            (self.count == 0, "needs a count of at least 1"),
+            (self.role == Role::Leader && self.count > 1, "wants more than one leader"),
+            (self.is_witness, "wants witnesses: every replica has the data here"),
+            (self.bounds().is_empty(), "has an end_key that is not after its start_key"),
+            (!is_level, "has an isolation_level that is not one of its location_labels"),
+            (
+                self.is_default() && self.role != Role::Voter,
+                "represents max-replicas and must have the role voter: give other roles another id",
+            ),
+        ];
+        let found = problems.into_iter().find_map(|(is_so, words)| is_so.then(|| words.into()));
+        found.or_else(|| key_problem(&self.start_key)).or_else(|| key_problem(&self.end_key))
+    }
+}
+
+impl<'a> From<&'a Rule> for Topology<'a> {
+    fn from(rule: &'a Rule) -> Topology<'a> {
+        Topology { labels: &rule.location_labels, isolation_level: &rule.isolation_level }
+    }
+}
+
+/// `rule pd/default`.
+impl fmt::Display for Rule {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "rule {}/{}", self.group_id, self.id)
+    }
+}
+
+/// Regions are split at the keys of rules. Transactional clients fail on a boundary that they cannot decode, and one
+/// with bytes after the encoded key would separate the versions of that key.
+fn key_problem(key: &[u8]) -> Option<String> {
+    let is_boundary = key.is_empty() || decode_bytes(key).is_ok_and(|(_, rest)| rest.is_empty());
+    (!is_boundary).then(|| {
+        let (plain, encoded) = (hexadecimal(key), hexadecimal(&encode_bytes(key)));
+        format!("has the key {plain}, which is not encoded: as a region boundary it is {encoded}")
+    })
+}
+
+fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+/// Programs in Go write null for an empty list.
+pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<Vec<T>, D::Error> {
+    Ok(Option::deserialize(from)?.unwrap_or_default())
+}

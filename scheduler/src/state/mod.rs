@@ -1,0 +1,16 @@
+//! What the scheduler knows, as plain data structures. None of them reads a clock or a disk, or schedules anything.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `moment` | one reading of the clock, handed in with every event |
+//! | `stores`, `region_tree` | stores and regions, as their heartbeats report them |
+//! | `ids`, `keyspace`, `member_list` | the id allocator, the keyspaces, and the schedulers of the group |
+//! | `activity` | the requests of the last hour, for display |
+
+pub mod activity;
+pub mod ids;
+pub mod keyspace;
+pub mod member_list;
+pub mod moment;
+pub mod region_tree;
+pub mod stores;

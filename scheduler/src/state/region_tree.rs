@@ -1,0 +1,611 @@
+//! Regions: by id and by range, as their leaders report them.
+//!
+//! The tree is always slightly stale and may have holes. These epoch rules, applied to every incoming region, keep it
+//! from going backwards:
+//!
+//! 1. A region is refused if any region it overlaps has a higher version, or if the tree's own record of
+//!    the same region has a higher version, configuration version or term.
+//! 2. If two overlapping regions, or two ranges of one region, have the *same* version, one must be wrong. The known
+//!    record wins if its leader has reported to this scheduler, and loses if it came only from disk or bootstrap.
+//! 3. An accepted region replaces its own older record and every region it overlaps, in one step.
+//!
+//! 4. A heartbeat that repeats range, epoch and peers, as nearly all do, costs two look-ups.
+//!
+//! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of
+//! stores ([`tally`]) match them.
+//!
+//! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores.
+
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, TimeInterval};
+use skerry_proto::region::{KeyBounds, is_before_end};
+use skerry_proto::types::{RegionId, StoreId};
+
+use crate::planted::planted;
+use crate::state::moment::Moment;
+use crate::{Error, Result};
+
+mod load;
+pub mod tally;
+
+pub use self::load::Flow;
+use self::load::Load;
+use self::tally::Tallies;
+pub use self::tally::{Bag, HOT_RATE, Tally};
+
+/// A region and its leader's latest report. Shared and immutable: each heartbeat creates a new record.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct RegionRecord {
+    /// Range, epoch and peers.
+    pub region: Region,
+    /// The leader as of the last heartbeat; `None` if none has reported to this scheduler yet.
+    pub leader: Option<Peer>,
+    /// The leader that the previous scheduler knew. Good enough for clients, but not for decisions.
+    pub last_leader: Option<Peer>,
+    /// The leader's term; 0 if unknown.
+    pub term: u64,
+    /// Peers the leader has not heard from.
+    pub down_peers: Vec<PeerStats>,
+    /// Peers that lag behind.
+    pub pending_peers: Vec<Peer>,
+    /// When each of `pending_peers` was first reported as pending.
+    pending_since: Vec<Moment>,
+    /// Approximate size. Once known it is at least 1: a region with nothing in it still weighs something.
+    pub size_mib: u64,
+    /// Approximate number of keys.
+    pub keys: u64,
+    /// The bytes that the region has at most, if its leader has measured it.
+    pub size_bound: Option<u64>,
+    /// When the region last lost keys, or became known to this process.
+    pub split_at: Moment,
+    /// Reads and writes during the last heartbeat's interval.
+    pub flow: Flow,
+    /// Measured over the last few heartbeats.
+    load: Load,
+}
+
+/// How long an interval was, if its leader knows both ends.
+fn length(interval: TimeInterval) -> Option<Duration> {
+    let is_known = interval.start_timestamp > 0;
+    let seconds = interval.end_timestamp.checked_sub(interval.start_timestamp);
+    seconds.filter(|_| is_known).map(Duration::from_secs)
+}
+
+impl RegionRecord {
+    /// A record without a leader: from disk, from bootstrap, or the new half of a split.
+    pub fn silent(region: Region) -> RegionRecord {
+        RegionRecord { region, ..RegionRecord::default() }
+    }
+
+    /// The same, for a region that has become known at `now`.
+    pub fn loaded(region: Region, now: Moment) -> RegionRecord {
+        RegionRecord { split_at: now, ..RegionRecord::silent(region) }
+    }
+
+    /// A record for a region that has not reported, assuming that its leader is on store `on`.
+    pub fn with_assumed_leader(region: Region, on: Option<StoreId>) -> RegionRecord {
+        let leader = on.and_then(|store| region.peer_on_store(store)).copied();
+        RegionRecord { leader, ..RegionRecord::silent(region) }
+    }
+
+    /// Builds a record from a heartbeat and the previous record. A leader that does not know size and keys yet reports
+    /// both as 0, and the old values are kept. The same goes for a term of 0.
+    pub fn reported(
+        report: RegionHeartbeatRequest,
+        earlier: Option<&RegionRecord>,
+        now: Moment,
+    ) -> RegionRecord {
+        let (size_mib, keys) = match (report.approximate_size, report.approximate_keys) {
+            (0, 0) => earlier.map_or((0, 0), |earlier| (earlier.size_mib, earlier.keys)),
+            (size, keys) => ((size >> 20).max(u64::from(size > 0)), keys),
+        };
+        let term = match report.term {
+            0 => earlier.map_or(0, |earlier| earlier.term),
+            term => term,
+        };
+        let flow = Flow {
+            bytes_written: report.bytes_written,
+            bytes_read: report.bytes_read,
+            keys_written: report.keys_written,
+            keys_read: report.keys_read,
+        };
+        let region = report.region.unwrap_or_default();
+        let load = earlier.map(|earlier| earlier.load_as(&region)).unwrap_or_default();
+        let since = |peer: &Peer| earlier.and_then(|it| it.pending_since(peer)).unwrap_or(now);
+        let pending_since = report.pending_peers.iter().map(since).collect();
+        RegionRecord {
+            load: load.and(flow, report.interval.and_then(length), now),
+            flow,
+            region,
+            leader: report.leader,
+            last_leader: None,
+            term,
+            down_peers: report.down_peers,
+            pending_peers: report.pending_peers,
+            pending_since,
+            size_mib,
+            keys,
+            size_bound: report.is_size_bound.then_some(report.approximate_size),
+            split_at: now,
+        }
+    }
+
+    /// The replica that clients should try first.
+    pub fn likely_leader(&self) -> Option<Peer> {
+        self.leader.or(self.last_leader)
+    }
+
+    /// A copy of this record with new region metadata.
+    pub fn with_region(&self, region: Region) -> RegionRecord {
+        RegionRecord { load: self.load_as(&region), region, ..self.clone() }
+    }
+
+    /// The load that a newer form of the region starts with.
+    fn load_as(&self, region: &Region) -> Load {
+        let is_split = region.epoch().version != self.region.epoch().version;
+        if is_split { self.load.after_split() } else { self.load }
+    }
+
+    pub fn id(&self) -> RegionId {
+        self.region.region_id()
+    }
+
+    /// Read and write load per second, weighted in bytes ([`Flow::weight`]).
+    pub fn rate(&self) -> u64 {
+        self.load.rates.weight()
+    }
+
+    /// Write load per second; 0 unless the region is hot, so that moving cold regions changes no store's total.
+    pub fn write_rate(&self) -> u64 {
+        if self.load.hot_ms > 0 { self.load.rates.write_weight() } else { 0 }
+    }
+
+    /// Bytes and keys a second.
+    pub fn rates(&self) -> Flow {
+        self.load.rates
+    }
+
+    /// For how long it has been hot, without a break and without a split.
+    pub fn hot_for(&self) -> Duration {
+        Duration::from_millis(self.load.hot_ms)
+    }
+
+    /// The size used for balancing: at least 1, even if the region is empty or its size unknown.
+    pub fn weight(&self) -> u64 {
+        self.size_mib.max(1)
+    }
+
+    /// Whether the leader reports the region as nearly empty.
+    pub fn is_next_to_empty(&self) -> bool {
+        self.leader.is_some() && self.size_mib <= 1
+    }
+
+    /// Whether the leader reports this replica as neither down nor pending.
+    pub fn is_well(&self, peer: &Peer) -> bool {
+        !self.is_silent(peer) && !self.pending_peers.iter().any(|pending| pending.id == peer.id)
+    }
+
+    /// Whether the leader has not heard from this replica for a while.
+    pub fn is_silent(&self, peer: &Peer) -> bool {
+        self.down_peers.iter().any(|down| down.peer.is_some_and(|it| it.id == peer.id))
+    }
+
+    /// When this replica became pending, if it is.
+    pub fn pending_since(&self, peer: &Peer) -> Option<Moment> {
+        let mut pending = self.pending_peers.iter().zip(&self.pending_since);
+        pending.find(|(it, _)| it.id == peer.id).map(|(_, since)| *since)
+    }
+
+    /// How long this replica had been down at the leader's last report.
+    pub fn silence_of(&self, peer: &Peer) -> Duration {
+        let is_it = |down: &&PeerStats| down.peer.is_some_and(|it| it.id == peer.id);
+        let down = self.down_peers.iter().find(is_it);
+        Duration::from_secs(down.map_or(0, |down| down.down_seconds))
+    }
+
+    /// Whether the leader is on this store.
+    pub fn is_led_from(&self, store: StoreId) -> bool {
+        self.leader.is_some_and(|leader| leader.store() == store)
+    }
+
+    /// The peers that vote, or will when a joint configuration is left.
+    pub fn voters(&self) -> impl Iterator<Item = &Peer> {
+        self.region.peers.iter().filter(|peer| !peer.is_learner())
+    }
+
+    fn has_leader(&self) -> bool {
+        self.leader.is_some()
+    }
+
+    /// Whether `other` contributes the same to the stores' tallies.
+    fn weighs_as(&self, other: &RegionRecord) -> bool {
+        self.leader.map(|leader| leader.id) == other.leader.map(|leader| leader.id)
+            && self.size_mib == other.size_mib
+            && self.rate() == other.rate()
+            && self.write_rate() == other.write_rate()
+            && self.pending_peers == other.pending_peers
+    }
+}
+
+/// All known regions.
+#[derive(Debug, Default)]
+pub struct RegionTree {
+    by_id: BTreeMap<RegionId, Arc<RegionRecord>>,
+    /// Start key of each region. Ranges do not overlap, so starts are as good as ranges.
+    by_start: BTreeMap<Bytes, RegionId>,
+    tallies: Tallies,
+    /// The number of regions with a known leader.
+    reported: usize,
+}
+
+impl RegionTree {
+    /// Inserts `record` if the epoch rules allow. Returns the ids of other regions that it replaced.
+    pub fn accept(&mut self, record: RegionRecord) -> Result<Vec<RegionId>> {
+        if self.repeats(&record) {
+            self.renew(record);
+            return Ok(Vec::new());
+        }
+        self.check(&record)?;
+        let id = record.id();
+        let mut replaced = Vec::new();
+        for other in self.overlapping(record.region.bounds()) {
+            self.remove(other.id());
+            if other.id() != id {
+                replaced.push(other.id());
+            }
+        }
+        // Its old range need not overlap the new one.
+        self.remove(id);
+        self.tallies.add(&record);
+        self.reported += usize::from(record.has_leader());
+        self.by_start.insert(record.region.start_key.clone(), id);
+        self.by_id.insert(id, Arc::new(record));
+        assert_eq!(self.by_id.len(), self.by_start.len(), "two regions begin at one key");
+        Ok(replaced)
+    }
+
+    /// Whether `record` has the known range, epoch and peers, and no older term. If so, it has already passed the epoch
+    /// rules.
+    fn repeats(&self, record: &RegionRecord) -> bool {
+        let is_repeated = |known: &Arc<RegionRecord>| {
+            planted!(OldTermBelieved, return known.region == record.region);
+            known.region == record.region && (record.term == 0 || record.term >= known.term)
+        };
+        self.by_id.get(&record.id()).is_some_and(is_repeated)
+    }
+
+    /// Replaces the record of the same region.
+    fn renew(&mut self, record: RegionRecord) {
+        let known = self.by_id.get_mut(&record.id()).expect("the region is known");
+        self.reported += usize::from(record.has_leader());
+        self.reported -= usize::from(known.has_leader());
+        if !known.weighs_as(&record) {
+            self.tallies.remove(known);
+            self.tallies.add(&record);
+        }
+        *known = Arc::new(record);
+    }
+
+    /// Records the store on which the previous scheduler knew a region's leader.
+    pub fn set_last_leader(&mut self, id: RegionId, store: Option<StoreId>) {
+        let Some(record) = self.by_id.get_mut(&id).map(Arc::make_mut) else { return };
+        record.last_leader = store.and_then(|store| record.region.peer_on_store(store)).copied();
+        planted!(HintCountsAsReport, record.leader = record.last_leader);
+    }
+
+    /// Removes a region, if it is known.
+    pub fn remove(&mut self, id: RegionId) {
+        if let Some(record) = self.by_id.remove(&id) {
+            let removed = self.by_start.remove(&record.region.start_key);
+            assert_eq!(removed, Some(id), "the two maps differ about {id}");
+            self.tallies.remove(&record);
+            self.reported -= usize::from(record.has_leader());
+        }
+    }
+
+    /// The tally of a store.
+    pub fn on(&self, store: StoreId) -> &Tally {
+        self.tallies.get(store)
+    }
+
+    /// How many regions have a replica on `store`.
+    pub fn replicas_on(&self, store: StoreId) -> usize {
+        self.on(store).replicas.len()
+    }
+
+    /// The number of regions with a known leader.
+    pub fn reported(&self) -> usize {
+        self.reported
+    }
+
+    /// At most `limit` regions after the one with this id, by id.
+    pub fn after(&self, id: RegionId, limit: usize) -> impl Iterator<Item = &Arc<RegionRecord>> {
+        self.by_id.range((Excluded(id), Unbounded)).map(|(_, record)| record).take(limit)
+    }
+
+    pub fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.by_id.is_empty()
+    }
+
+    pub fn get(&self, id: RegionId) -> Option<&Arc<RegionRecord>> {
+        self.by_id.get(&id)
+    }
+
+    /// The region that contains `key`.
+    pub fn by_key(&self, key: &[u8]) -> Option<&Arc<RegionRecord>> {
+        let (_, id) = self.by_start.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        Some(&self.by_id[id]).filter(|record| record.region.contains_key(key))
+    }
+
+    /// The region that ends where the one containing `key` begins.
+    pub fn previous(&self, key: &[u8]) -> Option<&Arc<RegionRecord>> {
+        let start = &self.by_key(key)?.region.start_key;
+        let before = (Unbounded, Excluded(&start[..]));
+        let (_, id) = self.by_start.range::<[u8], _>(before).next_back()?;
+        Some(&self.by_id[id]).filter(|record| record.region.end_key == start)
+    }
+
+    /// The regions that overlap `range`, in the order of their keys, at most `limit`. Holes are skipped.
+    pub fn scan(&self, range: KeyBounds<'_>, limit: usize) -> Vec<Arc<RegionRecord>> {
+        if range.is_empty() {
+            return Vec::new();
+        }
+        let first = self.by_key(range.start).into_iter();
+        let later = self.by_start.range::<[u8], _>((Excluded(range.start), Unbounded));
+        let later = later.take_while(|(start, _)| is_before_end(start, range.end));
+        first.chain(later.map(|(_, id)| &self.by_id[id])).take(limit).cloned().collect()
+    }
+
+    fn overlapping(&self, range: KeyBounds<'_>) -> Vec<Arc<RegionRecord>> {
+        self.scan(range, usize::MAX)
+    }
+
+    /// Applies rules 1 and 2 of the module docs.
+    fn check(&self, record: &RegionRecord) -> Result<()> {
+        planted!(StaleHeartbeat, return Ok(()));
+        let (id, epoch) = (record.id(), record.region.epoch());
+        if let Some(known) = self.by_id.get(&id) {
+            let known_epoch = known.region.epoch();
+            if epoch.is_stale(&known_epoch) || (record.term > 0 && record.term < known.term) {
+                return Err(stale(record, known));
+            }
+            let moved = record.region.bounds() != known.region.bounds();
+            if moved && epoch.version == known_epoch.version && known.has_leader() {
+                return Err(stale(record, known));
+            }
+        }
+        for known in self.overlapping(record.region.bounds()) {
+            let version = known.region.epoch().version;
+            let must_give_way = version < epoch.version
+                || (version == epoch.version && !known.has_leader())
+                || known.id() == id;
+            if !must_give_way {
+                return Err(stale(record, &known));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn stale(record: &RegionRecord, known: &RegionRecord) -> Error {
+    let (term, known_term) = (record.term, known.term);
+    Error::StaleRegion(format!(
+        "region is stale or claims keys of another: reported {} at term {term}, known {} at term {known_term}",
+        record.region, known.region
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use skerry_proto::metapb::RegionEpoch;
+
+    use super::*;
+
+    const NOW: Moment = Moment { monotonic: Duration::from_secs(50), wall_ms: 0 };
+
+    /// Checks the tallies against a scan of all regions.
+    fn assert_tallied(tree: &RegionTree) {
+        for store in (1..=3).map(StoreId::new) {
+            let here = || {
+                tree.after(RegionId::new(0), usize::MAX)
+                    .filter(|it| it.region.peer_on_store(store).is_some())
+            };
+            let led =
+                || tree.after(RegionId::new(0), usize::MAX).filter(|it| it.is_led_from(store));
+            let tally = tree.on(store);
+            assert_eq!(tally.replicas.len(), here().count());
+            assert_eq!(tally.leaders.len(), led().count());
+            assert!(here().all(|it| tally.replicas.iter().any(|id| id == it.id())));
+            assert_eq!(tally.size_mib, here().map(|it| it.weight()).sum::<u64>());
+        }
+        assert_eq!(
+            tree.reported(),
+            tree.after(RegionId::new(0), usize::MAX).filter(|it| it.leader.is_some()).count()
+        );
+    }
+
+    fn record(id: u64, version: u64, start: &[u8], end: &[u8], reported: bool) -> RegionRecord {
+        let store_id = 1 + (id + version) % 3;
+        let peer = Peer { id: id + 100, store_id, ..Peer::default() };
+        let region = Region {
+            id,
+            start_key: Bytes::copy_from_slice(start),
+            end_key: Bytes::copy_from_slice(end),
+            region_epoch: Some(RegionEpoch { conf_ver: 1, version }),
+            peers: vec![peer],
+        };
+        let size_mib = id * version;
+        RegionRecord { leader: reported.then_some(peer), size_mib, ..RegionRecord::silent(region) }
+    }
+
+    /// One report with small ids, keys and versions, so that collisions of every kind are common.
+    fn reports() -> impl Strategy<Value = RegionRecord> {
+        let key = || prop::collection::vec(b'a'..=b'd', 0..=1);
+        (1..5u64, 1..5u64, key(), key(), any::<bool>())
+            .prop_map(|(id, version, start, end, reported)| {
+                record(id, version, &start, &end, reported)
+            })
+            .prop_filter("a region is not empty", |record| !record.region.bounds().is_empty())
+    }
+
+    /// The regions that contain `key`, by brute force.
+    fn owners(tree: &RegionTree, key: &[u8]) -> Vec<RegionId> {
+        let all = tree.by_id.values().filter(|record| record.region.contains_key(key));
+        all.map(|record| record.id()).collect()
+    }
+
+    proptest! {
+        #[test]
+        fn every_key_has_at_most_one_region_and_its_version_never_falls(
+            reports in prop::collection::vec(reports(), 1..40),
+        ) {
+            let probes: [&[u8]; 6] = [b"", b"a", b"b", b"c", b"d", b"z"];
+            let mut tree = RegionTree::default();
+            for report in reports {
+                let version = |tree: &RegionTree, key: &[u8]| {
+                    tree.by_key(key).map_or(0, |record| record.region.epoch().version)
+                };
+                let before = probes.map(|key| version(&tree, key));
+                let (id, bounds) = (report.id(), report.region.clone());
+                let accepted = tree.accept(report).is_ok();
+                for (key, before) in probes.iter().zip(before) {
+                    let owners = owners(&tree, key);
+                    prop_assert!(owners.len() <= 1, "{:?} at {:?}", owners, key);
+                    prop_assert_eq!(tree.by_key(key).map(|record| record.id()), owners.first().copied());
+                    // A key may fall into a hole, but never back to an older region.
+                    let after = version(&tree, key);
+                    prop_assert!(after == 0 || after >= before, "{:?}: {} to {}", key, before, after);
+                    if accepted && bounds.contains_key(key) {
+                        prop_assert_eq!(owners, vec![id]);
+                    }
+                }
+                assert_tallied(&tree);
+            }
+        }
+
+        #[test]
+        fn a_scan_finds_what_asking_every_region_finds(
+            reports in prop::collection::vec(reports(), 1..20),
+            start in prop::collection::vec(b'a'..=b'd', 0..=1),
+            end in prop::collection::vec(b'a'..=b'd', 0..=1),
+        ) {
+            let mut tree = RegionTree::default();
+            for report in reports {
+                let _ = tree.accept(report);
+            }
+            let range = KeyBounds::new(&start, &end);
+            let mut wanted: Vec<_> =
+                tree.by_id.values().filter(|record| record.region.bounds().overlaps(&range)).collect();
+            wanted.sort_by(|a, b| a.region.start_key.cmp(&b.region.start_key));
+            let wanted: Vec<_> = wanted.into_iter().map(|record| record.id()).collect();
+            let ids = |found: Vec<Arc<RegionRecord>>| -> Vec<RegionId> {
+                found.iter().map(|record| record.id()).collect()
+            };
+            prop_assert_eq!(ids(tree.scan(range, usize::MAX)), wanted.clone());
+            prop_assert_eq!(ids(tree.scan(range, 1)), wanted.into_iter().take(1).collect::<Vec<_>>());
+        }
+    }
+
+    #[test]
+    fn a_rate_is_measured_over_a_second_at_least() {
+        let at = |ms| Moment { monotonic: Duration::from_millis(ms), wall_ms: 0 };
+        let report = |bytes_written| RegionHeartbeatRequest {
+            bytes_written,
+            ..RegionHeartbeatRequest::default()
+        };
+        let mut record = RegionRecord::reported(report(9_999), None, at(0));
+        let mut rates = Vec::new();
+        for (bytes, ms) in [(1_000, 500), (3_000, 1_000), (0, 1_100), (0, 3_000)] {
+            record = RegionRecord::reported(report(bytes), Some(&record), at(ms));
+            rates.push(record.rate());
+        }
+        assert_eq!(rates, [0, 2_000, 2_000, 1_000]);
+    }
+
+    /// Regression test: rates used arrival times, so a delayed or lost heartbeat distorted them.
+    #[test]
+    fn a_rate_goes_by_the_interval_that_the_leader_tells_whenever_its_heartbeats_come() {
+        let at = |ms| Moment { monotonic: Duration::from_millis(ms), wall_ms: 0 };
+        let report = |bytes_read, start_timestamp, end_timestamp| RegionHeartbeatRequest {
+            bytes_read,
+            interval: Some(TimeInterval { start_timestamp, end_timestamp }),
+            ..RegionHeartbeatRequest::default()
+        };
+        // A thousand bytes a second, and the first heartbeat counts like the others.
+        let mut record = RegionRecord::reported(report(10_000, 100, 110), None, at(0));
+        assert_eq!(record.rate(), 500);
+        let told = [
+            // The one from 110 to 170 is lost.
+            (report(60_000, 170, 230), 120_000),
+            // Two within a second, because something has changed, and the rest of that minute.
+            (report(400, 230, 230), 120_400),
+            (report(59_600, 230, 290), 180_000),
+            // Held up for long, and then two at once.
+            (report(60_000, 290, 350), 900_000),
+            (report(60_000, 350, 410), 900_000),
+        ];
+        let mut rates = Vec::new();
+        for (report, ms) in told {
+            record = RegionRecord::reported(report, Some(&record), at(ms));
+            rates.push(record.rate());
+        }
+        assert_eq!(rates, [750, 750, 875, 937, 968]);
+        // An invalid interval falls back to arrival times.
+        for (start, end) in [(0, 500), (500, 400)] {
+            let late =
+                RegionRecord::reported(report(968_000, start, end), Some(&record), at(1_900_000));
+            assert_eq!(late.rate(), 968);
+        }
+    }
+
+    #[test]
+    fn what_a_region_did_before_it_fell_asleep_counts_as_little_later_however_seldom_it_is_reported()
+     {
+        let at = |seconds| Moment { monotonic: Duration::from_secs(seconds), wall_ms: 0 };
+        let report = |bytes_written, start_timestamp, end_timestamp| RegionHeartbeatRequest {
+            bytes_written,
+            interval: Some(TimeInterval { start_timestamp, end_timestamp }),
+            ..RegionHeartbeatRequest::default()
+        };
+        let busy = RegionRecord::reported(report(960_000, 1, 61), None, at(60));
+        assert_eq!(busy.rate(), 8_000);
+        let calm = |reports: u64| {
+            let each = 300 / reports;
+            let mut record = busy.clone();
+            for number in 0..reports {
+                let (start, end) = (61 + number * each, 61 + (number + 1) * each);
+                record = RegionRecord::reported(report(0, start, end), Some(&record), at(end));
+            }
+            record.rate()
+        };
+        assert_eq!((calm(5), calm(1)), (8_000 / 32, 8_000 / 32));
+    }
+
+    #[test]
+    fn sizes_are_kept_until_they_are_known_and_never_round_to_nothing() {
+        let report = |size, keys| RegionHeartbeatRequest {
+            approximate_size: size,
+            approximate_keys: keys,
+            ..RegionHeartbeatRequest::default()
+        };
+        let sizes = |record: &RegionRecord| (record.size_mib, record.keys);
+        let empty = RegionRecord::reported(report(1, 0), None, NOW);
+        assert_eq!(sizes(&empty), (1, 0));
+        let grown = RegionRecord::reported(report(7 << 20, 30), Some(&empty), NOW);
+        assert_eq!(sizes(&grown), (7, 30));
+        let unknown = RegionRecord::reported(report(0, 0), Some(&grown), NOW);
+        assert_eq!(sizes(&unknown), (7, 30));
+        assert_eq!(sizes(&RegionRecord::reported(report(0, 0), None, NOW)), (0, 0));
+    }
+}

@@ -1,0 +1,97 @@
+//! The load of a region: how the counts of its heartbeats become rates, and for how long it has been hot. Part of each
+//! record of the tree.
+//!
+//! Load is weighed in bytes a second, and a key weighs at least [`KEY_BYTES_MIN`]: many small requests keep a store as
+//! busy as few large ones. Stores count keys, not requests.
+
+use std::time::Duration;
+
+use super::HOT_RATE;
+use crate::state::moment::Moment;
+
+/// The minimum weight of a key: 2,048 keys per second make a region hot.
+const KEY_BYTES_MIN: u64 = 128;
+/// The shortest time over which a rate is measured: reports come in bunches when something changes.
+const RATE_MS_MIN: u64 = 1_000;
+/// The heartbeat interval of a region that is awake and unchanged.
+const USUAL_MS: u64 = 60_000;
+
+/// Load of a region over one interval, or in a second.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Flow {
+    pub bytes_written: u64,
+    pub bytes_read: u64,
+    pub keys_written: u64,
+    pub keys_read: u64,
+}
+
+impl Flow {
+    /// The write load, which falls on every replica.
+    pub fn write_weight(&self) -> u64 {
+        self.bytes_written.max(self.keys_written.saturating_mul(KEY_BYTES_MIN))
+    }
+
+    /// The read and write load, which falls on the leader.
+    pub fn weight(&self) -> u64 {
+        let read = self.bytes_read.max(self.keys_read.saturating_mul(KEY_BYTES_MIN));
+        read.saturating_add(self.write_weight())
+    }
+
+    fn combined(self, other: Flow, combine: impl Fn(u64, u64) -> u64) -> Flow {
+        Flow {
+            bytes_written: combine(self.bytes_written, other.bytes_written),
+            bytes_read: combine(self.bytes_read, other.bytes_read),
+            keys_written: combine(self.keys_written, other.keys_written),
+            keys_read: combine(self.keys_read, other.keys_read),
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Load {
+    /// When the last heartbeat came; none before the first.
+    reported_at: Option<Moment>,
+    /// The flow and the time accumulated since the last measurement.
+    counted: Flow,
+    milliseconds: u64,
+    /// A per-second moving average, in which the newest measurement has half the weight.
+    pub(super) rates: Flow,
+    /// For how long every measurement has been hot. The rates would not do: they stay high long after a burst.
+    pub(super) hot_ms: u64,
+}
+
+impl Load {
+    /// Adds a heartbeat's flow over its reported `interval`. Without an interval, uses the time since the previous
+    /// heartbeat; a lost or late heartbeat then distorts the rate.
+    pub(super) fn and(self, flow: Flow, interval: Option<Duration>, now: Moment) -> Load {
+        let reported_at = Some(now);
+        let passed = match (interval, self.reported_at) {
+            (Some(interval), _) => interval,
+            (None, Some(before)) => now.since(before),
+            // The first heartbeat covers an unknown period.
+            (None, None) => return Load { reported_at, ..self },
+        };
+        let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
+        let milliseconds = self.milliseconds.saturating_add(passed);
+        let counted = self.counted.combined(flow, u64::saturating_add);
+        if milliseconds < RATE_MS_MIN {
+            return Load { reported_at, counted, milliseconds, ..self };
+        }
+        let per_second = |count: u64| count.saturating_mul(1_000) / milliseconds;
+        // A hibernating region reports less often, so decay the old rate once per usual interval.
+        let halvings = (milliseconds / USUAL_MS).clamp(1, u64::from(u64::BITS));
+        let rates = self.rates.combined(counted, |rate, count| {
+            (0..halvings).fold(rate, |rate, _| rate.midpoint(per_second(count)))
+        });
+        // A hot region stays hot down to half the rate. A long interval is capped: it may hold only a final burst.
+        let threshold = if self.hot_ms > 0 { HOT_RATE / 2 } else { HOT_RATE };
+        let is_hot = per_second(counted.weight()) >= threshold;
+        let hot_ms = if is_hot { self.hot_ms + milliseconds.min(USUAL_MS) } else { 0 };
+        Load { reported_at, rates, hot_ms, ..Load::default() }
+    }
+
+    /// After a split: it is not known yet which part is hot.
+    pub(super) fn after_split(self) -> Load {
+        Load { hot_ms: 0, ..self }
+    }
+}

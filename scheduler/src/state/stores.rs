@@ -1,0 +1,537 @@
+//! Store metadata, heartbeats and liveness, and the rules for registration. Owned by the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use skerry_proto::metapb::{self, NodeState, StoreState};
+use skerry_proto::nodepb::{StoreReport, Usage};
+use skerry_proto::pdpb::StoreStats;
+use skerry_proto::types::{RegionId, StoreId};
+
+use crate::state::moment::Moment;
+use crate::{Error, Result};
+
+const ELECTION_TIME: Duration = Duration::from_secs(5);
+
+/// One store.
+#[derive(Clone, Debug)]
+pub struct StoreRecord {
+    /// The durable part: id, addresses, version, labels, state.
+    pub store: metapb::Store,
+    /// The last heartbeat since the scheduler started.
+    pub heartbeat: Option<Heartbeat>,
+    /// When this process learned of the store. Silence counts from here until the first heartbeat.
+    pub known_since: Moment,
+    /// When the store fell silent, in Unix milliseconds. Only a group saves this, for its next leader.
+    pub silent_since_ms: Option<u64>,
+    pub tuning: StoreTuning,
+    /// How long the scheduler itself has been paused since the store's last heartbeat.
+    pub paused: Duration,
+    pub intake: Intake,
+    /// The highest resolved timestamp that it has reported since the scheduler started.
+    pub resolved_ts: u64,
+    /// From the last heartbeat, without the list of leaders.
+    pub report: StoreReport,
+    /// From the last heartbeat that had it.
+    pub usage: Option<Arc<Usage>>,
+    /// Regions that it last reported as their leader but does not lead, and since when. Stepping down is not reported.
+    unled: BTreeMap<RegionId, Moment>,
+    /// Its open streams of region heartbeats, and whether the last has ended since its last heartbeat.
+    streams: i32,
+    has_hung_up: bool,
+}
+
+/// The outcome of replicas recently added to a store. This is the only way to detect a store that sends heartbeats but
+/// cannot receive snapshots, because its disk is full or hung or it expects another format.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Intake {
+    /// MiB that have arrived since its last heartbeat: its disk does not show them yet.
+    pub arrived_mib: u64,
+    /// Consecutive replicas abandoned because their data never arrived.
+    pub failures: u32,
+    /// The time of the last failure.
+    failed: Moment,
+}
+
+/// After this many consecutive failures, a store gets no replicas for a while.
+const FAILURES_MAX: u32 = 2;
+
+/// The length of that backoff. Afterwards the store gets one replica at a time until one succeeds.
+const REST: Duration = Duration::from_secs(1_800);
+
+impl Intake {
+    /// Whether the store should get no new replica, given `arriving` replicas in flight.
+    pub fn rests(&self, now: Moment, arriving: u64) -> bool {
+        self.failures >= FAILURES_MAX && (now.since(self.failed) < REST || arriving > 0)
+    }
+}
+
+/// A store's configurable weights and limits. Durable.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", default)]
+pub struct StoreTuning {
+    /// Its share of leaders, relative to stores of weight 1.
+    pub leader_weight: f64,
+    /// Share of replicas it gets.
+    pub region_weight: f64,
+    /// Replicas of typical size that may be added per minute; `None` uses the global limit.
+    pub add_limit: Option<u32>,
+    /// Replicas that may be taken away in a minute.
+    pub remove_limit: Option<u32>,
+}
+
+impl Default for StoreTuning {
+    fn default() -> StoreTuning {
+        StoreTuning { leader_weight: 1.0, region_weight: 1.0, add_limit: None, remove_limit: None }
+    }
+}
+
+/// The score at which a store counts as slow: 1 is healthy, 100 the worst, 0 unreported.
+pub const SLOW: u64 = 80;
+
+#[derive(Clone, Debug)]
+pub struct Heartbeat {
+    /// Sizes and counters.
+    pub stats: StoreStats,
+    /// When it arrived.
+    pub at: Moment,
+}
+
+/// A store's state, named as in the HTTP API.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// It sends heartbeats.
+    Up,
+    /// It has been silent for longer than a few heartbeats.
+    Disconnected,
+    /// It has been silent for so long that its replicas should be replaced.
+    Down,
+    /// It is being emptied.
+    Offline,
+    /// It was emptied for good.
+    Tombstone,
+}
+
+impl std::fmt::Display for Liveness {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Debug::fmt(self, formatter)
+    }
+}
+
+/// Silence after which a store counts as ...
+#[derive(Clone, Copy, Debug)]
+pub struct StoreTimeouts {
+    /// ... disconnected.
+    pub disconnected: Duration,
+    /// ... down.
+    pub down: Duration,
+}
+
+impl StoreRecord {
+    pub fn liveness(&self, now: Moment, patience: StoreTimeouts) -> Liveness {
+        match self.store.state() {
+            StoreState::Tombstone => return Liveness::Tombstone,
+            StoreState::Offline => return Liveness::Offline,
+            StoreState::Up => {}
+        }
+        match self.silence(now) {
+            silence if silence > patience.down => Liveness::Down,
+            silence if silence > patience.disconnected => Liveness::Disconnected,
+            _ if self.heartbeat.is_none() => Liveness::Disconnected,
+            _ => Liveness::Up,
+        }
+    }
+
+    pub fn id(&self) -> StoreId {
+        StoreId::new(self.store.id)
+    }
+
+    /// Time since the last heartbeat (or since `known_since`), excluding pauses of the scheduler.
+    pub fn silence(&self, now: Moment) -> Duration {
+        let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
+        let since_ms = self.silent_since_ms.filter(|_| self.heartbeat.is_none());
+        let inherited_ms = since_ms.map_or(0, |since_ms| last.wall_ms.saturating_sub(since_ms));
+        now.since(last).saturating_sub(self.paused) + Duration::from_millis(inherited_ms)
+    }
+
+    /// The score from the last heartbeat, or 0.
+    pub fn slow_score(&self) -> u64 {
+        self.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
+    }
+
+    /// Whether the last heartbeat announced a shutdown.
+    pub fn has_stopped(&self) -> bool {
+        self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)
+    }
+
+    /// Whether the store seems unresponsive. It gets no leaders then; all else waits until it is disconnected.
+    pub fn is_silent(&self, now: Moment, patience: StoreTimeouts) -> bool {
+        self.has_stopped() || self.has_hung_up || self.silence(now) > patience.disconnected / 2
+    }
+
+    /// Returns the regions that it has stopped leading for longer than a successor needs to report.
+    pub fn lost_leaders(&self) -> impl Iterator<Item = RegionId> {
+        let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
+        self.unled
+            .iter()
+            .filter(move |(_, since)| last.since(**since) > ELECTION_TIME)
+            .map(|(id, _)| *id)
+    }
+
+    /// The value of a label, if it has one.
+    pub fn label(&self, key: &str) -> Option<&str> {
+        let label = self.store.labels.iter().find(|label| label.key == key);
+        label.map(|label| &label.value[..])
+    }
+
+    /// The store as clients see it: with the time of its last heartbeat, in nanoseconds as the wire has it.
+    pub fn described(&self) -> metapb::Store {
+        let mut store = self.store.clone();
+        if let Some(heartbeat) = &self.heartbeat {
+            let nanoseconds = heartbeat.at.wall_ms.saturating_mul(1_000_000);
+            store.last_heartbeat = i64::try_from(nanoseconds).unwrap_or(i64::MAX);
+        }
+        store
+    }
+
+    /// Whether it was emptied for good.
+    pub fn is_tombstone(&self) -> bool {
+        self.store.state() == StoreState::Tombstone
+    }
+}
+
+/// All stores, by id.
+///
+/// Invariant: addresses are unique, except for tombstones and destroyed stores.
+#[derive(Clone, Debug, Default)]
+pub struct Stores {
+    records: BTreeMap<StoreId, StoreRecord>,
+    /// Stores that were removed for good and are not listed any more.
+    forgotten: BTreeSet<StoreId>,
+}
+
+impl Stores {
+    pub fn get(&self, id: StoreId) -> Option<&StoreRecord> {
+        self.records.get(&id)
+    }
+
+    /// All stores, by id.
+    pub fn iter(&self) -> impl Iterator<Item = &StoreRecord> {
+        self.records.values()
+    }
+
+    /// Looks up a store that may send heartbeats: one that is registered and not a tombstone.
+    pub fn registered(&self, id: StoreId) -> Result<&StoreRecord> {
+        self.expect_not_forgotten(id)?;
+        let record = self.records.get(&id).ok_or(Error::UnknownStore(id.get()))?;
+        if record.is_tombstone() {
+            return Err(Error::StoreTombstone(id.get()));
+        }
+        Ok(record)
+    }
+
+    /// Validates a registration and returns the record to persist. The scheduler owns the store's state, so the state
+    /// in the request is ignored.
+    pub fn admit(&self, mut store: metapb::Store) -> Result<metapb::Store> {
+        if store.id == 0 {
+            return Err(Error::InvalidValue("a store needs an id other than 0".to_string()));
+        }
+        if store.address.is_empty() {
+            return Err(Error::InvalidValue(format!("store {} names no address", store.id)));
+        }
+        let known = self.records.get(&StoreId::new(store.id));
+        if known.is_some_and(StoreRecord::is_tombstone) {
+            return Err(Error::StoreTombstone(store.id));
+        }
+        self.check_version(&store)?;
+        self.check_addresses(&store)?;
+        match known {
+            Some(record) => {
+                store.state = record.store.state;
+                store.node_state = record.store.node_state;
+                store.physically_destroyed = record.store.physically_destroyed;
+                store.last_heartbeat = record.store.last_heartbeat;
+                merge_labels(&mut store.labels, &record.store.labels);
+            }
+            None => {
+                store.state = StoreState::Up.into();
+                store.node_state = NodeState::Serving.into();
+                store.physically_destroyed = false;
+                store.last_heartbeat = 0;
+            }
+        }
+        Ok(store)
+    }
+
+    pub fn set_silent_since(&mut self, id: StoreId, since_ms: Option<u64>) {
+        self.records.entry(id).and_modify(|record| record.silent_since_ms = since_ms);
+    }
+
+    /// Adds or replaces a durable record. Returns whether more than its generation has changed.
+    pub fn install(&mut self, store: metapb::Store, now: Moment) -> bool {
+        match self.records.get_mut(&StoreId::new(store.id)) {
+            Some(record) => {
+                if store.generation == 0 {
+                    // An operator has accepted an old copy, which counts from the start again.
+                    record.report.generation = 0;
+                }
+                record.store.generation = store.generation;
+                std::mem::replace(&mut record.store, store) != record.store
+            }
+            None => {
+                let tuning = StoreTuning::default();
+                let record = StoreRecord {
+                    store,
+                    heartbeat: None,
+                    usage: None,
+                    known_since: now,
+                    silent_since_ms: None,
+                    tuning,
+                    paused: Duration::ZERO,
+                    intake: Intake::default(),
+                    resolved_ts: 0,
+                    report: StoreReport::default(),
+                    unled: BTreeMap::new(),
+                    streams: 0,
+                    has_hung_up: false,
+                };
+                self.records.insert(record.id(), record);
+                true
+            }
+        }
+    }
+
+    /// Applies weights and limits, if the store still exists.
+    pub fn tune(&mut self, id: StoreId, tuning: StoreTuning) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.tuning = tuning;
+        }
+    }
+
+    /// Takes a store out of the list.
+    pub fn remove(&mut self, id: StoreId) {
+        self.records.remove(&id);
+    }
+
+    /// Refuses this id from now on.
+    pub fn forget(&mut self, id: StoreId) {
+        self.forgotten.insert(id);
+    }
+
+    /// Refuses a store that was removed for good, and is not listed any more.
+    pub fn expect_not_forgotten(&self, id: StoreId) -> Result<()> {
+        match self.forgotten.contains(&id) {
+            true => Err(Error::StoreTombstone(id.get())),
+            false => Ok(()),
+        }
+    }
+
+    /// Records a resolved timestamp. A store reports a lower one while it has a replica that is new.
+    pub fn resolved(&mut self, id: StoreId, ts: u64) -> Result<()> {
+        self.registered(id)?;
+        self.records.entry(id).and_modify(|record| record.resolved_ts = record.resolved_ts.max(ts));
+        Ok(())
+    }
+
+    /// Records a heartbeat and returns the store. `leaders` are the regions that it is believed to lead.
+    pub fn heartbeat(
+        &mut self,
+        mut stats: StoreStats,
+        leaders: impl Iterator<Item = RegionId>,
+        at: Moment,
+    ) -> Result<&StoreRecord> {
+        let id = StoreId::new(stats.store_id);
+        self.registered(id)?;
+        let record = self.records.get_mut(&id).expect("checked a line above");
+        if let Some(mut report) = stats.report.take() {
+            let led = BTreeSet::from_iter(std::mem::take(&mut report.led_regions));
+            let unled = leaders.filter(|id| !led.contains(&id.get()));
+            record.unled = unled.map(|id| (id, *record.unled.get(&id).unwrap_or(&at))).collect();
+            record.report = report;
+        }
+        record.has_hung_up = false;
+        // Not left in the statistics, which any client can read.
+        record.usage = stats.usage.take().map(Arc::new).or(record.usage.take());
+        record.heartbeat = Some(Heartbeat { stats, at });
+        (record.paused, record.intake.arrived_mib) = (Duration::ZERO, 0);
+        Ok(record)
+    }
+
+    pub fn count_stream(&mut self, id: StoreId, change: i32) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.streams += change;
+            record.has_hung_up = record.streams <= 0;
+        }
+    }
+
+    /// Excludes a pause of the scheduler from every store's silence.
+    pub fn discount_pause(&mut self, pause: Duration) {
+        self.records.values_mut().for_each(|record| record.paused += pause);
+    }
+
+    /// Records that a replica on this store received its data.
+    pub fn replica_arrived(&mut self, id: StoreId, size_mib: u64) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.intake.arrived_mib += size_mib;
+            record.intake.failures = 0;
+        }
+    }
+
+    /// Records that a replica on this store was abandoned because its data never arrived.
+    pub fn replica_failed(&mut self, id: StoreId, now: Moment) {
+        if let Some(record) = self.records.get_mut(&id) {
+            record.intake.failures += 1;
+            record.intake.failed = now;
+        }
+    }
+
+    /// Whether more than half of the stores have sent a heartbeat since this process began.
+    pub fn most_have_reported(&self) -> bool {
+        let alive = self.records.values().filter(|record| !record.is_tombstone());
+        let (count, reported) = alive.fold((0, 0), |(count, reported), record| {
+            (count + 1, reported + usize::from(record.heartbeat.is_some()))
+        });
+        reported > count / 2
+    }
+
+    /// The lowest version among the stores that are not tombstones.
+    pub fn cluster_version(&self) -> Option<Version> {
+        let alive = self.records.values().filter(|record| !record.is_tombstone());
+        alive.filter_map(|record| Version::parse(&record.store.version)).min()
+    }
+
+    /// A store must be newer than the cluster, or of the same major and minor version.
+    fn check_version(&self, store: &metapb::Store) -> Result<()> {
+        let cluster = self.cluster_version();
+        let fits = match (Version::parse(&store.version), cluster) {
+            (None, _) => false,
+            (Some(_), None) => true,
+            (Some(own), Some(cluster)) => {
+                own > cluster || (own.major, own.minor) == (cluster.major, cluster.minor)
+            }
+        };
+        if fits {
+            return Ok(());
+        }
+        let cluster = cluster.map_or("(none yet)".to_string(), |version| version.to_string());
+        let version = store.version.clone();
+        Err(Error::IncompatibleVersion { store: store.id, version, cluster })
+    }
+
+    fn check_addresses(&self, store: &metapb::Store) -> Result<()> {
+        let others = self.records.values().filter(|record| record.store.id != store.id);
+        // A removed or destroyed store no longer listens on its address.
+        let is_gone = |it: &&StoreRecord| it.is_tombstone() || it.store.physically_destroyed;
+        for other in others.filter(|record| !is_gone(record)) {
+            for wanted in [&store.address, &store.peer_address] {
+                let taken = [&other.store.address, &other.store.peer_address];
+                if !wanted.is_empty() && taken.contains(&wanted) {
+                    let address = wanted.clone();
+                    return Err(Error::AddressInUse { store: other.store.id, address });
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether only the store itself may set this label. Its API version decides which stores may join.
+pub(crate) fn is_reserved_label(key: &str) -> bool {
+    key.starts_with("skerry.")
+}
+
+/// Keeps the labels that an operator has set through the scheduler: a store that starts again names only
+/// those of its own configuration, and these win.
+pub(crate) fn merge_labels(labels: &mut Vec<metapb::StoreLabel>, known: &[metapb::StoreLabel]) {
+    for label in known.iter().filter(|label| !is_reserved_label(&label.key)) {
+        if !labels.iter().any(|own| own.key == label.key) {
+            labels.push(label.clone());
+        }
+    }
+}
+
+/// A semantic version, as far as stores are compared by it. Ordered by its numbers; a pre-release counts
+/// as its release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Version {
+    major: u32,
+    minor: u32,
+    patch: u32,
+}
+
+impl Version {
+    /// Reads `8.5.5`, `v8.5.5` or `8.5.5-rc.1`; the empty string is 1.0.0, as a store that names no
+    /// version is taken to be the oldest. `None` if it is none of these.
+    pub fn parse(text: &str) -> Option<Version> {
+        if text.is_empty() {
+            return Some(Version { major: 1, minor: 0, patch: 0 });
+        }
+        let text = text.strip_prefix('v').unwrap_or(text);
+        let numbers = text.split_once(['-', '+']).map_or(text, |(numbers, _)| numbers);
+        let mut parts = numbers.split('.').map(|part| part.parse::<u32>().ok());
+        let (major, minor, patch) = (parts.next()??, parts.next()??, parts.next()??);
+        parts.next().is_none().then_some(Version { major, minor, patch })
+    }
+}
+
+impl std::fmt::Display for Version {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "{}.{}.{}", self.major, self.minor, self.patch)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn versions_read_like_those_of_real_stores() {
+        let read = |text| Version::parse(text).map(|version| version.to_string());
+        assert_eq!(read("v8.5.5").as_deref(), Some("8.5.5"));
+        assert_eq!(read("8.5.5-rc.1").as_deref(), Some("8.5.5"));
+        assert_eq!(read("6.0.0+build").as_deref(), Some("6.0.0"));
+        assert_eq!(read("").as_deref(), Some("1.0.0"));
+        for nonsense in ["8", "8.5", "8.5.5.5", "eight", "8.5.x", "-", "v"] {
+            assert_eq!(read(nonsense), None, "{nonsense}");
+        }
+        assert!(Version::parse("8.10.0") > Version::parse("8.9.9"));
+    }
+
+    #[test]
+    fn a_store_is_alive_as_long_as_it_speaks() {
+        let patience = StoreTimeouts {
+            disconnected: Duration::from_secs(20),
+            down: Duration::from_secs(1_800),
+        };
+        let at = |seconds| Moment { monotonic: Duration::from_secs(seconds), wall_ms: 0 };
+        let mut stores = Stores::default();
+        let store = metapb::Store { id: 1, ..metapb::Store::default() };
+        stores.install(store.clone(), at(90));
+        let liveness = |stores: &Stores, seconds| {
+            stores.get(StoreId::new(1)).expect("installed").liveness(at(seconds), patience)
+        };
+        assert_eq!(liveness(&stores, 90), Liveness::Disconnected);
+        assert_eq!(liveness(&stores, 1_890), Liveness::Disconnected);
+        assert_eq!(liveness(&stores, 1_891), Liveness::Down);
+        let stats = StoreStats { store_id: 1, ..StoreStats::default() };
+        stores.heartbeat(stats, std::iter::empty(), at(100)).expect("known");
+        assert_eq!(liveness(&stores, 120), Liveness::Up);
+        assert_eq!(liveness(&stores, 121), Liveness::Disconnected);
+        assert_eq!(liveness(&stores, 1_901), Liveness::Down);
+        // Registering again, as after a store restart, keeps the last heartbeat.
+        stores.install(store, at(2_000));
+        assert_eq!(liveness(&stores, 120), Liveness::Up);
+    }
+
+    #[test]
+    fn a_registration_does_not_change_whether_a_store_is_destroyed() {
+        let mut stores = Stores::default();
+        let store = metapb::Store { id: 1, address: "a:1".to_string(), ..metapb::Store::default() };
+        let destroyed = metapb::Store { physically_destroyed: true, ..store.clone() };
+        stores.install(destroyed.clone(), Moment::default());
+        assert!(stores.admit(store).expect("admitted").physically_destroyed);
+        assert!(!Stores::default().admit(destroyed).expect("admitted").physically_destroyed);
+    }
+}

@@ -1,0 +1,181 @@
+//! Timestamps: strictly increasing over every restart and every jump of the clock, without a disk write
+//! for each.
+//!
+//! A timestamp ([`Ts`]) has a physical part (Unix milliseconds) and a logical part (a counter below 2^18). This file is
+//! the pure half: [`Oracle`] decides, and its caller does the writes.
+//!
+//! # How
+//!
+//! 1. The disk holds one number, the **limit**. No physical part at or above it was ever handed out.
+//! 2. Before the oracle uses time at or above the limit, it asks for a new one a *window* ahead
+//!    ([`Allocation::NeedsWindow`]); the caller saves it and reports [`Oracle::saved`]. In between,
+//!    allocation is arithmetic under a mutex.
+//! 3. While timestamps are being used the limit is renewed early ([`Oracle::wanted_limit`]), so that
+//!    requests do not wait for the disk. An idle oracle writes nothing.
+//! 4. After a restart the oracle starts at the saved limit, above every earlier timestamp. It then asks for a nearer
+//!    limit, so that a crash-looping process does not gain a window on the clock with each restart.
+//! 5. The physical part follows the wall clock. Where the wall clock is behind it (after a restart, or
+//!    when the clock was set back) it advances at half the speed of the monotonic clock: time in the
+//!    cluster never stands still, so that locks still expire, and the wall clock catches up.
+//! 6. When the logical parts of a millisecond are used up, the next millisecond is taken early, but never
+//!    more than a window ahead of the wall clock ([`Allocation::NeedsTime`]). The larger a request, the fewer
+//!    milliseconds it may *borrow* like this. So a client that takes timestamps in bulk leaves room for smaller
+//!    requests, and cannot make locks expire much before their time.
+//!
+//! **Invariant.** Every timestamp is above all that were handed out before it, by this oracle or by one
+//! that was restored from the same limit.
+//!
+//! **Invariant.** A physical part leads the wall clock by more than a window only if a restart, a clock
+//! set back or a restore ([`Oracle::raise_above`]) has put it there.
+//!
+//! What it does not do: it reads no clock, writes nothing and knows no clients.
+
+use std::time::Duration;
+
+use skerry_proto::types::Ts;
+
+use crate::planted::planted;
+use crate::state::moment::Moment;
+
+/// The largest counter, and so the most timestamps one request can get. Counter 0 is never handed out:
+/// it is left to clients that make a timestamp out of a time.
+pub const LOGICAL_MAX: u32 = (Ts::LOGICAL_COUNT - 1) as u32;
+
+/// The milliseconds that the largest requests may borrow. Each halving of the count allows as many more.
+const BORROW_STEP_MS: u64 = 10;
+
+/// Answer to a request for timestamps.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Allocation {
+    /// The largest of the consecutive timestamps that now belong to the caller.
+    Granted(Ts),
+    /// Nothing was taken: a higher limit must be saved first.
+    NeedsWindow,
+    /// Nothing was taken: the present millisecond is used up and the next one is too far ahead. There
+    /// is space again when the clock has caught up a little.
+    NeedsTime,
+}
+
+/// The source of timestamps. Lives under a mutex that is held for the length of one call.
+#[derive(Debug)]
+pub struct Oracle {
+    /// How far ahead of the wall clock the limit is saved, in milliseconds; where the oracle leads the wall
+    /// clock, a quarter of it ahead of the oracle is enough.
+    window_ms: u64,
+    /// Physical part of the newest timestamp. Below `limit` whenever something is handed out.
+    physical_ms: u64,
+    /// Logical part of the newest timestamp; 0 if this millisecond is unused.
+    logical: u32,
+    /// The monotonic reading at which `physical_ms` last moved.
+    moved_at: Duration,
+    /// Milliseconds that were taken early, and that the clock has not made up for yet.
+    borrowed_ms: u64,
+    /// The saved limit, exclusive. Only grows.
+    limit_ms: u64,
+    /// Something was handed out since the limit was last saved.
+    used: bool,
+}
+
+impl Oracle {
+    /// The oracle that goes on where one with the saved `limit_ms` left off (0: there was none). It hands
+    /// out nothing before a new limit is saved.
+    pub fn restore(limit_ms: u64, window_ms: u64, now: Moment) -> Oracle {
+        assert!(window_ms > 0, "without a window every timestamp would need a disk write");
+        planted!(WindowForgotten, let limit_ms = 0);
+        let physical_ms = limit_ms;
+        planted!(LimitOfOldTerm, let physical_ms = limit_ms.saturating_sub(window_ms));
+        Oracle {
+            window_ms,
+            physical_ms,
+            logical: 0,
+            moved_at: now.monotonic,
+            borrowed_ms: 0,
+            limit_ms,
+            used: false,
+        }
+    }
+
+    /// Takes `count` consecutive timestamps of one millisecond, 1 to [`LOGICAL_MAX`].
+    pub fn allocate(&mut self, count: u32, now: Moment) -> Allocation {
+        assert!((1..=LOGICAL_MAX).contains(&count), "{count} timestamps asked for at once");
+        self.follow_clock(now);
+        if self.logical + count > LOGICAL_MAX {
+            let borrowed_ms_max = BORROW_STEP_MS * u64::from(1 + (LOGICAL_MAX / count).ilog2());
+            if self.borrowed_ms >= borrowed_ms_max
+                || self.physical_ms + 1 > now.wall_ms.saturating_add(self.window_ms)
+            {
+                return Allocation::NeedsTime;
+            }
+            self.borrowed_ms += 1;
+            self.move_to(self.physical_ms + 1, now);
+        }
+        let is_beyond = self.physical_ms >= self.limit_ms;
+        planted!(BeyondWindow, let is_beyond = false);
+        if is_beyond {
+            return Allocation::NeedsWindow;
+        }
+        self.logical += count;
+        self.used = true;
+        Allocation::Granted(Ts::compose(self.physical_ms, u64::from(self.logical)))
+    }
+
+    /// The limit to save now, if any: either the old one is reached, or timestamps are in use and a third of the window
+    /// has passed.
+    pub fn wanted_limit(&mut self, now: Moment) -> Option<u64> {
+        let starved = self.physical_ms >= self.limit_ms;
+        if !starved && !self.used {
+            return None;
+        }
+        let time = self.physical_ms.max(now.wall_ms);
+        let ahead = now.wall_ms.saturating_add(self.window_ms);
+        let wanted = ahead.max(self.physical_ms.saturating_add(self.window_ms / 4));
+        (starved || self.limit_ms < wanted - (wanted - time) / 3).then_some(wanted)
+    }
+
+    /// Makes all further timestamps higher than `ts`.
+    pub fn raise_above(&mut self, ts: Ts, now: Moment) {
+        if ts.physical_ms() >= self.physical_ms {
+            self.move_to(ts.physical_ms() + 1, now);
+        }
+    }
+
+    /// Reports that `limit_ms` is durable.
+    pub fn saved(&mut self, limit_ms: u64) {
+        assert!(limit_ms >= self.limit_ms, "limit goes back from {} to {limit_ms}", self.limit_ms);
+        self.limit_ms = limit_ms;
+        self.used = false;
+    }
+
+    /// The saved limit.
+    pub fn limit_ms(&self) -> u64 {
+        self.limit_ms
+    }
+
+    /// Step 5: takes the wall clock's time if that is ahead, else half of the time that has passed.
+    fn follow_clock(&mut self, now: Moment) {
+        if now.wall_ms > self.physical_ms {
+            self.borrowed_ms = 0;
+            return self.move_to(now.wall_ms, now);
+        }
+        // The wall clock may have been set back during a long idle period. Count at most one window of elapsed time, or
+        // the lead over the clock would grow.
+        let passed = now.monotonic.saturating_sub(self.moved_at).as_millis() as u64;
+        let half = passed.min(self.window_ms) / 2;
+        if half > 0 && now.wall_ms < self.physical_ms {
+            // The clock has gained the other half.
+            self.borrowed_ms = self.borrowed_ms.saturating_sub(half);
+            self.move_to(self.physical_ms + half, now);
+        }
+    }
+
+    /// Begins the unused millisecond `physical_ms`.
+    fn move_to(&mut self, physical_ms: u64, now: Moment) {
+        assert!(physical_ms > self.physical_ms, "time goes back to {physical_ms}");
+        self.physical_ms = physical_ms;
+        self.logical = 0;
+        self.moved_at = now.monotonic;
+    }
+}
+
+#[cfg(test)]
+mod tests;
