@@ -40,11 +40,11 @@ use skerry_kv::raw::{Ordering as PutOrdering, Put, RawLimits, RawStore};
 use skerry_kv::storage::{
     ApiVersion, DiskSpace, Permits, ReplicatedStorage, RequestContext, Storage,
 };
-use skerry_kv::txn::commit::Commit;
-use skerry_kv::txn::get::{BatchGet, Get};
-use skerry_kv::txn::pessimistic_lock::PessimisticLock;
-use skerry_kv::txn::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
-use skerry_kv::txn::scan::Scan;
+use skerry_kv::txn::commands::commit::Commit;
+use skerry_kv::txn::commands::get::{BatchGet, Get};
+use skerry_kv::txn::commands::pessimistic_lock::PessimisticLock;
+use skerry_kv::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
+use skerry_kv::txn::commands::scan::Scan;
 use skerry_kv::txn::{LockOutcome, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::kvrpcpb::AssertionLevel;
 use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;

@@ -23,18 +23,19 @@
 pub mod config;
 pub mod embedded;
 pub mod error;
+#[cfg(test)]
+mod fixtures;
 pub mod gc;
-mod incremental;
 pub mod logging;
 pub mod metrics;
 pub mod mvcc;
-pub mod net;
 pub mod node;
 pub mod raw;
-pub mod scrub;
+pub mod scheduler_client;
 pub mod server;
-mod slow_score;
 pub mod storage;
+pub mod tasks;
+pub mod transport;
 pub mod txn;
 
 pub use error::{Error, Result};

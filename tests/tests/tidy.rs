@@ -209,11 +209,14 @@ fn every_file_is_reached_by_a_mod() {
 }
 
 /// Folders that may speak to the network.
-const EDGE: [&str; 12] = [
+const EDGE: [&str; 16] = [
     "proto/src/grpc.rs",
     "security/",
     "kv/src/server/",
-    "kv/src/net/",
+    "kv/src/transport/",
+    "kv/src/scheduler_client/",
+    "kv/src/tasks/",
+    "kv/src/fixtures.rs",
     "kv/cli/",
     "kv/client/src/grpc/",
     "kv/client/src/message.rs",

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use skerry_kv::net::SchedulerClient;
+use skerry_kv::scheduler_client::SchedulerClient;
 use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
 

@@ -34,11 +34,11 @@ use super::{Error, Result};
 use crate::config::Config;
 use crate::config::address::from_here;
 use crate::error::Error as StoreError;
-use crate::net::SchedulerClient;
 use crate::node::in_process::{InProcess, Stores};
 use crate::node::scheduler::{self, Opened, Port};
 use crate::node::together::{self, Member, StartOptions};
 use crate::node::{Link, Listeners, Node, PortFlags};
+use crate::scheduler_client::SchedulerClient;
 use crate::storage::ApiVersion;
 
 /// The hint shown when a port is in use.

@@ -2,7 +2,7 @@
 //!
 //! 1. A scan on the read pool finds some keys with garbage ([`CollectRegion`]).
 //! 2. A command removes that garbage under the keys' latches and through raft, like any other write. It is repeated
-//!    until none is left ([`CollectGarbage`](crate::txn::garbage::CollectGarbage)).
+//!    until none is left ([`CollectGarbage`](crate::txn::commands::garbage::CollectGarbage)).
 //! 3. After each step the caller gets the number of bytes read or written, and may pause.
 //!
 //! A split or leader change ends the run with an error. No work is lost: the current leader removes the rest.
@@ -13,8 +13,8 @@ use skerry_proto::types::Ts;
 
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
+use crate::txn::commands::garbage::CollectRegion;
 use crate::txn::error::Result;
-use crate::txn::garbage::CollectRegion;
 use crate::txn::planted::planted;
 
 /// Permit size for one command.

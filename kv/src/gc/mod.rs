@@ -7,9 +7,9 @@
 //! 2. *resolves* ([`resolve`]) the remaining locks of such transactions in the regions it leads, by checking each
 //!    transaction's status at its primary key;
 //! 3. *collects* ([`collect`]), key by key and through raft, the versions that no read at or above the safe point can
-//!    see ([`crate::txn::garbage`]).
+//!    see ([`crate::txn::commands::garbage`]).
 //!
-//! [`worker`] tracks the progress, driven by a task in [`crate::net::collector`]. Transactions, views and latches
+//! [`worker`] tracks the progress, driven by a task in [`crate::tasks::gc`]. Transactions, views and latches
 //! belong to [`crate::txn::executor`], which checks reads and locking commands against the safe point.
 //!
 //! **Invariant.** A store never collects above the safe point that it already enforces.

@@ -15,8 +15,8 @@ use skerry_proto::types::Ts;
 use crate::error::{Error, Refusal};
 use crate::mvcc::Lock;
 use crate::storage::RequestContext;
+use crate::txn::commands::scan_lock::ScanLock;
 use crate::txn::resolver::Resolver;
-use crate::txn::scan_lock::ScanLock;
 use crate::txn::{ReadCommand, Result, TxnStore};
 
 /// Resolves all locks of transactions that began at or below `up_to`, in the region of `context`.

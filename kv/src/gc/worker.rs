@@ -8,7 +8,7 @@
 //! 3. Regions take turns across rounds, so each is collected however slow a round is. One that has applied nothing
 //!    since its last search is neither read nor woken, until the safe point reaches a version that the search has seen.
 //!
-//! What it does not do: it has no clock and no connection. It is driven by a task ([`crate::net::collector`]), or by
+//! What it does not do: it has no clock and no connection. It is driven by a task ([`crate::tasks::gc`]), or by
 //! the simulator.
 
 use std::collections::{BTreeMap, BTreeSet};

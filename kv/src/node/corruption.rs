@@ -11,7 +11,7 @@ use skerry_raftstore::store::repair;
 
 use super::opened::Opened;
 use crate::error::Result;
-use crate::net::scrub::OUTVOTED;
+use crate::tasks::scrub::OUTVOTED;
 
 /// Corruption that leaves the rest of the store intact.
 pub struct LocalCorruption {

@@ -4,7 +4,7 @@ use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::directory::{DataDirectory, Identity};
 
 use crate::error::{Error, Result};
-use crate::net::scheduler_client::{Failure, SchedulerClient};
+use crate::scheduler_client::{Failure, SchedulerClient};
 use crate::storage::ApiVersion;
 
 #[derive(Clone, Copy, Debug)]

@@ -25,8 +25,7 @@ use slog::{Logger, info};
 
 use super::identity::{StoreIdentity, known};
 use crate::error::{Error, Result};
-use crate::net::patiently;
-use crate::net::scheduler_client::SchedulerClient;
+use crate::scheduler_client::{SchedulerClient, patiently};
 use crate::storage::ApiVersion;
 
 /// Loads the store's identity, or obtains it on the first startup (step 1). `wanted` is the API version the operator
@@ -162,7 +161,7 @@ mod tests {
     use skerry_raftstore::engine::memory::MemoryEngine;
 
     use super::*;
-    use crate::net::stage::{CLUSTER, StandIn, silence};
+    use crate::fixtures::{CLUSTER, StandIn, silence};
 
     /// The registration record of a replicated store.
     fn store(id: u64) -> metapb::Store {

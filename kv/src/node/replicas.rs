@@ -22,12 +22,12 @@ use super::report::ReportSources;
 use crate::config::Config;
 use crate::error::Result;
 use crate::metrics::Reading;
-use crate::net::SchedulerClient;
-use crate::net::receiver::RaftReceiver;
-use crate::net::reporter::{ReportTo, Reporter, ReporterSettings};
-use crate::net::resolver::Resolver;
-use crate::net::transport::RaftTransport;
+use crate::scheduler_client::SchedulerClient;
+use crate::scheduler_client::reporter::{ReportTo, Reporter, ReporterSettings};
 use crate::storage::{DiskSpace, ReplicatedStorage};
+use crate::transport::RaftTransport;
+use crate::transport::receiver::RaftReceiver;
+use crate::transport::resolver::Resolver;
 
 /// A running raftstore and the components around it.
 pub(super) struct Replicas {

@@ -13,8 +13,8 @@ use skerry_security::Dialer;
 
 use super::Link;
 use super::generation::Generation;
-use crate::net::scrub::Inconsistent;
 use crate::storage::Quotas;
+use crate::tasks::scrub::Inconsistent;
 
 /// Tells the scheduler which nodes share a clock.
 pub(super) static PROCESS: LazyLock<u64> = LazyLock::new(entropy);

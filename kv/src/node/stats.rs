@@ -22,10 +22,10 @@ use super::replicas::Replicas;
 use super::report::ReportSources;
 use crate::config::{Config, ServerConfig};
 use crate::logging::{Escaped, Redacted};
+use crate::metrics::slow_score::slow_score;
 use crate::metrics::{self, Metrics, Reading};
-use crate::net::heartbeats::StatsSource;
-use crate::net::reporter::Reporter;
-use crate::slow_score::slow_score;
+use crate::scheduler_client::heartbeats::StatsSource;
+use crate::scheduler_client::reporter::Reporter;
 use crate::storage::{ApiVersion, DiskSpace, Storage};
 use crate::txn::TxnStore;
 
@@ -415,10 +415,10 @@ mod tests {
     use tonic::transport::Endpoint;
 
     use super::*;
-    use crate::net::stage::{CLUSTER, silence, unreachable_scheduler};
-    use crate::net::timestamps::PatientTimestamps;
+    use crate::fixtures::{CLUSTER, silence, unreachable_scheduler};
     use crate::node::{Link, Opened, VIEWS_TIMEOUT};
     use crate::raw::RawStore;
+    use crate::scheduler_client::timestamps::PatientTimestamps;
     use crate::storage::tests::two_regions;
 
     /// The scheduler uses these values to decide whether to send replicas and clients here.

@@ -20,7 +20,7 @@ use super::opened::Opened;
 use super::{Link, Node, leads, membership};
 use crate::config::Config;
 use crate::error::Result;
-use crate::net::SchedulerClient;
+use crate::scheduler_client::SchedulerClient;
 use crate::storage::ApiVersion;
 
 /// More regions than one process will have.

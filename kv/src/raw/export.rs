@@ -14,8 +14,8 @@ use skerry_raftstore::shared::changes::ChangeLog;
 use super::key::KeyForm;
 use super::{RawStore, value};
 use crate::error::Result;
-use crate::incremental::Incremental;
 use crate::storage::RegionView;
+use crate::storage::incremental::Incremental;
 use crate::storage::page::{Page, sum_of};
 use crate::storage::read_pool::ReadJob;
 

@@ -117,7 +117,7 @@ mod tests {
     use tonic::transport::server::TcpIncoming;
 
     use super::*;
-    use crate::net::stage::port;
+    use crate::fixtures::port;
 
     /// Serves a store that is the detector while `leads` is true. Returns a client and the stop signal.
     async fn served(leads: &Arc<AtomicBool>) -> (DeadlockClient, watch::Sender<bool>) {

@@ -28,9 +28,9 @@ use skerry_security::Peer;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::error::Error;
-use crate::net::receiver::RaftReceiver;
 use crate::raw::put::spread_ttls;
 use crate::raw::{CompareAndSwap, Ordering, Put, RawStore, Scan, Swap};
+use crate::transport::receiver::RaftReceiver;
 use crate::txn::TxnStore;
 
 mod backup;

@@ -4,7 +4,7 @@
 //! 2. [`serve`] runs the gRPC service on the port's `connections`. `dispatch` checks a call's role, has its memory
 //!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`Probe`] reports liveness and shutdown, and
 //!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections
-//!    on the same port go to [`crate::net::receiver`].
+//!    on the same port go to [`crate::transport::receiver`].
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message
@@ -29,7 +29,7 @@ use tower::util::BoxCloneSyncService;
 use crate::config::{AnswerCompression, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
-use crate::net::receiver::divert_raft_connections;
+use crate::transport::receiver::divert_raft_connections;
 
 mod attempts;
 mod connections;

@@ -7,7 +7,7 @@ use skerry_proto::repairpb::{
 use skerry_raftstore::store::threads::StoreHandle;
 use tonic::{Request, Response, Status};
 
-use crate::scrub;
+use crate::tasks::scrub::hash;
 
 /// The most that a digest reads. The piece of a healthy replica is much smaller, so a cut one just fails to match.
 const DIGEST_BYTES_MAX: u64 = 64 << 20;
@@ -53,7 +53,7 @@ impl Repair for RepairService {
         let request = request.into_inner();
         let receiver = request.receiver;
         let hash = move |store: &StoreHandle| {
-            let piece = scrub::hash(&*store.stored(), &request, DIGEST_BYTES_MAX)?;
+            let piece = hash::hash(&*store.stored(), &request, DIGEST_BYTES_MAX)?;
             Ok(piece.map(|piece| piece.digest).unwrap_or_default())
         };
         self.run(receiver, hash).await

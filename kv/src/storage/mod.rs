@@ -50,6 +50,7 @@ pub mod answer;
 mod api_version;
 pub mod disk_space;
 pub mod fair_queue;
+pub mod incremental;
 pub mod latches;
 pub(crate) mod page;
 pub mod permits;

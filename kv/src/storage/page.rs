@@ -1,4 +1,4 @@
-//! One page of a backup's read, as [`crate::raw::export`] and [`crate::txn::export`] fill it.
+//! One page of a backup's read, as [`crate::raw::export`] and [`crate::txn::commands::export`] fill it.
 
 use bytes::Bytes;
 use skerry_base::time::splitmix64;

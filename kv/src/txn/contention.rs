@@ -23,12 +23,12 @@ use futures_util::future::{Either, select};
 use skerry_proto::backuppb::ExportResponse;
 use skerry_proto::types::Ts;
 
-use super::get::{GetResult, Pairs};
-use super::prewrite::Prewritten;
 use super::{Error, Result, Timestamps};
 use crate::mvcc::Key;
 use crate::storage::account;
 use crate::storage::stages::{Stage, waiting_in};
+use crate::txn::commands::get::{GetResult, Pairs};
+use crate::txn::commands::prewrite::Prewritten;
 
 /// Bounds for the time of a write, as far as the waits follow it.
 const WRITE_TIME_MIN: Duration = Duration::from_millis(1);

@@ -54,23 +54,24 @@ use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::store::stored::StoredReplicas;
 
 use super::contention::Contention;
-use super::delete_range::DeletionLog;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
 use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn, deadlock};
-use super::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use super::planted::planted;
 use super::resolved::ResolvedTs;
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::timestamps::freshness::{Freshness, LeaderTerm};
 use super::timestamps::horizon::{Horizon, Timestamps};
-use super::{Effect, ReadCommand, Released, Steps, WriteCommand, history};
+use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
 use crate::mvcc::{Isolation, Key};
 use crate::storage::read_pool::{ReadJob, Slices, cached};
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
     account,
 };
+use crate::txn::commands::delete_range::DeletionLog;
+use crate::txn::commands::history;
+use crate::txn::commands::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
 use crate::txn::{Admission, SafePoints};
 
 mod limited_clients;

@@ -14,7 +14,7 @@ use std::task::Poll;
 use super::error::Error;
 use super::executor::LockOutcome;
 use super::lock_waits::{Turn, deadlock};
-use super::pessimistic_lock::KeyLocked;
+use crate::txn::commands::pessimistic_lock::KeyLocked;
 
 /// Calls `ask`, with the turn from the previous wait, until it succeeds or `timeout` completes. Before each wait, calls
 /// `waits` with the blocking lock, and holds the returned guard until that wait ends.

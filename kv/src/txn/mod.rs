@@ -5,26 +5,9 @@
 //! client that hits a lock looks up the owner's status at the primary key. [`crate::mvcc`] has the rules for one key,
 //! with an example, and `docs/transactions.md` the whole protocol.
 //!
-//! # The commands
-//!
-//! | file | commands | purpose |
-//! | --- | --- | --- |
-//! | [`get`], [`scan`] | Get, BatchGet, Scan | read values at a timestamp |
-//! | [`prewrite`] | Prewrite, including async and one-phase commit | lock keys, or commit at once |
-//! | [`pipelined`] | Flush, BufferBatchGet | prewrite incrementally, and read those writes back |
-//! | [`commit`], [`rollback`] | Commit; BatchRollback, Cleanup | finish a transaction |
-//! | [`check_txn_status`], [`check_secondary_locks`] | CheckTxnStatus, CheckSecondaryLocks | find or force an outcome |
-//! | [`resolve_lock`] | ResolveLock, by keys or for a region | commit or roll back leftover locks |
-//! | [`heartbeat`] | TxnHeartBeat | extend a lock's TTL |
-//! | [`pessimistic_lock`], [`pessimistic_rollback`] | PessimisticLock, PessimisticRollback | reserve and release keys |
-//! | [`scan_lock`], [`history`] | ScanLock, MvccGetByKey, MvccGetByStartTs | inspect locks and versions |
-//! | [`read_index`] | ReadIndex | find the index that a replica must apply before reading |
-//! | [`export`] | Export | read values or versions for a backup |
-//! | [`delete_range`], [`garbage`] | DeleteRange, UnsafeDestroyRange, GC | remove data |
-//!
 //! # How a command runs
 //!
-//! The [`executor`] runs commands through three traits:
+//! The [`executor`] runs the [`commands`] through three traits:
 //!
 //! 1. Reads ([`ReadCommand`]): reject a timestamp that was never issued ([`timestamps`]); `prepare` with the store's
 //!    [`Concurrency`]; take a view; reject a read below the safe point ([`crate::txn::SafePoints`]); `run`.
@@ -57,34 +40,17 @@ use crate::mvcc::{Key, Mvcc, ReadRules};
 pub use crate::mvcc::{Released, error};
 use crate::storage::{RegionView, check_key, clamp};
 
-pub mod check_secondary_locks;
-pub mod check_txn_status;
-pub mod commit;
+pub mod commands;
 pub mod contention;
 pub mod deadlock;
 pub mod deadlock_reporter;
-pub mod delete_range;
 pub mod executor;
-pub mod export;
 pub mod form;
-pub mod garbage;
-pub mod get;
-pub mod heartbeat;
-pub mod history;
 pub mod lock_retry;
 pub mod lock_waits;
-pub mod pessimistic_lock;
-pub mod pessimistic_rollback;
-pub mod pipelined;
 pub mod planted;
-pub mod prewrite;
-pub mod read_index;
-pub mod resolve_lock;
 pub mod resolved;
 pub mod resolver;
-pub mod rollback;
-pub mod scan;
-pub mod scan_lock;
 pub mod timestamps;
 
 pub use error::{Error, Result};

@@ -24,10 +24,10 @@ use super::TxnStore;
 use super::error::{Error, Result, lock_info};
 use super::executor::STEP_BYTES;
 use super::planted::planted;
-use super::resolve_lock::{LOCKS_IN_A_COMMAND, LockSearch, ResolveChecked};
 use crate::error::Refusal;
 use crate::mvcc::{Key, Lock, ReadRules, Reader};
 use crate::storage::{RegionView, RequestContext, check_key};
+use crate::txn::commands::resolve_lock::{LOCKS_IN_A_COMMAND, LockSearch, ResolveChecked};
 
 /// Give up after this many failed status checks, because each may last a whole timeout.
 const FAILED_LOOKUPS_MAX: usize = 8;

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use skerry_kv::mvcc::{Key, ReadRules, RecordKind};
 use skerry_kv::txn::Error;
-use skerry_kv::txn::commit::Commit;
-use skerry_kv::txn::get::Get;
-use skerry_kv::txn::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
+use skerry_kv::txn::commands::commit::Commit;
+use skerry_kv::txn::commands::get::Get;
+use skerry_kv::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use skerry_proto::kvrpcpb::AssertionLevel;
 use skerry_proto::types::Ts;
 

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 use skerry_kv::mvcc::{Key, ReadRules, RecordKind, WriteRecord};
-use skerry_kv::txn::check_txn_status::{CheckTxnStatus, TxnStatus};
-use skerry_kv::txn::resolve_lock::ResolveRegion;
-use skerry_kv::txn::rollback::Rollback;
-use skerry_kv::txn::scan::Scan;
+use skerry_kv::txn::commands::check_txn_status::{CheckTxnStatus, TxnStatus};
+use skerry_kv::txn::commands::resolve_lock::ResolveRegion;
+use skerry_kv::txn::commands::rollback::Rollback;
+use skerry_kv::txn::commands::scan::Scan;
 use skerry_kv::txn::{Error, Steps};
 use skerry_proto::kvrpcpb::Action;
 use skerry_proto::types::Ts;

@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use skerry_kv::net::scrub::OUTVOTED;
+use skerry_kv::tasks::scrub::OUTVOTED;
 use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;

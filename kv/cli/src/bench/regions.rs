@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_kv::net::SchedulerClient;
+use skerry_kv::scheduler_client::SchedulerClient;
 
 use super::keys::key_at;
 use super::servers::check_replicated;

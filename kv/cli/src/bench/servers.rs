@@ -18,7 +18,7 @@ use std::process::{Child, Stdio};
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_kv::net::SchedulerClient;
+use skerry_kv::scheduler_client::SchedulerClient;
 use tempfile::TempDir;
 use tokio::net::TcpStream;
 

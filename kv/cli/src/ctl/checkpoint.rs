@@ -14,7 +14,7 @@ use serde_json::json;
 use skerry_backup::repository::{folder_of, sha256};
 use skerry_backup::target::{Checkpoint, Scheduler};
 use skerry_base::time::{Clock, SystemClock};
-use skerry_client::grpc::scheduler::Failure;
+use skerry_client::grpc::scheduler_client::Failure;
 
 use super::selection::{Destination, Selection};
 use crate::backup::{Connected, time_of};

@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use skerry_client::grpc::{describe, endpoint};
-use skerry_kv::net::SchedulerClient;
+use skerry_kv::scheduler_client::SchedulerClient;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
 use skerry_proto::repairpb::{Inventory, Order, RebuildRequest, Receiver};

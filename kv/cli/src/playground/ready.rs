@@ -7,10 +7,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use skerry_kv::config::Config;
-use skerry_kv::net::SchedulerClient;
-use skerry_kv::net::patiently;
 use skerry_kv::node::Node;
 use skerry_kv::node::together::missing;
+use skerry_kv::scheduler_client::{SchedulerClient, patiently};
 use skerry_kv::storage::ApiVersion;
 use skerry_raftstore::engine::disk::Disk;
 use slog::Logger;

@@ -26,11 +26,11 @@ use crate::message::{Request, Response};
 use crate::transport::{BoxFuture, Transport};
 
 mod commands;
-pub mod scheduler;
+pub mod scheduler_client;
 mod stream;
 mod timestamps;
 
-pub use scheduler::SchedulerClient;
+pub use self::scheduler_client::SchedulerClient;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A machine that loses power closes no connection, so a silent one is pinged. PD treats more frequent pings as abuse.
@@ -63,7 +63,7 @@ impl Client {
 
     /// Like [`Client::connect`], with TLS if `dialer` has certificates.
     pub async fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Client> {
-        let addresses = scheduler::addresses(schedulers);
+        let addresses = scheduler_client::addresses(schedulers);
         let scheduler = SchedulerClient::connect_with(&addresses, dialer).await?;
         Client::over_grpc(Arc::new(scheduler), GrpcOptions::STREAM).await
     }

@@ -49,7 +49,7 @@ use super::report::PROCESS;
 use super::{VIEWS_TIMEOUT, shutdown_signal};
 use crate::config::StorageConfig;
 use crate::error::Result;
-use crate::net::receiver::divert_raft_connections;
+use crate::transport::receiver::divert_raft_connections;
 
 /// The pause between an empty process's rounds of discovery, and the number of rounds between two warnings.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(50);

@@ -26,10 +26,10 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Member;
 use crate::error::Result;
-use crate::net::receiver::RaftReceiver;
-use crate::net::resolver::Resolver;
-use crate::net::transport::RaftTransport;
 use crate::storage::DiskSpace;
+use crate::transport::RaftTransport;
+use crate::transport::receiver::RaftReceiver;
+use crate::transport::resolver::Resolver;
 
 /// How long a member that gave up leadership because of its disk does not get it back by priority.
 const SLOW_FOR: Duration = Duration::from_secs(300);

@@ -17,7 +17,7 @@ use super::call::{Call, finish, finish_txn};
 use super::{KvService, Reply, txn_wire};
 use crate::storage::account;
 use crate::txn;
-use crate::txn::export::Export;
+use crate::txn::commands::export::Export;
 
 /// Runs the jobs of backups and restores; dropping a future stops its job. The program supplies it, so that the library
 /// needs no clients of object stores.

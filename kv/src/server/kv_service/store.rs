@@ -4,7 +4,7 @@
 //!   acknowledged writes, deletes from the data engine on a blocking thread, and responds when that is durable.
 //! * SplitRegion splits a region at the client's keys. This store must lead it; the new ids come from the scheduler.
 //! * GetStoreSafeTS returns, and CheckLeader advances, [resolved timestamps](crate::txn::resolved).
-//! * Health is reported as a [slow score](crate::slow_score).
+//! * Health is reported as a [slow score](crate::metrics::slow_score).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,9 +14,8 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
-use skerry_proto::split_limits;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_proto::{errorpb, metapb};
+use skerry_proto::{errorpb, metapb, split_limits};
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
@@ -24,19 +23,18 @@ use tonic::{Request, Response, Status};
 use super::call::{Call, CallSetup, Timer, finish, finish_txn};
 use super::txn::into_text;
 use super::{Reply, txn_wire};
-use crate::error::Refusal;
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 use crate::metrics::Metrics;
-use crate::net::receiver::RaftReceiver;
-use crate::net::reporter::Reporter;
+use crate::metrics::slow_score::slow_score;
 use crate::raw::cut::Cuts;
-use crate::slow_score::slow_score;
+use crate::scheduler_client::reporter::Reporter;
 use crate::storage::quotas::Quotas;
 use crate::storage::{ApiVersion, RequestContext, Storage};
+use crate::transport::receiver::RaftReceiver;
 use crate::txn::TxnStore;
-use crate::txn::delete_range::UnsafeDestroyRange;
+use crate::txn::commands::delete_range::UnsafeDestroyRange;
+use crate::txn::commands::read_index::ReadIndex;
 use crate::txn::lock_waits::Edge;
-use crate::txn::read_index::ReadIndex;
 
 /// A region without a majority holds up the splits of others for no longer.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -164,7 +162,7 @@ impl StoreCalls {
             let no_cuts = cuts.exclude();
             let engine = Arc::clone(&self.engine);
             let destroyed = tokio::task::spawn_blocking(move || {
-                crate::scrub::note_destruction(&*engine)?;
+                crate::tasks::scrub::hash::note_destruction(&*engine)?;
                 let (_latches, mut tombstones) = (latches, WriteBatch::new());
                 for (family, range) in ranges.into_iter().filter(|(_, range)| !range.is_empty()) {
                     match family == ColumnFamily::Raw && no_cuts.is_none() {

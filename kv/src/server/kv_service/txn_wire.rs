@@ -12,11 +12,11 @@ use skerry_proto::types::Ts;
 
 use crate::mvcc::{Isolation, Lock, ReadRules};
 use crate::storage::ApiVersion;
+use crate::txn::commands::pessimistic_lock::{LockMode, PessimisticLock};
+use crate::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite};
+use crate::txn::commands::scan::Scan;
 use crate::txn::error::{Error, Result};
 use crate::txn::form::TxnKeys;
-use crate::txn::pessimistic_lock::{LockMode, PessimisticLock};
-use crate::txn::prewrite::{Change, CommitMode, Mutation, Prewrite};
-use crate::txn::scan::Scan;
 
 /// Returns the rules for a read at `version`. Rejects the isolation level RCCheckTS, which requires reporting all newer
 /// versions.

@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::error::Refusal;
-use crate::net::stage::store_parts;
+use crate::fixtures::store_parts;
 use crate::storage::Submitted;
 
 /// A store whose commands the test takes, before its raft worker can.

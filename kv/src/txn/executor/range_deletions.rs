@@ -1,4 +1,4 @@
-//! The executor's part in [range deletions](crate::txn::delete_range).
+//! The executor's part in [range deletions](crate::txn::commands::delete_range).
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use skerry_raftstore::engine::keys::region_key;
 use super::TxnStore;
 use crate::storage::{Latch, Permit, RequestContext};
 use crate::txn::Result;
-use crate::txn::delete_range::{DeleteRange, DeletionLog};
+use crate::txn::commands::delete_range::{DeleteRange, DeletionLog};
 
 impl TxnStore {
     /// Records every range deletion in `log` before it is carried out.

@@ -15,7 +15,7 @@
 //!
 //! What it does not do: it persists nothing, so a restarted store has no resolved timestamp for two rounds, nor has a
 //! region after a split or merge. It resolves no locks: an abandoned lock holds its region back until a reader or
-//! garbage collection resolves it. It has no clock and no network ([`crate::net::resolved`]).
+//! garbage collection resolves it. It has no clock and no network ([`crate::tasks::resolved`]).
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};

@@ -234,7 +234,7 @@ impl Bank {
         };
         match self.write(&command) {
             Some(Ok(PessimisticLocked::Done(results))) => {
-                let value = |result: super::super::pessimistic_lock::KeyLocked| {
+                let value = |result: crate::txn::commands::pessimistic_lock::KeyLocked| {
                     balance(&result.value.expect("every account has a balance"))
                 };
                 transfer.read = results.into_iter().map(value).collect();

@@ -1,15 +1,15 @@
 //! Compares garbage collection of random histories with a trivial model: a list of records per key.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use proptest::collection::{btree_map, vec};
 use proptest::prelude::*;
 use skerry_raftstore::engine::ColumnFamily;
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use super::super::garbage::CollectGarbage;
 use super::*;
 use crate::mvcc::tests::drawing::records;
 use crate::mvcc::{Changes, RecordKind, WriteRecord};
+use crate::txn::commands::garbage::CollectGarbage;
 
 const KEYS: [&str; 3] = ["a", "a1", "b"];
 /// Above all timestamps of the histories.

@@ -45,7 +45,7 @@ fn values_are_charged() {
     assert_takes_30_kib(|| world.read(Get { key: key("k"), rules: ReadRules::at(Ts::from(20)) }));
     assert_takes_30_kib(|| world.read(batch_get(&keys)));
     assert_takes_30_kib(|| world.read(scan_all()));
-    assert_takes_30_kib(|| crate::txn::history::of_key(&world.view(), &keys[0]));
+    assert_takes_30_kib(|| crate::txn::commands::history::of_key(&world.view(), &keys[0]));
     assert_takes_30_kib(|| {
         world.decide(&PessimisticLock { return_values: true, ..reserve(Ts::from(10)) })
     });
@@ -93,7 +93,7 @@ fn a_long_primary_key_is_charged_for_each_lock_and_leaves_room_for_fewer_holders
 /// Returns the number of slices, and the keys found.
 fn sliced(
     world: &World,
-    read: impl ReadCommand<Answer = crate::txn::get::Pairs>,
+    read: impl ReadCommand<Answer = crate::txn::commands::get::Pairs>,
 ) -> (usize, Vec<Key>) {
     let mut slice = read.in_slices(world.view());
     let (slices, pairs) = (1..100).find_map(|count| Some((count, slice().unwrap()?))).unwrap();

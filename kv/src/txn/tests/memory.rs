@@ -6,9 +6,9 @@ use std::thread;
 
 use skerry_raftstore::message::outside::ReadGuard as _;
 
-use super::super::read_index::ReadIndex;
 use super::*;
 use crate::mvcc::{Lock, LockKind};
+use crate::txn::commands::read_index::ReadIndex;
 
 fn lock(start: u64) -> Lock {
     let primary = Bytes::from_static(b"a");

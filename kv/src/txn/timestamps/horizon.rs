@@ -14,8 +14,8 @@
 //! A limited client gets no estimate and no allowance ([`Horizon::admit_exactly`]), or it could keep hiding the latest
 //! commits of others.
 //!
-//! The same fetches serve [`super::freshness`]. The store also fetches periodically ([`crate::net::timestamps`]), so
-//! that clock drift does not accumulate.
+//! The same fetches serve [`super::freshness`]. The store also fetches periodically
+//! ([`crate::scheduler_client::timestamps`]), so that clock drift does not accumulate.
 //!
 //! **Invariant.** A timestamp issued by the scheduler is never rejected.
 //!

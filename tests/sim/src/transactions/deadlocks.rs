@@ -1,7 +1,7 @@
 //! How simulated stores report their lock waits to the deadlock detector.
 //!
 //! Both ends are production code ([`DeadlockReporter`], [`Detector`]). This file replaces the transport between them,
-//! which in production is a tonic stream and its task (`kv/src/net/deadlocks.rs`):
+//! which in production is a tonic stream and its task (`kv/src/tasks/deadlocks.rs`):
 //!
 //! 1. A store with a report and no connection asks the scheduler which store leads the region of the empty key, and
 //!    connects to that store in its current life.

@@ -37,7 +37,7 @@ use skerry_kv::storage::{
     Answer, ApiVersion, DiskSpace, Permit, Permits, ReadPool, RegionView, ReplicatedStorage,
     RequestContext, Storage,
 };
-use skerry_kv::txn::delete_range::DeletionLog;
+use skerry_kv::txn::commands::delete_range::DeletionLog;
 use skerry_kv::txn::lock_waits::Edge;
 use skerry_kv::txn::resolved::ResolvedTs;
 use skerry_kv::txn::{SafePoints, Timestamps, TxnLimits, TxnStore};

@@ -9,7 +9,7 @@
 use skerry_kv::mvcc::{Key, ReadRules};
 use skerry_kv::storage::{ApiVersion, RequestContext};
 use skerry_kv::txn::Error;
-use skerry_kv::txn::get::Get;
+use skerry_kv::txn::commands::get::Get;
 use skerry_kv::txn::resolved::Round;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::region_key;

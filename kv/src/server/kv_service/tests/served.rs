@@ -15,17 +15,17 @@ use tonic::codec::CompressionEncoding;
 
 use super::*;
 use crate::config::{AnswerCompression, ServerConfig};
-use crate::metrics::Metrics;
-use crate::net::framing::{self, Answer};
-use crate::net::receiver::RaftReceiver;
-use crate::net::resolver::Resolver;
-use crate::net::stage::{
+use crate::fixtures::{
     CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
 };
+use crate::metrics::Metrics;
 use crate::server::Services;
 use crate::server::deadlocks::DeadlockService;
 use crate::server::repair::RepairService;
 use crate::storage::{DiskSpace, Storage as _};
+use crate::transport::framing::{self, Answer};
+use crate::transport::receiver::RaftReceiver;
+use crate::transport::resolver::Resolver;
 
 /// A server that was started, with its first client.
 struct Served {

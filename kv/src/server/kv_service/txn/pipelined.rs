@@ -1,11 +1,11 @@
-//! The two calls of pipelined transactions ([`crate::txn::pipelined`]).
+//! The two calls of pipelined transactions ([`crate::txn::commands::pipelined`]).
 
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 use tonic::Request;
 
 use super::{Call, Reply, TxnCalls, finish_txn, mutation_sizes, wire};
-use crate::txn::pipelined::BufferBatchGet;
+use crate::txn::commands::pipelined::BufferBatchGet;
 
 impl TxnCalls {
     pub(crate) async fn flush(&self, request: Request<FlushRequest>) -> Reply<FlushResponse> {

@@ -8,7 +8,7 @@ use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use super::collecting::{Here, free_up_to, part_of};
 use super::*;
 use crate::mvcc::tests::drawing::locks;
-use crate::txn::pessimistic_lock::LockMode;
+use crate::txn::commands::pessimistic_lock::LockMode;
 use crate::txn::resolver::Resolver;
 
 const KEYS: [&str; 3] = ["a", "b", "c"];

@@ -1,8 +1,7 @@
 //! Waiting on shared locks: which requests join, which are woken, and resolving many holders at once.
 
 use super::*;
-use crate::txn::pessimistic_lock::HOLDERS_MAX;
-use crate::txn::pessimistic_lock::LockMode;
+use crate::txn::commands::pessimistic_lock::{HOLDERS_MAX, LockMode};
 
 fn share(start_ts: u64) -> PessimisticLock {
     PessimisticLock { mode: LockMode::SHARED, ..lock("k", start_ts, start_ts) }

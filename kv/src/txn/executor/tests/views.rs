@@ -135,7 +135,7 @@ fn an_export_waits_for_a_range_deletion_in_flight() {
     let deleting = begin(async move {
         store.delete_range(&context(), &all, store.permits().acquire(1).await).await
     });
-    let (store, export) = (world.store.clone(), crate::txn::export::Export::default());
+    let (store, export) = (world.store.clone(), crate::txn::commands::export::Export::default());
     let mut exporting = begin(async move { store.read(&context(), export).await });
     assert!(poll(&mut exporting).is_none());
     world.finish(deleting).unwrap();

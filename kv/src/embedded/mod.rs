@@ -1,0 +1,144 @@
+//! The store as a library: a database in a directory, in this process.
+//!
+//! ```no_run
+//! use skerry_kv::embedded::{Db, Error};
+//!
+//! # fn main() -> Result<(), Error> {
+//! let db = Db::open("./db")?;
+//! db.put("apple", "red")?;
+//! assert_eq!(db.get("apple")?, Some(b"red".to_vec()));
+//! assert!(!db.update("pear", "green")?, "there is no pear to change");
+//!
+//! // All of it or nothing; run again if another transaction was faster.
+//! db.transaction(|txn| {
+//!     let motto = txn.get("draft")?.unwrap_or_default();
+//!     txn.delete("draft")?;
+//!     txn.put("motto", motto)
+//! })?;
+//! db.close()
+//! # }
+//! ```
+//!
+//! A [`Db`] has all methods of [`skerry_client::blocking::Client`], and `db.as_async()` is the async client.
+//! [`Db::open`] runs one store without any socket. [`Db::from_config`] may run three or five, which replicate over gRPC
+//! and also serve TiKV clients. [`Db::connect`] uses a cluster that runs elsewhere.
+//!
+//! # Guarantees
+//!
+//! 1. A write that has returned survives the death of the process and of the machine.
+//! 2. Raw operations on one key are linearizable. Transactions have snapshot isolation.
+//! 3. A transaction may last as long as old versions live: ten minutes, unless [`Settings`] or [`Db::keep`] say
+//!    otherwise. After that it fails with [`Error::TooOld`].
+//! 4. A directory can be open only once. Dropping a [`Db`] closes it like [`Db::close`], but ignores errors.
+//! 5. A failed disk write ends the process, because the state of the disk is then unknown.
+//!
+//! | file | purpose |
+//! | --- | --- |
+//! | [`settings`] | the YAML file |
+//! | `fleet` | the stores and their scheduler, on their own runtime |
+//! | `barrier` | keeps old versions for longer |
+
+#![warn(missing_docs)]
+
+use std::ops::Deref;
+use std::path::Path;
+use std::sync::Arc;
+
+use skerry_client::blocking::{Client, block_on};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient, scheduler_client};
+use slog::{Discard, Logger, o};
+
+use self::fleet::{Fleet, Plan};
+use crate::logging::{self, LogConfig, LogLevel, Logging};
+
+mod barrier;
+mod error;
+mod fleet;
+pub mod settings;
+#[cfg(test)]
+mod tests;
+
+pub use skerry_client::blocking::Transaction;
+pub use skerry_client::{CommitMode, Dialer, Error, Options, Pair, Result, Scan, Swapped};
+
+pub use barrier::Barrier;
+pub use settings::Settings;
+
+/// An open database. `&Db` can be shared between threads.
+pub struct Db {
+    client: Client,
+    scheduler: Arc<SchedulerClient>,
+    /// `None` if the servers run elsewhere or have stopped.
+    fleet: Option<Fleet>,
+    /// Dropped last, so that the shutdown is logged.
+    _logging: Option<Logging>,
+}
+
+impl Db {
+    /// Opens or creates the database in `path`.
+    pub fn open(path: impl AsRef<Path>) -> Result<Db> {
+        Db::with(&Settings::at(path.as_ref()))
+    }
+
+    /// Opens the database that a YAML file describes; see [`settings`].
+    pub fn from_config(file: impl AsRef<Path>) -> Result<Db> {
+        Db::with(&Settings::read(file.as_ref())?)
+    }
+
+    /// Opens the database that these settings describe.
+    pub fn with(settings: &Settings) -> Result<Db> {
+        settings.check().map_err(Error::Invalid)?;
+        let logging = settings
+            .debug
+            .then(|| logging::start(&LogConfig { level: LogLevel::Debug, ..LogConfig::default() }));
+        let logger = logging
+            .as_ref()
+            .map_or_else(|| Logger::root(Discard, o!()), |logging| logging.logger.clone());
+        Db::start(Plan::of(settings, logger)?, logging)
+    }
+
+    fn start(plan: Plan, logging: Option<Logging>) -> Result<Db> {
+        let (fleet, client) = Fleet::open(plan)?;
+        let scheduler = Arc::clone(&fleet.scheduler);
+        Ok(Db { client: client.into(), scheduler, fleet: Some(fleet), _logging: logging })
+    }
+
+    /// Connects to a running cluster: `HOST:PORT` of its scheduler, or several separated by commas.
+    pub fn connect(schedulers: &str) -> Result<Db> {
+        Db::connect_with(schedulers, Dialer::default())
+    }
+
+    /// Like [`Db::connect`], with TLS if `dialer` has certificates.
+    pub fn connect_with(schedulers: &str, dialer: Dialer) -> Result<Db> {
+        let addresses = scheduler_client::addresses(schedulers);
+        let scheduler = Arc::new(block_on(SchedulerClient::connect_with(&addresses, dialer))?);
+        let client = block_on(skerry_client::Client::over_grpc(
+            Arc::clone(&scheduler),
+            GrpcOptions::STREAM,
+        ))?;
+        Ok(Db { client: client.into(), scheduler, fleet: None, _logging: None })
+    }
+
+    /// Finishes the requests in progress and releases the directory.
+    pub fn close(mut self) -> Result<()> {
+        self.stop()
+    }
+
+    fn stop(&mut self) -> Result<()> {
+        self.fleet.take().map_or(Ok(()), Fleet::stop)
+    }
+}
+
+impl Deref for Db {
+    type Target = Client;
+
+    fn deref(&self) -> &Client {
+        &self.client
+    }
+}
+
+impl Drop for Db {
+    fn drop(&mut self) {
+        let _ = self.stop();
+    }
+}

@@ -1,0 +1,194 @@
+//! The `/metrics` page: one registry per process, and the few metrics this crate records itself.
+//!
+//! Counters live next to the code they count. Values kept by other components (engines, storage, the process) are read
+//! at scrape time by a [`Source`] registered at startup.
+//!
+//! **Invariant.** No label value comes from a client, so cardinality is bounded.
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use prometheus::core::Collector;
+use prometheus::{
+    HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, Opts, Registry,
+};
+pub use skerry_base::metrics::Reading;
+pub use skerry_base::metrics::process::{
+    cpu_seconds, resident_bytes, resident_bytes_of, start_time_seconds, started, thread_seconds,
+    written_bytes,
+};
+use skerry_base::metrics::{process, render};
+use skerry_proto::kvrpcpb::KeyError;
+
+mod hot_keys;
+pub mod requests;
+pub mod slow_score;
+
+use requests::{RequestLog, SlowLog};
+
+/// Upper bounds of the duration buckets, in seconds: from an in-memory read to a stuck disk.
+const SECONDS: &[f64] = &[
+    0.000_05, 0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5,
+    1.0, 2.5, 10.0,
+];
+
+type IsKind = fn(&KeyError) -> bool;
+
+const CONFLICTS: [(&str, IsKind); 3] = [
+    ("deadlock", |error| error.deadlock.is_some()),
+    ("write", |error| error.conflict.is_some()),
+    ("locked", |error| error.locked.is_some()),
+];
+
+/// Returns the readings that are currently available.
+pub type Source = Box<dyn Fn() -> Vec<Reading> + Send + Sync>;
+
+/// The shared registry and this crate's own metrics.
+pub struct Metrics {
+    registry: Registry,
+    rpc_requests: IntCounterVec,
+    rpc_seconds: HistogramVec,
+    scheduler_requests: IntCounterVec,
+    /// 1 if the scheduler responded to the last call.
+    pub scheduler_connected: IntGauge,
+    conflicts: IntCounterVec,
+    pub gc_dropped: IntCounter,
+    pub requests: RequestLog,
+    sources: Mutex<Vec<Source>>,
+}
+
+impl Metrics {
+    pub fn new(slow_log: Option<SlowLog>) -> Arc<Metrics> {
+        let rpc_requests = Opts::new(
+            "skerry_rpc_requests_total",
+            "Requests answered, by method and gRPC status code; 0 is success or a region error.",
+        );
+        let rpc_seconds = HistogramOpts::new(
+            "skerry_rpc_seconds",
+            "Time from the header of a request to the header of its answer.",
+        );
+        let scheduler_requests = Opts::new(
+            "skerry_scheduler_requests_total",
+            "Exchanges with the scheduler, by kind and by result (ok, refused, unreachable).",
+        );
+        let connected = Opts::new(
+            "skerry_scheduler_connected",
+            "1 while the last exchange with the scheduler succeeded.",
+        );
+        let conflicts = Opts::new(
+            "skerry_txn_conflicts_total",
+            "Prewrites and lock requests that failed because of another transaction.",
+        );
+        let dropped =
+            Opts::new("skerry_gc_dropped_records_total", "Old versions that were collected.");
+        const WELL_FORMED: &str = "names and labels are constants of this file, well formed";
+        let registry = Registry::new();
+        let metrics = Metrics {
+            conflicts: IntCounterVec::new(conflicts, &["kind"]).expect(WELL_FORMED),
+            gc_dropped: IntCounter::with_opts(dropped).expect(WELL_FORMED),
+            requests: RequestLog::new(&registry, slow_log),
+            registry,
+            rpc_requests: IntCounterVec::new(rpc_requests, &["method", "code"]).expect(WELL_FORMED),
+            rpc_seconds: HistogramVec::new(rpc_seconds.buckets(SECONDS.to_vec()), &["method"])
+                .expect(WELL_FORMED),
+            scheduler_requests: IntCounterVec::new(scheduler_requests, &["kind", "result"])
+                .expect(WELL_FORMED),
+            scheduler_connected: IntGauge::with_opts(connected).expect(WELL_FORMED),
+            sources: Mutex::new(vec![Box::new(process::readings)]),
+        };
+        metrics.register(metrics.rpc_requests.clone());
+        metrics.register(metrics.rpc_seconds.clone());
+        metrics.register(metrics.scheduler_requests.clone());
+        metrics.register(metrics.scheduler_connected.clone());
+        metrics.register(metrics.conflicts.clone());
+        metrics.register(metrics.gc_dropped.clone());
+        // A series that starts at 0 shows its first increase.
+        for (kind, _) in CONFLICTS {
+            metrics.conflicts.with_label_values(&[kind]);
+        }
+        Arc::new(metrics)
+    }
+
+    /// Registers a metric kept elsewhere in this crate. Panics on a duplicate name.
+    pub fn register(&self, collector: impl Collector + 'static) {
+        let registered = self.registry.register(Box::new(collector));
+        registered.expect("every metric has a name of its own");
+    }
+
+    /// Adds numbers that are read at each scrape.
+    pub fn add_source(&self, source: Source) {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner).push(source);
+    }
+
+    /// Drops all sources, because they may hold components that are about to close.
+    pub fn forget_sources(&self) {
+        self.sources.lock().unwrap_or_else(PoisonError::into_inner).clear();
+    }
+
+    /// Counts a completed request. `method` must be a name the server knows, never raw client input.
+    pub fn rpc_answered(&self, method: &str, code: &str, duration: Duration) {
+        self.rpc_requests.with_label_values(&[method, code]).inc();
+        self.rpc_seconds.with_label_values(&[method]).observe(duration.as_secs_f64());
+    }
+
+    /// Counts a request if one of its `errors` is a conflict with another transaction.
+    pub fn count_conflict(&self, errors: &[KeyError]) {
+        if let Some((kind, _)) = CONFLICTS.iter().find(|(_, is_kind)| errors.iter().any(is_kind)) {
+            self.conflicts.with_label_values(&[kind]).inc();
+        }
+    }
+
+    /// Counts one exchange with the scheduler.
+    pub fn scheduler_exchange(&self, kind: &'static str, result: &'static str) {
+        self.scheduler_requests.with_label_values(&[kind, result]).inc();
+        self.scheduler_connected.set(i64::from(result != "unreachable"));
+    }
+
+    /// Renders all metrics in the Prometheus text format.
+    pub fn render(&self) -> String {
+        let mut readings = Vec::new();
+        for source in self.sources.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+            readings.extend(source());
+        }
+        render(self.registry.gather(), &readings)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_page_shows_counters_durations_and_foreign_numbers() {
+        let metrics = Metrics::new(None);
+        metrics.rpc_answered("RawGet", "0", Duration::from_micros(700));
+        metrics.rpc_answered("RawGet", "0", Duration::from_micros(70));
+        metrics.scheduler_exchange("store_heartbeat", "ok");
+        metrics.add_source(Box::new(|| {
+            let of_family = |family: &str, value| {
+                Reading::new("skerry_engine_table_bytes", "Table files.", value)
+                    .with("family", family)
+            };
+            vec![
+                Reading::new("skerry_storage_writes_total", "Writes.", 9),
+                of_family("lock", 5),
+                of_family("raw", 6),
+            ]
+        }));
+        let page = metrics.render();
+        for line in [
+            "skerry_rpc_requests_total{code=\"0\",method=\"RawGet\"} 2",
+            "skerry_rpc_seconds_bucket{method=\"RawGet\",le=\"0.0001\"} 1",
+            "skerry_rpc_seconds_bucket{method=\"RawGet\",le=\"0.001\"} 2",
+            "skerry_scheduler_connected 1",
+            "# TYPE skerry_storage_writes_total counter",
+            "skerry_storage_writes_total 9",
+            "# TYPE skerry_engine_table_bytes gauge",
+            "skerry_engine_table_bytes{family=\"lock\"} 5",
+            "skerry_engine_table_bytes{family=\"raw\"} 6",
+        ] {
+            assert!(page.lines().any(|shown| shown == line), "{line} is missing in\n{page}");
+        }
+        assert_eq!(page.matches("# TYPE skerry_engine_table_bytes").count(), 1);
+    }
+}

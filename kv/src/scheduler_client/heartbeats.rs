@@ -1,0 +1,222 @@
+//! Reports the store's liveness, disk usage and regions to the scheduler.
+//!
+//! One task runs for the life of the store:
+//!
+//! 1. after every scheduler outage, it registers the store again (the address may have changed, or the scheduler
+//!    restarted) and opens a new region heartbeat stream at the leader;
+//! 2. on a new stream it reports all regions at once, and from then on periodically those that are awake;
+//! 3. it sends store heartbeats on their own, shorter interval;
+//! 4. it forwards replicas' reports as they arrive, or drops them if the stream is full: replicas report again;
+//! 5. it dispatches the instructions that the scheduler sends on the stream.
+//!
+//! An outage is logged once when it starts and once when it ends; reads and writes continue. A scheduler of another
+//! cluster gets no reports: that error needs an operator.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::OptionFuture;
+use skerry_base::time::{Clock as _, SystemClock, fatal};
+use skerry_proto::{metapb, pdpb};
+use skerry_raftstore::corruption::raise_alarm;
+use slog::{Logger, error, info, warn};
+use tokio::sync::mpsc;
+
+use crate::node::claim::check_old_copy;
+use crate::scheduler_client::{Failure, Outcome, RegionHeartbeats, SchedulerClient};
+
+/// The pause before a stream that has ended is reopened. Clients may be waiting to learn of new leaders.
+const REOPEN_PAUSE: Duration = Duration::from_millis(50);
+/// After this many in a row, it waits for the next heartbeat instead.
+const SHORT_STREAMS_MAX: u32 = 20;
+/// The pause between attempts while no scheduler answers.
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Supplies the contents of heartbeats.
+pub trait StatsSource: Send + Sync {
+    /// Capacity, use and load of the store.
+    fn store_stats(&self) -> pdpb::StoreStats;
+    /// Prompts the leaders to report. Sleeping ones are needed only on a new stream, whose scheduler may not know them.
+    fn prompt_reports(&self, sleepers: bool);
+    fn registration(&self) -> metapb::Store;
+    /// Saves the schedulers' addresses for the next start.
+    fn save_schedulers(&self, _addresses: String) {}
+    /// Takes note of the response to a store heartbeat, which took `delay`.
+    fn accepted(&self, _response: pdpb::StoreHeartbeatResponse, _delay: Duration) {}
+
+    /// Handles the scheduler's response to a region heartbeat.
+    fn instructed(&self, answer: pdpb::RegionHeartbeatResponse);
+}
+
+/// Heartbeat intervals.
+#[derive(Clone, Copy, Debug)]
+pub struct Intervals {
+    pub store: Duration,
+    /// For regions that have not changed.
+    pub region: Duration,
+}
+
+/// The result of a heartbeat.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum BeatResult {
+    Accepted,
+    Unreachable,
+    /// The scheduler serves another cluster or another store, or has tombstoned this store.
+    Refused,
+}
+
+/// The heartbeat task.
+pub struct Heartbeats {
+    scheduler: Arc<SchedulerClient>,
+    stats_source: Arc<dyn StatsSource>,
+    intervals: Intervals,
+    logger: Logger,
+    /// Reports from replicas. May be closed.
+    reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
+    /// Open while the scheduler answers.
+    stream: Option<RegionHeartbeats>,
+    /// Time until the next periodic region report.
+    until_regions: Duration,
+    /// The result of the last heartbeat, so that only changes are logged.
+    standing: BeatResult,
+    saved_schedulers: String,
+    /// Streams in a row that ended before the next heartbeat.
+    short_streams: u32,
+}
+
+impl Heartbeats {
+    pub fn new(
+        scheduler: Arc<SchedulerClient>,
+        stats_source: Arc<dyn StatsSource>,
+        intervals: Intervals,
+        reports: mpsc::Receiver<pdpb::RegionHeartbeatRequest>,
+        logger: Logger,
+    ) -> Heartbeats {
+        let until_regions = Duration::ZERO;
+        Heartbeats {
+            saved_schedulers: String::new(),
+            short_streams: 0,
+            scheduler,
+            stats_source,
+            intervals,
+            logger,
+            reports,
+            stream: None,
+            until_regions,
+            standing: BeatResult::Accepted,
+        }
+    }
+
+    /// Runs until the future is dropped.
+    pub async fn run(mut self) {
+        let mut ticks = tokio::time::interval(self.intervals.store);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            let closed = OptionFuture::from(self.stream.as_mut().map(RegionHeartbeats::closed));
+            tokio::select! {
+                Some(()) = closed => {
+                    self.stream = None;
+                    ticks.reset_after(self.reopen_pause());
+                }
+                _ = ticks.tick() => {
+                    let result = self.tick().await;
+                    self.note(result);
+                    if self.standing == BeatResult::Unreachable {
+                        ticks.reset_after(RETRY_PAUSE.min(self.intervals.store));
+                    }
+                }
+                Some(report) = self.reports.recv() => self.forward(report),
+            }
+        }
+    }
+
+    /// Counts a stream that has ended, and returns the pause before the next. Only the leader keeps one open.
+    fn reopen_pause(&mut self) -> Duration {
+        self.short_streams += 1;
+        if self.short_streams == SHORT_STREAMS_MAX {
+            warn!(self.logger, "region reports are refused; can this store reach every scheduler?");
+        }
+        if self.short_streams < SHORT_STREAMS_MAX { REOPEN_PAUSE } else { self.intervals.store }
+    }
+
+    /// Forwards a replica's report. Drops it if the stream is missing or full: the replica reports again.
+    fn forward(&self, mut report: pdpb::RegionHeartbeatRequest) {
+        report.header = self.scheduler.header();
+        if let Some(stream) = &self.stream {
+            stream.offer(report);
+        }
+    }
+
+    /// Sends one heartbeat. After an outage, first registers the store and reports all regions.
+    async fn tick(&mut self) -> Outcome<()> {
+        // A frozen leader does not close its streams, and members come and go.
+        self.scheduler.follow_leader().await;
+        let addresses = self.scheduler.addresses();
+        if std::mem::replace(&mut self.saved_schedulers, addresses.clone()) != addresses {
+            self.stats_source.save_schedulers(addresses);
+        }
+        if self.stream.is_some() {
+            self.short_streams = 0;
+        }
+        let is_useless = |stream: &RegionHeartbeats| {
+            stream.is_closed() || stream.opened_at != self.scheduler.current()
+        };
+        if self.stream.as_ref().is_none_or(is_useless) {
+            self.stream = None;
+            let registration = self.stats_source.registration();
+            let store_id = registration.id;
+            self.scheduler.put_store(registration).await?;
+            let stats_source = self.stats_source.clone();
+            let instructed = move |answer| stats_source.instructed(answer);
+            self.stream = Some(RegionHeartbeats::open(&self.scheduler, store_id, instructed));
+            self.stats_source.prompt_reports(true);
+            self.until_regions = self.intervals.region;
+        } else if self.until_regions.is_zero() {
+            self.stats_source.prompt_reports(false);
+            self.until_regions = self.intervals.region;
+        }
+        self.until_regions = self.until_regions.saturating_sub(self.intervals.store);
+        let (stats, sent) = (self.stats_source.store_stats(), SystemClock.monotonic());
+        let response = self.scheduler.store_heartbeat(stats).await?;
+        self.stats_source.accepted(response, SystemClock.monotonic() - sent);
+        Ok(())
+    }
+
+    /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.
+    fn note(&mut self, result: Outcome<()>) {
+        if let Some(Err(corruption)) = result.as_ref().err().map(check_old_copy) {
+            raise_alarm(&corruption);
+            fatal(&corruption.to_string());
+        }
+        let standing = match &result {
+            Ok(()) => BeatResult::Accepted,
+            Err(Failure::Unreachable(_)) => BeatResult::Unreachable,
+            Err(
+                Failure::Refused(_)
+                | Failure::Gone(_)
+                | Failure::WrongCluster(_)
+                | Failure::Denied(_),
+            ) => BeatResult::Refused,
+        };
+        if standing != BeatResult::Accepted {
+            self.stream = None;
+        }
+        if std::mem::replace(&mut self.standing, standing) == standing {
+            return;
+        }
+        match result {
+            Ok(()) => info!(self.logger, "the scheduler answers again"),
+            Err(Failure::Unreachable(reason)) => {
+                warn!(self.logger, "the scheduler does not answer; serving without it";
+                    "reason" => reason);
+            }
+            Err(refusal) => {
+                error!(self.logger, "the scheduler refuses this store; serving without it";
+                    "reason" => %refusal);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,91 @@
+//! Tests the contents of each heartbeat. The tests drive the ticks.
+
+use std::sync::Mutex;
+
+use super::*;
+use crate::fixtures::{CLUSTER, StandIn, silence, until};
+
+/// A store with one region. Records on which tick its regions are requested, and whether the stream is new.
+#[derive(Default)]
+struct Present {
+    beats: Mutex<u32>,
+    asked: Mutex<Vec<(u32, bool)>>,
+}
+
+fn region(id: u64) -> metapb::Region {
+    let peers = vec![metapb::Peer { id: 11, store_id: 1, ..Default::default() }];
+    metapb::Region { id, peers, ..Default::default() }
+}
+
+impl StatsSource for Present {
+    fn store_stats(&self) -> pdpb::StoreStats {
+        *self.beats.lock().expect("no holder panics") += 1;
+        pdpb::StoreStats { store_id: 1, ..Default::default() }
+    }
+
+    fn prompt_reports(&self, is_new_stream: bool) {
+        let beat = *self.beats.lock().expect("no holder panics");
+        self.asked.lock().expect("no holder panics").push((beat, is_new_stream));
+    }
+
+    fn registration(&self) -> metapb::Store {
+        metapb::Store { id: 1, ..Default::default() }
+    }
+
+    fn instructed(&self, _: pdpb::RegionHeartbeatResponse) {}
+}
+
+/// Regions are reported on every third tick.
+async fn heartbeats() -> (Heartbeats, StandIn, Arc<Present>) {
+    let (scheduler, present) = (StandIn::default(), Arc::new(Present::default()));
+    let intervals = Intervals { store: Duration::from_secs(1), region: Duration::from_secs(3) };
+    let (_, reports) = mpsc::channel(1);
+    let stats_source = Arc::clone(&present) as Arc<dyn StatsSource>;
+    let client = scheduler.client().await;
+    (Heartbeats::new(client, stats_source, intervals, reports, silence()), scheduler, present)
+}
+
+#[tokio::test]
+async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_then_now_and_then() {
+    let (mut heartbeats, scheduler, present) = heartbeats().await;
+    let report = |id| pdpb::RegionHeartbeatRequest {
+        region: Some(region(id)),
+        ..pdpb::RegionHeartbeatRequest::default()
+    };
+    heartbeats.forward(report(3));
+    for _ in 0..7 {
+        heartbeats.tick().await.expect("the scheduler is there");
+    }
+    heartbeats.forward(report(4));
+    assert_eq!(*present.asked.lock().expect("no panic"), [(0, true), (3, false), (6, false)]);
+    assert_eq!((scheduler.count("put_store"), scheduler.count("store_heartbeat")), (1, 7));
+    until("the reports are there", || scheduler.knows().beats.len() == 1).await;
+    let result = scheduler.knows().beats.clone();
+    let regions: Vec<u64> = result.iter().flat_map(|beat| &beat.region).map(|it| it.id).collect();
+    assert_eq!(regions, [4], "what had no stream is dropped");
+    let of_cluster = |beat: &pdpb::RegionHeartbeatRequest| {
+        beat.header.as_ref().is_some_and(|header| header.cluster_id == CLUSTER)
+    };
+    assert!(result.iter().all(of_cluster));
+}
+
+/// The scheduler may have restarted and know nothing.
+#[tokio::test]
+async fn a_scheduler_that_was_away_is_told_everything_anew() {
+    let (mut heartbeats, scheduler, present) = heartbeats().await;
+    let mut beat = async || {
+        let result = heartbeats.tick().await;
+        let is_delivered = result.is_ok();
+        heartbeats.note(result);
+        is_delivered
+    };
+    assert!(beat().await);
+    scheduler.knows().is_away = true;
+    assert!(!beat().await && !beat().await);
+    scheduler.knows().is_away = false;
+    assert!(beat().await && beat().await);
+    let asked = present.asked.lock().expect("no panic").clone();
+    assert_eq!(asked.iter().map(|(_, is_new)| *is_new).collect::<Vec<_>>(), [true, true]);
+    until("there is a new stream", || scheduler.count("region_heartbeat") == 2).await;
+    assert_eq!(scheduler.count("put_store"), 3, "one of them in vain");
+}

@@ -1,0 +1,105 @@
+//! What a store adds to the [`SchedulerClient`]: waiting for a scheduler that is down, and the heartbeat stream.
+
+use std::time::Duration;
+
+pub use skerry_client::grpc::scheduler_client::{Failure, Outcome, SchedulerClient};
+use skerry_proto::grpc::STORE_HEADER;
+use skerry_proto::pdpb;
+use slog::Logger;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+
+use crate::error::Error;
+
+pub mod heartbeats;
+pub mod reporter;
+pub mod timestamps;
+
+/// The pause between attempts doubles from the first value to the second.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+const ATTEMPTS_PER_WARNING: u32 = 5;
+/// Region heartbeats that may wait for the stream. Further ones are dropped.
+const HEARTBEATS_WAITING_MAX: usize = 16_384;
+
+impl From<Failure> for Error {
+    fn from(failure: Failure) -> Error {
+        Error::Startup(failure.to_string())
+    }
+}
+
+/// Repeats `call` for as long as the scheduler is unreachable, and logs that it is waiting.
+pub async fn patiently<T, F>(logger: &Logger, call: impl Fn() -> F) -> Outcome<T>
+where
+    F: Future<Output = Outcome<T>>,
+{
+    let (mut pause, mut attempts) = (PAUSE_MIN, 0);
+    loop {
+        let reason = match call().await {
+            Err(Failure::Unreachable(reason)) => reason,
+            answered => return answered,
+        };
+        attempts += 1;
+        if attempts % ATTEMPTS_PER_WARNING == 0 {
+            slog::warn!(logger, "waiting for the scheduler"; "reason" => reason);
+        }
+        tokio::time::sleep(pause).await;
+        pause = (2 * pause).min(PAUSE_MAX);
+    }
+}
+
+/// An open stream for heartbeats of regions.
+pub struct RegionHeartbeats {
+    /// The [`SchedulerClient::current`] address when it was opened.
+    pub opened_at: usize,
+    sender: mpsc::Sender<pdpb::RegionHeartbeatRequest>,
+    stream: tokio::task::JoinHandle<std::result::Result<(), Status>>,
+}
+
+impl RegionHeartbeats {
+    /// Opens the stream. `instructed` is called with each of the scheduler's responses.
+    pub fn open(
+        scheduler: &SchedulerClient,
+        store_id: u64,
+        instructed: impl Fn(pdpb::RegionHeartbeatResponse) + Send + 'static,
+    ) -> RegionHeartbeats {
+        let (sender, receiver) = mpsc::channel(HEARTBEATS_WAITING_MAX);
+        let mut request = tonic::Request::new(ReceiverStream::new(receiver));
+        request.metadata_mut().insert(STORE_HEADER, store_id.into());
+        let mut client = scheduler.connection();
+        // PD sends its headers only with its first response, perhaps a minute later, so the caller must not wait.
+        let stream = tokio::spawn(async move {
+            let mut responses = client.region_heartbeat(request).await?.into_inner();
+            while let Some(response) = responses.message().await? {
+                instructed(response);
+            }
+            Ok(())
+        });
+        RegionHeartbeats { opened_at: scheduler.current(), sender, stream }
+    }
+
+    /// Sends a heartbeat unless the queue is full.
+    pub fn offer(&self, heartbeat: pdpb::RegionHeartbeatRequest) {
+        // The region's next report replaces a dropped one.
+        let _ = self.sender.try_send(heartbeat);
+    }
+
+    pub fn is_closed(&self) -> bool {
+        self.sender.is_closed() || self.stream.is_finished()
+    }
+
+    /// Resolves when the stream has ended. It must be dropped then.
+    pub async fn closed(&mut self) {
+        let _ = (&mut self.stream).await;
+    }
+}
+
+impl Drop for RegionHeartbeats {
+    fn drop(&mut self) {
+        self.stream.abort();
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,285 @@
+//! Passes raftstore's reports to the scheduler, and the scheduler's instructions to regions (`orders.rs`).
+//!
+//! 1. *Reports* from leaders go, as heartbeats, to the task that owns the stream ([`super::heartbeats`]). If its queue
+//!    is full, the report is dropped: the leader reports again.
+//! 2. *Splits*: a leader that wants to split needs ids for the new regions. The reporter requests them and sends the
+//!    leader a split command. Each region has at most one request in flight; if it fails, the leader asks again. A
+//!    client can also request a split, and gets its response when the split is done.
+//! 3. *Fixed boundaries*: every cluster must be split around the data of its API version. Whenever a leader reports a
+//!    region that spans such a boundary, it is asked to split there, so the splits happen despite any crashes.
+//! 4. *Instructions* in heartbeat responses become commands for the leader. They carry the epoch that the scheduler
+//!    saw, so the leader rejects stale ones. If the leader is busy, the command is retried for a second.
+//!    Before a transfer or a merge, the leader replicates the locks that only its memory holds.
+//!
+//! **Invariant.** Only tasks spawned here wait for the scheduler, so a scheduler outage never stops a region from
+//! serving.
+//!
+//! What it does not do: it makes no placement decisions and does not track operations in progress. The scheduler sees
+//! their results in heartbeats.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_base::time::{Clock, SystemClock};
+use skerry_proto::metapb;
+use skerry_proto::pdpb::{self, RegionHeartbeatRequest};
+use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::types::{PeerId, RegionId};
+use skerry_raftstore::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
+use skerry_raftstore::message::outside;
+use skerry_raftstore::message::reply::Replies;
+use skerry_raftstore::region::size::{FlowTally, RegionSize};
+use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
+use skerry_scheduler::recovery::majority::has_live_majority;
+use slog::{Logger, info};
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use crate::scheduler_client::SchedulerClient;
+
+mod orders;
+
+/// The most regions that the keys of a vanished region are looked for in.
+const SUCCESSORS_MAX: i32 = 1_024;
+
+/// Capacity of the report queue.
+const REPORTS_WAITING_MAX: usize = 16_384;
+
+/// Shared by the store, which reports, and the heartbeat stream, which delivers instructions.
+pub struct Reporter {
+    scheduler: Arc<SchedulerClient>,
+    /// Set when the store runs. Weak, because the store holds its reporter.
+    store: OnceLock<WeakStoreHandle>,
+    settings: ReporterSettings,
+    reports: mpsc::Sender<RegionHeartbeatRequest>,
+    /// Regions with a request for split ids in flight.
+    asking: Mutex<BTreeSet<RegionId>>,
+    /// Write and read traffic of the regions led here, since the last store heartbeat.
+    written: FlowTally,
+    read: FlowTally,
+    counted: IntervalStart,
+    replies: Arc<Replies>,
+    runtime: Handle,
+    logger: Logger,
+}
+
+#[derive(Clone, Debug)]
+pub struct ReporterSettings {
+    /// The boundaries that every cluster of this API version must have, in ascending order.
+    pub fixed_cuts: Vec<Bytes>,
+    /// Whether the right part of a split keeps the region id.
+    pub right_derive: bool,
+    /// Length of a tick of raftstore.
+    pub tick: Duration,
+}
+
+/// A store's traffic during an interval.
+#[derive(Clone, Debug)]
+pub struct StoreFlow {
+    /// Written to the regions that it leads.
+    pub written: RegionSize,
+    /// Read from its leaders and followers.
+    pub read: RegionSize,
+    /// Lets the scheduler compute rates.
+    pub interval: pdpb::TimeInterval,
+}
+
+impl StoreFlow {
+    /// Adds this traffic to a store heartbeat's `stats`.
+    pub fn add_to(self, stats: pdpb::StoreStats) -> pdpb::StoreStats {
+        pdpb::StoreStats {
+            interval: Some(self.interval),
+            bytes_written: self.written.bytes,
+            keys_written: self.written.keys,
+            bytes_read: self.read.bytes,
+            keys_read: self.read.keys,
+            ..stats
+        }
+    }
+}
+
+/// The start of the current measurement interval.
+#[derive(Debug)]
+struct IntervalStart(Mutex<Duration>);
+
+impl IntervalStart {
+    fn now(clock: &dyn Clock) -> IntervalStart {
+        IntervalStart(Mutex::new(clock.monotonic()))
+    }
+
+    /// Returns the current interval and starts the next.
+    fn take(&self, clock: &dyn Clock) -> Range<Duration> {
+        let now = clock.monotonic();
+        let mut since = self.0.lock().expect("nothing panics while it holds this lock");
+        std::mem::replace(&mut *since, now)..now
+    }
+}
+
+impl Reporter {
+    /// Returns a reporter and the receiver of its region heartbeats.
+    pub fn new(
+        scheduler: Arc<SchedulerClient>,
+        settings: ReporterSettings,
+        logger: Logger,
+    ) -> (Arc<Reporter>, mpsc::Receiver<RegionHeartbeatRequest>) {
+        let (reports, heartbeats) = mpsc::channel(REPORTS_WAITING_MAX);
+        let reporter = Reporter {
+            scheduler,
+            store: OnceLock::new(),
+            settings,
+            reports,
+            asking: Mutex::default(),
+            written: FlowTally::default(),
+            read: FlowTally::default(),
+            counted: IntervalStart::now(&SystemClock),
+            replies: Replies::new(),
+            runtime: Handle::current(),
+            logger,
+        };
+        (Arc::new(reporter), heartbeats)
+    }
+
+    /// Sets the store that receives commands.
+    pub fn serve(&self, store: &StoreHandle) {
+        assert!(self.store.set(store.downgrade()).is_ok(), "a reporter serves one store");
+    }
+
+    /// Returns the traffic since the last call: the leaders' reported traffic plus follower reads.
+    pub fn take_flow(&self) -> StoreFlow {
+        let of_followers = self.store().map(|store| store.take_follower_reads());
+        StoreFlow {
+            written: self.written.take(),
+            read: self.read.take() + of_followers.unwrap_or_default(),
+            interval: to_unix_interval(&self.counted.take(&SystemClock), &SystemClock),
+        }
+    }
+
+    /// The store, while it runs.
+    pub fn store(&self) -> Option<StoreHandle> {
+        self.store.get()?.upgrade()
+    }
+
+    /// Returns the fixed boundaries inside `region`.
+    fn cuts_missing(&self, region: &metapb::Region) -> Vec<Bytes> {
+        let inside = |cut: &&Bytes| **cut > region.start_key && region.contains_key(cut);
+        self.settings.fixed_cuts.iter().filter(inside).cloned().collect()
+    }
+
+    /// Asks the scheduler whether each isolated replica is still a member of its region. Stops if a call fails; the
+    /// remaining replicas ask again in a few minutes.
+    async fn find_members(&self, orphaned: Vec<OrphanedPeer>) {
+        let Ok(stores) = self.scheduler.stores().await else { return };
+        for replica in orphaned {
+            let Ok(verdict) = self.judge(&replica, &stores).await else { return };
+            if let (Some(store), Some(verdict)) = (self.store(), verdict) {
+                info!(self.logger, "the scheduler does not count a replica any more";
+                    "region" => %replica.region_id, "peer" => %replica.peer);
+                store.receive([verdict]);
+            }
+        }
+    }
+
+    /// Returns the tombstone message for a replica that no region needs any more.
+    async fn judge(
+        &self,
+        replica: &OrphanedPeer,
+        stores: &[metapb::Store],
+    ) -> skerry_client::grpc::scheduler_client::Outcome<Option<RaftMessage>> {
+        Ok(match self.scheduler.region_by_id(replica.region_id.get()).await?.region {
+            Some(region) => replica.verdict(&region).filter(|_| has_live_majority(&region, stores)),
+            None => self.find_successors(replica, stores).await,
+        })
+    }
+
+    /// Returns the tombstone message for a replica whose region has given its keys to others.
+    async fn find_successors(
+        &self,
+        replica: &OrphanedPeer,
+        stores: &[metapb::Store],
+    ) -> Option<RaftMessage> {
+        let mut here = self.store()?.regions().into_iter();
+        let own = here.find(|region| region.region_id() == replica.region_id)?;
+        let known = self.scheduler.regions(&own.start_key, SUCCESSORS_MAX).await.ok()?;
+        let known: Vec<metapb::Region> = known
+            .into_iter()
+            .filter_map(|found| found.region)
+            .filter(|it| has_live_majority(it, stores))
+            .collect();
+        replica.verdict_by_range(&own, &known)
+    }
+}
+
+/// Adapts a shared [`Reporter`] to raftstore's scheduler interface.
+pub struct ReportTo(pub Arc<Reporter>);
+
+impl outside::ReportSink for ReportTo {
+    fn report(&self, reports: Vec<RegionReport>) {
+        for report in reports {
+            let keys = self.0.cuts_missing(&report.region);
+            if !keys.is_empty() {
+                let (region, peer) = (Arc::new(report.region.clone()), report.leader);
+                self.0.ask(SplitAsk { region, peer, keys });
+            }
+            self.0.written.count(report.written.keys, report.written.bytes);
+            self.0.read.count(report.read.keys, report.read.bytes);
+            // If the queue is full, the leader will report again.
+            let _ =
+                self.0.reports.try_send(heartbeat_of(report, self.0.settings.tick, &SystemClock));
+        }
+    }
+
+    fn ask_splits(&self, asks: Vec<SplitAsk>) {
+        asks.into_iter().for_each(|ask| self.0.ask(ask));
+    }
+
+    fn ask_members(&self, orphaned: Vec<OrphanedPeer>) {
+        let reporter = self.0.clone();
+        self.0.runtime.spawn(async move { reporter.find_members(orphaned).await });
+    }
+}
+
+/// Converts a report to its wire form. The header is added when it is sent.
+fn heartbeat_of(report: RegionReport, tick: Duration, clock: &dyn Clock) -> RegionHeartbeatRequest {
+    let RegionReport { region, leader, term, pending, down, size, written, read, interval } =
+        report;
+    let peer = |id: PeerId| region.peer_by_id(id).copied();
+    let pending_peers = pending.iter().filter_map(|id| peer(*id)).collect();
+    let down = down.iter().filter_map(|(id, ticks)| {
+        let down_seconds = (tick * u32::try_from(*ticks).unwrap_or(u32::MAX)).as_secs();
+        peer(*id).map(|peer| pdpb::PeerStats { peer: Some(peer), down_seconds })
+    });
+    RegionHeartbeatRequest {
+        leader: Some(leader),
+        term,
+        down_peers: down.collect(),
+        pending_peers,
+        // 0 would mean that the size is not known yet.
+        approximate_size: size.region_size.bytes.max(1),
+        approximate_keys: size.region_size.keys,
+        is_size_bound: size.is_bound,
+        bytes_written: written.bytes,
+        keys_written: written.keys,
+        bytes_read: read.bytes,
+        keys_read: read.keys,
+        interval: Some(to_unix_interval(&interval, clock)),
+        region: Some(region),
+        ..RegionHeartbeatRequest::default()
+    }
+}
+
+/// Converts a monotonic interval to Unix seconds using the current wall clock. Even if the wall clock was adjusted, the
+/// length is right and consecutive intervals are contiguous.
+fn to_unix_interval(interval: &Range<Duration>, clock: &dyn Clock) -> pdpb::TimeInterval {
+    let (monotonic, wall) = (clock.monotonic(), Duration::from_millis(clock.wall_ms()));
+    let seconds = |at: Duration| wall.saturating_sub(monotonic.saturating_sub(at)).as_secs();
+    pdpb::TimeInterval {
+        start_timestamp: seconds(interval.start),
+        end_timestamp: seconds(interval.end),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,258 @@
+//! Tests a store's reports to the scheduler, and how it carries out instructions.
+
+use skerry_base::time::ManualClock;
+use skerry_proto::eraftpb::ConfChangeType;
+use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
+use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::message::outside::ReportSink;
+use skerry_raftstore::region::size::Estimate;
+use skerry_raftstore::store::bootstrap::bootstrap;
+use skerry_raftstore::store::threads::RunningStore;
+use skerry_raftstore::store::{Store, StoreParts};
+use tempfile::TempDir;
+
+use super::*;
+use crate::fixtures::{Alone, StandIn, silence, store_parts, until};
+
+#[test]
+fn what_a_store_has_taken_in_and_given_out_is_told_with_its_interval() {
+    let interval = pdpb::TimeInterval { start_timestamp: 10, end_timestamp: 20 };
+    let region_size = |bytes, keys| RegionSize { bytes, keys, records: 0 };
+    let (written, read) = (region_size(1, 2), region_size(3, 4));
+    let others = pdpb::StoreStats { capacity: 5, ..Default::default() };
+    let stats = StoreFlow { written, read, interval }.add_to(others);
+    assert_eq!((stats.bytes_written, stats.keys_written), (1, 2));
+    assert_eq!((stats.bytes_read, stats.keys_read), (3, 4));
+    assert_eq!((stats.interval, stats.capacity), (Some(interval), 5));
+}
+
+#[test]
+fn what_a_store_counts_lies_in_one_interval_and_no_moment_in_two() {
+    let clock = ManualClock::at(1_700_000_000_000);
+    let counted = IntervalStart::now(&clock);
+    let mut ends = Vec::new();
+    for passed_ms in [10_000, 0, 12_500] {
+        clock.advance_ms(passed_ms);
+        let interval = to_unix_interval(&counted.take(&clock), &clock);
+        ends.push((
+            interval.start_timestamp - 1_700_000_000,
+            interval.end_timestamp - 1_700_000_000,
+        ));
+    }
+    assert_eq!(ends, [(0, 10), (10, 10), (10, 22)]);
+}
+
+#[test]
+fn intervals_are_told_in_seconds_that_add_up_whatever_is_done_to_the_calendar() {
+    let clock = ManualClock::at(1_700_000_000_400);
+    let (mut from, mut intervals) = (clock.monotonic(), Vec::new());
+    for passed_ms in [700, 700, 60_000, 10, 5_000] {
+        clock.advance_ms(passed_ms);
+        let until = clock.monotonic();
+        intervals.push(to_unix_interval(&(from..until), &clock));
+        from = until;
+    }
+    let seconds = |span: &pdpb::TimeInterval| span.end_timestamp - span.start_timestamp;
+    assert!(intervals.windows(2).all(|pair| pair[0].end_timestamp == pair[1].start_timestamp));
+    assert_eq!(intervals.iter().map(seconds).collect::<Vec<_>>(), [1, 0, 60, 0, 5]);
+    assert_eq!(intervals[0].start_timestamp, 1_700_000_000);
+
+    clock.advance_ms(30_000);
+    clock.set_wall_ms(1_000_000_000_000);
+    let interval = to_unix_interval(&(from..clock.monotonic()), &clock);
+    assert_eq!((seconds(&interval), interval.end_timestamp), (30, 1_000_000_000));
+}
+
+/// Returns a reporter for a store without regions, and the receiver of its heartbeats.
+async fn reporter(
+    scheduler: &StandIn,
+    fixed_cuts: &[&'static str],
+) -> (Arc<Reporter>, mpsc::Receiver<RegionHeartbeatRequest>) {
+    let settings = ReporterSettings {
+        fixed_cuts: fixed_cuts.iter().map(|cut| Bytes::from(*cut)).collect(),
+        right_derive: true,
+        tick: Duration::from_millis(100),
+    };
+    Reporter::new(scheduler.client().await, settings, silence())
+}
+
+/// A region with replicas 71 to 74, led by the first, of which the third needs a snapshot and the last is silent.
+fn report() -> RegionReport {
+    let peer = |id| metapb::Peer { id, store_id: id - 70, ..Default::default() };
+    let region_size = |bytes, keys| RegionSize { bytes, keys, records: 0 };
+    RegionReport {
+        region: metapb::Region {
+            id: 7,
+            peers: (71..=74).map(peer).collect(),
+            ..Default::default()
+        },
+        leader: peer(71),
+        term: 6,
+        pending: vec![PeerId::new(73)],
+        down: vec![(PeerId::new(74), 1_200)],
+        size: Estimate { region_size: region_size(1_000, 50), is_bound: false },
+        written: region_size(100, 5),
+        read: region_size(200, 8),
+        interval: Duration::ZERO..Duration::from_secs(60),
+    }
+}
+
+/// The scheduler uses these to decide which replicas to remove or replace.
+#[tokio::test]
+async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
+    let (reporter, mut heartbeats) = reporter(&StandIn::default(), &[]).await;
+    let report_to = ReportTo(reporter.clone());
+    let empty = RegionReport { size: Estimate::default(), ..report() };
+    report_to.report(vec![report(), empty]);
+    let heartbeat = heartbeats.try_recv().expect("it is sent on");
+    let report = report();
+    assert_eq!(
+        (heartbeat.region.as_ref(), heartbeat.leader),
+        (Some(&report.region), Some(report.leader))
+    );
+    assert_eq!((heartbeat.term, heartbeat.pending_peers), (6, vec![report.region.peers[2]]));
+    let down = pdpb::PeerStats { peer: Some(report.region.peers[3]), down_seconds: 120 };
+    assert_eq!(heartbeat.down_peers, [down]);
+    assert_eq!((heartbeat.approximate_size, heartbeat.approximate_keys), (1_000, 50));
+    assert_eq!((heartbeat.bytes_written, heartbeat.keys_written), (100, 5));
+    assert_eq!((heartbeat.bytes_read, heartbeat.keys_read), (200, 8));
+    let interval = heartbeat.interval.expect("without it there is no rate");
+    assert_eq!(interval.end_timestamp - interval.start_timestamp, 60);
+    let heartbeat = heartbeats.try_recv().expect("it is sent on");
+    assert!(heartbeat.approximate_size > 0, "0 is a size that is not known");
+
+    let flow = reporter.take_flow();
+    assert_eq!((flow.written.bytes, flow.written.keys), (200, 10), "of both regions");
+    assert_eq!((flow.read.bytes, flow.read.keys), (400, 16));
+    assert_eq!(reporter.take_flow().written, RegionSize::default(), "it is told once");
+}
+
+/// A leader keeps asking until its region is split.
+#[tokio::test]
+async fn ids_for_a_region_are_asked_for_once_at_a_time_and_again_later() {
+    let scheduler = StandIn::default();
+    let (reporter, _heartbeats) = reporter(&scheduler, &["k"]).await;
+    let report_to = ReportTo(reporter.clone());
+    for asked in 1..=3 {
+        report_to.report(vec![report(), report()]);
+        let is_over = || reporter.asking.lock().expect("no holder panics").is_empty();
+        assert!(!is_over(), "it spans a place where every cluster is cut");
+        until("the question is answered", is_over).await;
+        assert_eq!(scheduler.count("ask_batch_split"), asked);
+    }
+}
+
+/// The only replica of the only region.
+const LEADER: metapb::Peer = metapb::Peer { id: 71, store_id: 1, role: 0 };
+
+/// A store that leads one region alone, and reports through this reporter.
+async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
+    let region = metapb::Region {
+        id: 7,
+        region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
+        peers: vec![LEADER],
+        ..Default::default()
+    };
+    let config = RaftConfig { tick_ms: 10, ..RaftConfig::default() };
+    let parts = StoreParts { config, clock: Arc::new(SystemClock), ..store_parts(home.path()) };
+    bootstrap(&*parts.engine, &*parts.log, &region).expect("memory does not fail");
+    let store = Store::open(parts).expect("it was begun");
+    let running = store.run(Arc::new(Alone), Arc::new(ReportTo(reporter.clone())));
+    reporter.serve(&running.handle());
+    until("it leads", || running.handle().led(RegionId::new(7)).is_some()).await;
+    running
+}
+
+/// An instruction from a scheduler that saw the region at this epoch.
+fn instruction(conf_ver: u64, version: u64) -> RegionHeartbeatResponse {
+    RegionHeartbeatResponse {
+        region_id: 7,
+        region_epoch: Some(metapb::RegionEpoch { conf_ver, version }),
+        target_peer: Some(LEADER),
+        ..RegionHeartbeatResponse::default()
+    }
+}
+
+/// A stale instruction may already have been carried out, or undone.
+#[tokio::test]
+async fn the_scheduler_is_obeyed_in_what_it_has_decided_by_the_newest_view() {
+    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
+    scheduler.knows().last_id = 100;
+    let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
+    let store = leading(&home, &reporter).await;
+    let regions = || store.handle().regions();
+    let add = |id| {
+        let role = metapb::PeerRole::Learner.into();
+        let peer = Some(metapb::Peer { id, store_id: 2, role });
+        let change_type = ConfChangeType::AddLearnerNode.into();
+        Some(pdpb::ChangePeer { peer, change_type })
+    };
+    reporter.instructed(RegionHeartbeatResponse { change_peer: add(81), ..instruction(0, 1) });
+    reporter.instructed(RegionHeartbeatResponse { change_peer: add(82), ..instruction(1, 1) });
+    until("a replica is added", || regions()[0].peers.len() > 1).await;
+    assert_eq!(regions()[0].peers[1].id, 82);
+
+    let cut = |key: &'static str| {
+        let (policy, keys) = (CheckPolicy::Usekey.into(), vec![key.into()]);
+        Some(pdpb::SplitRegion { policy, keys })
+    };
+    reporter.instructed(RegionHeartbeatResponse { split_region: cut("k"), ..instruction(1, 1) });
+    reporter.instructed(RegionHeartbeatResponse { split_region: cut("m"), ..instruction(2, 1) });
+    until("it is cut", || regions().len() > 1).await;
+    assert!(regions().iter().any(|region| region.start_key == "m"), "{:?}", regions());
+    until("clients find the parts", || scheduler.count("report_batch_split") == 1).await;
+    store.stop();
+}
+
+/// A recovery would need it.
+#[tokio::test]
+async fn an_outdated_replica_stays_while_the_stores_of_its_successor_are_silent() {
+    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
+    let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
+    let store = leading(&home, &reporter).await;
+    let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };
+    let region_epoch = Some(metapb::RegionEpoch { conf_ver: 1, version: 9 });
+    let region =
+        metapb::Region { id: 89, region_epoch, peers: vec![successor], ..Default::default() };
+    let orphan = OrphanedPeer { region_id: RegionId::new(7), peer: LEADER };
+    let heard = |id, seconds: i64| metapb::Store {
+        id,
+        last_heartbeat: seconds * 1_000_000_000,
+        ..Default::default()
+    };
+    // It has been merged into another region, or removed from its own.
+    for id in [89, 7] {
+        scheduler.knows().regions = vec![(metapb::Region { id, ..region.clone() }, successor)];
+        for (seconds, goes) in [(70, false), (90, true)] {
+            let verdict = reporter.judge(&orphan, &[heard(1, 100), heard(5, seconds)]).await;
+            assert_eq!(verdict.ok().flatten().is_some(), goes, "region {id}");
+        }
+    }
+    store.stop();
+}
+
+/// The group has moved on without the replica, and no peer is left to notify it.
+#[tokio::test]
+async fn a_replica_that_the_scheduler_does_not_count_any_more_goes() {
+    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
+    let (reporter, _heartbeats) = reporter(&scheduler, &[]).await;
+    let store = leading(&home, &reporter).await;
+    let successor = metapb::Peer { id: 90, store_id: 5, role: 0 };
+    let region = metapb::Region {
+        id: 7,
+        region_epoch: Some(metapb::RegionEpoch { conf_ver: 9, version: 1 }),
+        peers: vec![successor],
+        ..Default::default()
+    };
+    scheduler.knows().regions.push((region, successor));
+    let heard = |id, seconds: i64| metapb::Store {
+        id,
+        last_heartbeat: seconds * 1_000_000_000,
+        ..Default::default()
+    };
+    scheduler.knows().stores.insert(5, heard(5, 100));
+    ReportTo(reporter)
+        .ask_members(vec![OrphanedPeer { region_id: RegionId::new(7), peer: LEADER }]);
+    until("it has gone", || store.handle().regions().is_empty()).await;
+    store.stop();
+}

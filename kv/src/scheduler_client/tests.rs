@@ -1,0 +1,74 @@
+//! Tests failover, timeouts and response validation.
+
+use std::sync::atomic::{AtomicU32, Ordering};
+
+use super::*;
+use crate::fixtures::{CLUSTER, StandIn, StoppedTime, client_of, port, silence};
+
+#[tokio::test]
+async fn if_one_address_does_not_answer_the_next_is_asked_and_first_from_then_on() {
+    let (first, second) = (StandIn::default(), StandIn::default());
+    let addresses = ["127.0.0.1:1".to_string(), first.serve().await, second.serve().await];
+    let client = client_of(&addresses);
+    let ask = async || client.is_bootstrapped().await.expect("one of them answers");
+    let asked = || [&first, &second].map(|scheduler| scheduler.count("is_bootstrapped"));
+    ask().await;
+    assert_eq!(asked(), [1, 0]);
+    first.knows().is_away = true;
+    ask().await;
+    assert_eq!(asked(), [2, 1]);
+    ask().await;
+    assert_eq!(asked(), [2, 2]);
+    first.knows().is_away = false;
+    second.knows().is_away = true;
+    ask().await;
+    assert_eq!(asked(), [3, 3], "behind the last comes the first");
+}
+
+/// Using an id twice would create two replicas with the same id.
+#[tokio::test]
+async fn of_new_ids_all_are_taken_that_were_given_and_no_other() {
+    let scheduler = StandIn::default();
+    scheduler.knows().last_id = 20;
+    let client = scheduler.client().await;
+    assert_eq!(client.allocate_ids(3).await.expect("three"), [21, 22, 23]);
+    assert_eq!(client.allocate_ids(1).await.expect("one"), [24]);
+}
+
+#[tokio::test]
+async fn an_answer_counts_if_it_is_of_the_own_cluster() {
+    let client = StandIn::default().client().await;
+    client.expect_cluster(CLUSTER + 1);
+    let answer = client.allocate_ids(1).await;
+    assert!(matches!(answer, Err(Failure::WrongCluster(_))), "{answer:?}");
+    client.expect_cluster(CLUSTER);
+    client.allocate_ids(1).await.expect("this one is ours");
+}
+
+#[tokio::test]
+async fn a_scheduler_that_is_silent_is_not_waited_for() {
+    let (_silent, address) = port().await;
+    let client = client_of(&[address]);
+    let time = StoppedTime::now();
+    tokio::select! {
+        answer = client.is_bootstrapped() => {
+            assert!(matches!(answer, Err(Failure::Unreachable(_))), "{answer:?}");
+        }
+        () = time.pass(Duration::from_secs(8)) => panic!("the caller has other work"),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_caller_retries_every_few_seconds_however_long_the_scheduler_is_away() {
+    let asked = AtomicU32::new(0);
+    let call = || async {
+        asked.fetch_add(1, Ordering::Relaxed);
+        Err::<(), _>(Failure::Unreachable("it is away".to_string()))
+    };
+    let logger = silence();
+    let waits = patiently(&logger, call);
+    let answered = tokio::time::timeout(Duration::from_secs(600), waits).await;
+    assert!(answered.is_err(), "the scheduler is unreachable");
+    let asked = asked.into_inner();
+    assert!((120..1_200).contains(&asked), "{asked} times in ten minutes");
+}

@@ -1,0 +1,159 @@
+//! Hashes a replica piece by piece, and judges whether it differs from the others. [`crate::tasks::scrub`] drives this.
+//!
+//! Replicas are never read at the same moment, and nothing is written to the log to make them. So a difference counts
+//! only if it *stands still*: round after round the own hash is the same, the others all have one other hash, and the
+//! applied indexes show that each replica has caught up with the others' previous reads. A piece that changes meanwhile
+//! proves nothing, and is compared in the next pass.
+//!
+//! `UnsafeDestroyRange` reaches each store by itself, so replicas may differ for a good reason. A store that has
+//! executed one takes no part in comparisons for a day, which gives the client time to reach the others.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use skerry_base::time::SystemClock;
+use skerry_proto::metapb::Region;
+use skerry_proto::repairpb::{DigestRequest, DigestResponse};
+use skerry_proto::types::RegionId;
+use skerry_raftstore::Result;
+use skerry_raftstore::engine::keys::{DataSpace, RANGE_DESTROYED_AT};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
+use skerry_raftstore::store::stored::StoredReplicas;
+
+use crate::raw::value::{expiry_of, now_seconds};
+
+/// For how many rounds a difference must stand still. A key that is set and deleted in turns could fake a few.
+pub const ROUNDS: usize = 8;
+
+const UNCOMPARED_SECONDS: u64 = 86_400;
+
+/// A hashed piece of a replica.
+pub struct Piece {
+    /// Has the applied index 0 if it must not be compared.
+    pub digest: DigestResponse,
+    /// Where it ends: where the request does, unless it has become too large before.
+    pub end: Bytes,
+    pub bytes: u64,
+}
+
+/// The requests that together cover all data of a region.
+pub fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
+    let request = |family: ColumnFamily, space: DataSpace| {
+        let (start, end) = space.range(&region.start_key, &region.end_key);
+        let (region_id, version, family) =
+            (region.id, region.epoch().version, family.name().to_string());
+        DigestRequest { receiver: None, region_id, version, family, start, end, expiry_min }
+    };
+    let spaces = |family| match family {
+        ColumnFamily::Raw => &DataSpace::ALL[..],
+        _ => &[DataSpace::Main],
+    };
+    ColumnFamily::DATA
+        .into_iter()
+        .flat_map(|it| spaces(it).iter().map(move |space| request(it, *space)))
+        .collect()
+}
+
+/// Hashes about `bytes_max` of the requested range. Returns `None` if this store has no such replica. Blocks on the
+/// disk.
+pub fn hash(
+    replicas: &dyn StoredReplicas,
+    request: &DigestRequest,
+    bytes_max: u64,
+) -> Result<Option<Piece>> {
+    let family = ColumnFamily::DATA.into_iter().find(|family| family.name() == request.family);
+    let replica = replicas.replica(RegionId::new(request.region_id))?;
+    let replica = replica.filter(|it| it.view.region.epoch().version == request.version);
+    let Some((family, replica)) = family.zip(replica) else { return Ok(None) };
+    let range = KeyRange { start: request.start.clone(), end: request.end.clone() };
+    let mut cursor = replica.view.view.cursor_once(family, &range)?;
+    let (mut hash, mut bytes) = (crc64fast::Digest::new(), 0);
+    let mut is_valid = cursor.seek_to_first()?;
+    while is_valid && bytes < bytes_max {
+        let (key, value) = (cursor.key(), cursor.value());
+        let expires = family == ColumnFamily::Raw
+            && expiry_of(value).is_some_and(|at| at < request.expiry_min);
+        for part in [key, value].into_iter().filter(|_| !expires) {
+            hash.write(&(part.len() as u64).to_le_bytes());
+            hash.write(part);
+        }
+        bytes += (key.len() + value.len()) as u64;
+        is_valid = cursor.next()?;
+    }
+    let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
+    let applied_index =
+        if has_just_destroyed(&*replica.view.view)? { 0 } else { replica.applied_index };
+    Ok(Some(Piece { digest: DigestResponse { applied_index, hash: hash.sum64() }, end, bytes }))
+}
+
+/// Notes that this store is about to destroy a range without raft.
+pub fn note_destruction(engine: &dyn Engine) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    batch.put(
+        ColumnFamily::Raft,
+        RANGE_DESTROYED_AT,
+        now_seconds(&SystemClock).to_be_bytes().to_vec(),
+    );
+    engine.write(batch, Durability::Synced)
+}
+
+/// Returns the second of the last [`note_destruction`].
+pub(crate) fn destroyed_at(view: &dyn View) -> Result<Option<u64>> {
+    let noted = view.get(ColumnFamily::Raft, RANGE_DESTROYED_AT)?;
+    Ok(noted.and_then(|bytes| bytes[..].try_into().ok()).map(u64::from_be_bytes))
+}
+
+fn has_just_destroyed(view: &dyn View) -> Result<bool> {
+    let at = destroyed_at(view)?;
+    Ok(at.is_some_and(|at| now_seconds(&SystemClock).abs_diff(at) < UNCOMPARED_SECONDS))
+}
+
+/// Whether the first replica of each round is the odd one out, as the module documentation describes it. Needs at least
+/// two others: of two replicas that differ, either may be wrong.
+pub fn is_outvoted(rounds: &[Vec<DigestResponse>]) -> bool {
+    differs(rounds)
+        && rounds[0].len() > 2
+        && rounds[0][2..].iter().all(|it| it.hash == rounds[0][1].hash)
+}
+
+/// Whether the first replica of each round differs from the second for another reason than lag.
+pub fn differs(rounds: &[Vec<DigestResponse>]) -> bool {
+    let Some([own, other, ..]) = rounds.first().map(Vec::as_slice) else { return false };
+    let stands_still = |round: &Vec<DigestResponse>| {
+        round.iter().map(|it| it.hash).eq(rounds[0].iter().map(|it| it.hash))
+    };
+    let has_caught_up = |pair: &[Vec<DigestResponse>]| {
+        let [before, after] =
+            [&pair[0], &pair[1]].map(|round| round.iter().map(|it| it.applied_index));
+        after.min() >= before.max()
+    };
+    own.hash != other.hash
+        && rounds.iter().all(stands_still)
+        && rounds.windows(2).all(has_caught_up)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each replica is given as its applied index and its hash.
+    fn is_odd(rounds: &[&[(u64, u64)]]) -> bool {
+        let digest = |&(applied_index, hash): &(u64, u64)| DigestResponse { applied_index, hash };
+        is_outvoted(&Vec::from_iter(rounds.iter().map(|round| round.iter().map(digest).collect())))
+    }
+
+    #[test]
+    fn only_a_difference_that_stands_still_against_two_others_counts() {
+        let first: &[_] = &[(10, 1), (11, 2), (12, 2)];
+        assert!(
+            is_odd(&[first, &[(12, 1), (15, 2), (14, 2)]]),
+            "writes to other pieces do not matter"
+        );
+        assert!(!is_odd(&[first, &[(11, 1), (15, 2), (14, 2)]]), "this replica only lags");
+        assert!(!is_odd(&[first, &[(12, 1), (11, 2), (14, 2)]]), "another one lags");
+        assert!(!is_odd(&[first, &[(12, 3), (15, 2), (14, 2)]]), "the piece is being written");
+        assert!(!is_odd(&[&[(10, 1), (10, 2), (10, 3)]]), "the others disagree");
+        assert!(!is_odd(&[&[(10, 1), (10, 2)]]), "either may be wrong");
+        assert!(!is_odd(&[&[(10, 1), (10, 1), (10, 1)]]));
+    }
+}

@@ -1,0 +1,118 @@
+//! The task that keeps the connection to one store open.
+//!
+//! 1. When there is a message, it opens a raft connection ([`crate::transport::framing`]).
+//! 2. When the connection breaks, the address is marked stale, because the store may have moved. Messages are dropped
+//!    and reported for a while, and then it starts over.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use skerry_proto::types::StoreId;
+use slog::{info, warn};
+use tokio::io::{AsyncBufRead, BufReader};
+use tokio::time::timeout;
+
+use super::queue::Queue;
+use super::{CONNECT_TIMEOUT, Shared};
+use crate::transport::framing::{self, Answer, KEEP_ALIVE};
+
+/// The initial reconnect backoff. It doubles each time.
+const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// The maximum backoff.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+pub(super) struct ConnectionTask {
+    shared: Arc<Shared>,
+    store_id: StoreId,
+    queue: Arc<Queue>,
+    /// The backoff before the next attempt.
+    pause: Duration,
+    /// The other store has said that it stops, so failures to reconnect are expected.
+    has_stopped: bool,
+}
+
+impl ConnectionTask {
+    pub(super) fn new(shared: Arc<Shared>, store_id: StoreId, queue: Arc<Queue>) -> Self {
+        ConnectionTask { shared, store_id, queue, pause: PAUSE_MIN, has_stopped: false }
+    }
+
+    /// Runs until it is aborted.
+    pub(super) async fn run(mut self) {
+        loop {
+            self.queue.has_messages().await;
+            let Err(reason) = self.carry().await;
+            self.shared.resolver.doubt(self.store_id);
+            self.log_failure(&reason);
+            let dropping = async {
+                loop {
+                    self.shared.report_lost(self.queue.clear().make_contiguous());
+                    self.queue.has_messages().await;
+                }
+            };
+            let _: Result<(), _> = timeout(self.pause, dropping).await;
+            self.pause = (2 * self.pause).min(PAUSE_MAX);
+        }
+    }
+
+    fn log_failure(&self, reason: &str) {
+        let (logger, store) = (&self.shared.logger, self.store_id.get());
+        let next_try_ms = u64::try_from(self.pause.as_millis()).expect("at most a second");
+        if self.has_stopped || self.shared.is_ending.load(Ordering::Relaxed) {
+            info!(logger, "no connection to a store after a stop"; "store" => store, "reason" => reason);
+        } else {
+            warn!(logger, "no connection to a store"; "store" => store, "reason" => reason,
+                "next_try_ms" => next_try_ms);
+        }
+    }
+
+    /// Connects, and carries messages until the connection breaks. Returns the reason.
+    async fn carry(&mut self) -> Result<Infallible, String> {
+        let address = self.shared.address(self.store_id).await?;
+        let Shared { dialer, cluster_id, sender, .. } = &*self.shared;
+        let opening = framing::open(dialer, &address, *cluster_id, sender);
+        let (connection, answer) = match timeout(CONNECT_TIMEOUT, opening).await {
+            Ok(opened) => opened.map_err(|error| format!("{address}: {error}"))?,
+            Err(_) => return Err(format!("{address} does not answer")),
+        };
+        self.check(answer)?;
+        info!(self.shared.logger, "a connection to a store is open"; "store" => self.store_id.get());
+        self.has_stopped = false;
+        let ((answers, socket), queue) = (tokio::io::split(connection), self.queue.clone());
+        tokio::select! {
+            biased;
+            never = queue.write_to(socket) => never,
+            broken = self.listen(BufReader::new(answers)) => broken,
+        }
+    }
+
+    /// Reads a connection's answers until one ends it, or none comes.
+    async fn listen(
+        &mut self,
+        mut answers: impl AsyncBufRead + Unpin,
+    ) -> Result<Infallible, String> {
+        loop {
+            let mut next = pin!(Answer::read(&mut answers));
+            let mut answer = timeout(KEEP_ALIVE, &mut next).await;
+            if answer.is_err() {
+                self.queue.ping();
+                answer = timeout(KEEP_ALIVE, &mut next).await;
+            }
+            self.check(answer.map_err(|_| "the other store has fallen silent")?)?;
+            // Only now: a store at a stale address accepts the handshake, and refuses the first message.
+            self.pause = PAUSE_MIN;
+        }
+    }
+
+    fn check(&mut self, answer: Option<Answer>) -> Result<(), String> {
+        self.has_stopped |= answer == Some(Answer::Stopping);
+        match answer {
+            Some(Answer::Ok) => Ok(()),
+            Some(Answer::Stopping) => Err("the other store is stopping".to_string()),
+            Some(Answer::Refused(reason)) => Err(reason),
+            None => Err("the connection is broken".to_string()),
+        }
+    }
+}

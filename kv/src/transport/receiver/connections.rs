@@ -1,0 +1,100 @@
+//! The receiving end of raft connections ([`crate::transport::framing`]). Each connection has a task, whose last answer
+//! says why it ends.
+
+use std::convert::Infallible;
+use std::io;
+use std::time::Duration;
+
+use bytes::BytesMut;
+use futures_util::{Stream, TryStreamExt as _, future};
+use skerry_base::time::{Clock as _, SystemClock};
+use skerry_security::{Connection, Protocol};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::time::timeout;
+
+use super::RaftReceiver;
+use crate::transport::framing::{self, ANSWER_INTERVAL, Answer, KEEP_ALIVE, PREFACE, read_text};
+
+/// A sender that is silent for this long has vanished: an idle one would have sent an empty batch.
+const SILENCE_MAX: Duration = KEEP_ALIVE.saturating_mul(5);
+/// How long the sender has to read the last answer. Closing with unread input would reset the connection instead.
+const LINGER: Duration = Duration::from_secs(1);
+
+type RaftConnection = BufReader<Connection>;
+
+/// Serves the raft connections among a port's connections, and returns the others. `bytes_max` limits a batch.
+pub fn divert_raft_connections(
+    incoming: impl Stream<Item = io::Result<Connection>>,
+    bytes_max: usize,
+    receiver: impl Fn() -> Option<RaftReceiver>,
+) -> impl Stream<Item = io::Result<Connection>> {
+    incoming.try_filter_map(move |connection| {
+        if connection.protocol() != Protocol::Raft {
+            return future::ok(Some(connection));
+        }
+        tokio::spawn(serve(BufReader::new(connection), receiver(), bytes_max));
+        future::ok(None)
+    })
+}
+
+async fn serve(mut connection: RaftConnection, receiver: Option<RaftReceiver>, bytes_max: usize) {
+    let last = match (connection.get_ref().check_node(), receiver) {
+        (Err(status), _) => Answer::Refused(status.message().to_string()),
+        (Ok(()), None) => Answer::Refused("this port receives no raft messages yet".to_string()),
+        (Ok(()), Some(receiver)) => {
+            let mut stopping = receiver.stopping.clone();
+            tokio::select! {
+                biased;
+                // An error means that the node is gone.
+                _ = stopping.wait_for(|stopping| *stopping) => Answer::Stopping,
+                Err(reason) = receive(&mut connection, &receiver, bytes_max) => Answer::Refused(reason),
+            }
+        }
+    };
+    let closing = async {
+        answer(&mut connection, &last).await.ok()?;
+        connection.shutdown().await.ok()?;
+        tokio::io::copy(&mut connection, &mut tokio::io::sink()).await.ok()
+    };
+    // The sender may be gone already.
+    let _ = timeout(LINGER, closing).await;
+}
+
+/// Delivers batches until the connection ends or is refused. Returns the reason.
+async fn receive(
+    connection: &mut RaftConnection,
+    receiver: &RaftReceiver,
+    bytes_max: usize,
+) -> Result<Infallible, String> {
+    let handshake = timeout(SILENCE_MAX, read_handshake(connection)).await.ok().flatten();
+    let handshake =
+        handshake.ok_or_else(|| format!("a raft connection begins with {PREFACE:?}"))?;
+    let (cluster_id, sender) = handshake.split_once(' ').unzip();
+    receiver.admit(cluster_id, sender)?;
+    let (mut received, mut next_answer) = (BytesMut::new(), Duration::ZERO);
+    loop {
+        while let Some(batch) = framing::decode(&mut received, bytes_max)? {
+            receiver.deliver(batch)?;
+        }
+        // Also in the middle of a batch: on a slow network, a large one takes longer than the sender would wait.
+        let now = SystemClock.monotonic();
+        if now >= next_answer {
+            answer(connection, &Answer::Ok).await.map_err(|error| error.to_string())?;
+            next_answer = now + ANSWER_INTERVAL;
+        }
+        let read = timeout(SILENCE_MAX, connection.read_buf(&mut received)).await;
+        if !matches!(read, Ok(Ok(1..))) {
+            return Err("nothing arrives any more".to_string());
+        }
+    }
+}
+
+async fn read_handshake(connection: &mut RaftConnection) -> Option<String> {
+    read_text(connection).await.filter(|first| first == PREFACE)?;
+    read_text(connection).await
+}
+
+async fn answer(connection: &mut RaftConnection, answer: &Answer) -> io::Result<()> {
+    connection.write_all(answer.text().as_bytes()).await?;
+    connection.flush().await
+}

@@ -1,0 +1,107 @@
+//! The sending end of raft connections, against a receiver that the test plays by hand.
+
+use bytes::BytesMut;
+use tokio::io::{AsyncReadExt as _, BufReader};
+
+use super::*;
+use crate::transport::framing::{self, PREFACE, read_text};
+
+pub(super) struct Receiver {
+    pub(super) socket: BufReader<TcpStream>,
+    received: BytesMut,
+}
+
+impl Receiver {
+    /// Accepts a connection, checks its handshake, and answers it.
+    pub(super) async fn accept(listener: &TcpListener, answer: Answer) -> Receiver {
+        let mut socket = BufReader::new(listener.accept().await.expect("it comes").0);
+        assert_eq!(read_text(&mut socket).await.as_deref(), Some(PREFACE));
+        assert_eq!(read_text(&mut socket).await, Some(format!("{CLUSTER} 1 a:1")));
+        socket.write_all(answer.text().as_bytes()).await.expect("it reads");
+        Receiver { socket, received: BytesMut::new() }
+    }
+
+    pub(super) async fn batch(&mut self) -> BatchRaftMessage {
+        loop {
+            if let Some(batch) =
+                framing::decode(&mut self.received, usize::MAX).expect("it is valid")
+            {
+                return batch;
+            }
+            assert_ne!(self.socket.read_buf(&mut self.received).await.expect("it is open"), 0);
+        }
+    }
+}
+
+/// Returns a transport with an open connection that has carried one message.
+async fn open() -> (Arc<RaftTransport>, TcpListener, Receiver) {
+    let ((transport, _), (listener, address)) = (transport(), port().await);
+    transport.shared.resolver.learn(OTHER, &address);
+    transport.send(messages(1, 1, 2, 0));
+    let mut receiver = Receiver::accept(&listener, Answer::Ok).await;
+    assert_eq!(receiver.batch().await.msgs.len(), 1);
+    (transport, listener, receiver)
+}
+
+#[tokio::test]
+async fn a_message_is_on_the_wire_when_send_returns() {
+    let (transport, _listener, receiver) = open().await;
+    transport.shared.space.set_own(DiskUsage::Full);
+    // No task runs from here on.
+    let mut socket = receiver.socket.into_inner().into_std().expect("a socket");
+    socket.set_nonblocking(false).expect("it can block");
+    socket.set_read_timeout(Some(Duration::from_secs(10))).expect("it can time out");
+    transport.send(messages(2, 4, 2, 10));
+    let mut bytes = [0; 1_000];
+    let count = std::io::Read::read(&mut socket, &mut bytes).expect("it has been written");
+    let batch = framing::decode(&mut bytes[..count].into(), 1_000).expect("valid").expect("whole");
+    assert_eq!((batch.disk_usage(), batch.msgs), (DiskUsage::Full, messages(2, 4, 2, 10)));
+}
+
+#[tokio::test]
+async fn a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_kept_in_order() {
+    let (transport, _listener, mut receiver) = open().await;
+    (0..100).for_each(|region| transport.send(messages(1, region, 2, 1 << 20)));
+    let kept = 100 - transport.unsent();
+    assert!((64..100).contains(&kept), "{kept} MiB are in the queue and the socket");
+    let mut arrived = Vec::new();
+    while arrived.len() < kept as usize {
+        arrived.extend(receiver.batch().await.msgs.iter().map(|message| message.region_id));
+    }
+    assert_eq!(arrived, Vec::from_iter(0..kept));
+}
+
+#[tokio::test]
+async fn a_silent_receiver_is_pinged_and_then_given_up() {
+    let (_transport, _listener, mut receiver) = open().await;
+    let time = StoppedTime::now();
+    for _ in 0..3 {
+        time.pass(Duration::from_millis(2_100)).await;
+        assert_eq!(receiver.batch().await, BatchRaftMessage::default());
+        receiver.socket.write_all(b"ok\n").await.expect("it is open");
+    }
+    time.pass(Duration::from_millis(4_500)).await;
+    let mut rest = Vec::new();
+    receiver.socket.read_to_end(&mut rest).await.expect("it is closed");
+    assert_eq!(rest, [0; 8], "one more empty batch");
+}
+
+#[tokio::test]
+async fn a_refusal_loses_the_messages_and_the_connection_is_opened_again() {
+    let ((transport, losses), (listener, address)) = (transport(), port().await);
+    transport.shared.resolver.learn(OTHER, &address);
+    transport.send(messages(3, 1, 2, 0));
+    Receiver::accept(&listener, Answer::Refused("another cluster".to_string())).await;
+    until("they are dropped", || transport.unsent() == 3).await;
+    assert_eq!(taken(&losses), [(1, 20)]);
+    let sending = async {
+        loop {
+            transport.send(messages(1, 1, 2, 0));
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::select! {
+        _ = Receiver::accept(&listener, Answer::Ok) => {}
+        () = sending => {}
+    }
+}

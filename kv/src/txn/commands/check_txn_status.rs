@@ -1,0 +1,196 @@
+//! CheckTxnStatus: looks up a transaction's status at its primary key, for a caller blocked by one of its locks. Rolls
+//! the transaction back if it is undecided and its client appears dead.
+//!
+//! | the primary key has | action | result |
+//! | --- | --- | --- |
+//! | its commit record | none | committed |
+//! | its rollback record | none | rolled back |
+//! | nothing, and the caller may roll back | a protected rollback | rolled back, *lock did not exist* |
+//! | the same, but the blocking lock is pessimistic | none | *lock did not exist, nothing done* |
+//! | nothing, and the caller may not roll back | none | error: not found |
+//! | its lock, naming another primary key | none (see below) | error: mismatch |
+//! | its lock, with async commit | none: the secondary locks decide | alive |
+//! | its lock, expired | a protected rollback | rolled back, *expired* |
+//! | the same, and both locks are pessimistic | unlock without a record | rolled back, *pessimistic* |
+//! | its lock, alive | push `min_commit_ts` above the caller | alive, *pushed* |
+//!
+//! There is one exception to the mismatch. If the lock here is pessimistic and the blocking lock is prewritten, this
+//! one was left by a delayed lock request, and the transaction has changed its primary key since. It is removed, and
+//! the table applies as if it had not existed.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use skerry_proto::kvrpcpb::{Action, CheckTxnStatusRequest, CheckTxnStatusResponse};
+use skerry_proto::types::Ts;
+
+use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention, State};
+use crate::storage::RegionView;
+use crate::txn::error::{Error, Result, lock_info};
+use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::{Effect, WriteCommand};
+
+/// Timestamps from here on are sentinels for "read the newest version" or "treat the lock as expired". The Go client
+/// sends `u64::MAX`, the Java client `i64::MAX`.
+const END_OF_TIME: Ts = Ts::compose(i64::MAX as u64 >> Ts::LOGICAL_BITS, 0);
+
+#[derive(Clone, Debug)]
+pub struct CheckTxnStatus {
+    /// The primary key named by the blocking lock.
+    pub primary: Key,
+    /// The transaction to check.
+    pub start_ts: Ts,
+    /// The transaction should commit above this. With [`Ts::MAX`] the caller reads the newest version, and can be
+    /// ordered before any commit.
+    pub caller_start_ts: Ts,
+    /// The time against which the lock's TTL is checked. [`Ts::MAX`] forces expiry.
+    pub current_ts: Ts,
+    /// Roll back if there is neither a lock nor a record.
+    pub rollback_if_not_exist: bool,
+    /// Treat an async-commit lock like any other.
+    pub force_sync_commit: bool,
+    /// The blocking lock is pessimistic.
+    pub resolving_pessimistic_lock: bool,
+    /// Refuse if the lock names another primary key.
+    pub verify_is_primary: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum TxnStatus {
+    Committed(Ts),
+    /// With the action that this command took, if any.
+    RolledBack(Action),
+    Alive {
+        /// The current primary lock.
+        lock: Box<Lock>,
+        /// Whether the transaction can no longer commit at or below the caller's timestamp.
+        is_pushed: bool,
+    },
+}
+
+impl WriteCommand for CheckTxnStatus {
+    type Answer = TxnStatus;
+
+    fn name(&self) -> &'static str {
+        "check_txn_status"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        vec![self.primary.clone()]
+    }
+
+    /// The result must stay true, so later commit timestamps must be chosen above all of these.
+    fn raises_to(&self) -> Ts {
+        let of_asker = [self.caller_start_ts, self.current_ts].into_iter();
+        of_asker.filter(|ts| *ts < END_OF_TIME).fold(self.start_ts, Ts::max)
+    }
+
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<TxnStatus>> {
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        let lock = mvcc.reader.lock_of(&self.primary, self.start_ts)?;
+        let answer = match lock {
+            Some(lock) => self.decide_locked(&mut mvcc, lock)?,
+            None => self.decide_missing(&mut mvcc)?,
+        };
+        Effect::of(mvcc, answer)
+    }
+}
+
+impl TxnStatus {
+    /// Builds the response. `primary` is the user key.
+    pub fn to_wire(&self, primary: &Bytes) -> CheckTxnStatusResponse {
+        match self {
+            TxnStatus::Committed(at) => {
+                CheckTxnStatusResponse { commit_version: at.get(), ..Default::default() }
+            }
+            TxnStatus::RolledBack(action) => {
+                CheckTxnStatusResponse { action: (*action).into(), ..Default::default() }
+            }
+            TxnStatus::Alive { lock, is_pushed } => {
+                let action = if *is_pushed { Action::MinCommitTsPushed } else { Action::NoAction };
+                CheckTxnStatusResponse {
+                    lock_ttl: lock.ttl_ms,
+                    action: action.into(),
+                    lock_info: Some(lock_info(primary, lock)),
+                    ..Default::default()
+                }
+            }
+        }
+    }
+}
+
+impl CheckTxnStatus {
+    /// Builds the command from a request and its encoded primary key.
+    pub fn asked(primary: Key, request: &CheckTxnStatusRequest) -> CheckTxnStatus {
+        CheckTxnStatus {
+            primary,
+            start_ts: Ts::from(request.lock_ts),
+            caller_start_ts: Ts::from(request.caller_start_ts),
+            current_ts: Ts::from(request.current_ts),
+            rollback_if_not_exist: request.rollback_if_not_exist,
+            force_sync_commit: request.force_sync_commit,
+            resolving_pessimistic_lock: request.resolving_pessimistic_lock,
+            verify_is_primary: request.verify_is_primary,
+        }
+    }
+
+    fn decide_locked(&self, mvcc: &mut Mvcc<'_>, mut lock: Lock) -> Result<TxnStatus> {
+        let user = self.primary.user_key()?;
+        if self.verify_is_primary && lock.primary != user {
+            if lock.is_pessimistic() && !self.resolving_pessimistic_lock {
+                let status = self.decide_missing(mvcc)?;
+                // A rollback has removed the lock already.
+                if status != TxnStatus::RolledBack(Action::LockNotExistRollback) {
+                    mvcc.changes.delete_lock(&self.primary, &lock);
+                }
+                return Ok(status);
+            }
+            return Err(Error::PrimaryMismatch { key: user, lock: Box::new(lock) });
+        }
+        if lock.use_async_commit && !self.force_sync_commit {
+            return Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: false });
+        }
+        if lock.is_expired(self.current_ts) {
+            // No lock should stand beside its own commit. If one does, the commit counts.
+            if let State::Committed(commit_ts) =
+                mvcc.recorded_state(&self.primary, self.start_ts)?
+            {
+                mvcc.changes.delete_committed_lock(&self.primary, &lock, commit_ts);
+                return Ok(TxnStatus::Committed(commit_ts));
+            }
+            if self.resolving_pessimistic_lock && lock.is_pessimistic() {
+                mvcc.changes.delete_lock(&self.primary, &lock);
+                return Ok(TxnStatus::RolledBack(Action::TtlExpirePessimisticRollback));
+            }
+            mvcc.roll_back(&self.primary, self.start_ts, Retention::Protected)?;
+            return Ok(TxnStatus::RolledBack(Action::TtlExpireRollback));
+        }
+        // Push the commit above the caller, which can then read past the lock. A lock without `min_commit_ts` belongs
+        // to a client that does not expect this, and a read of the newest version has no timestamp to push above.
+        let caller = self.caller_start_ts;
+        let is_newest = caller >= END_OF_TIME;
+        if lock.min_commit_ts != Ts::ZERO && !is_newest && caller >= lock.min_commit_ts {
+            lock.min_commit_ts = caller.next().max(self.current_ts);
+            mvcc.changes.put_lock(&self.primary, &lock);
+        }
+        let is_above = caller != Ts::ZERO && lock.min_commit_ts > caller;
+        Ok(TxnStatus::Alive { lock: Box::new(lock), is_pushed: is_above || is_newest })
+    }
+
+    fn decide_missing(&self, mvcc: &mut Mvcc<'_>) -> Result<TxnStatus> {
+        match mvcc.recorded_state(&self.primary, self.start_ts)? {
+            State::Committed(commit_ts) => return Ok(TxnStatus::Committed(commit_ts)),
+            State::RolledBack => return Ok(TxnStatus::RolledBack(Action::NoAction)),
+            State::Absent | State::Reserved(_) | State::Prewritten(_) => {}
+        }
+        if !self.rollback_if_not_exist {
+            let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
+            return Err(Error::TxnNotFound { start_ts, primary });
+        }
+        if self.resolving_pessimistic_lock {
+            return Ok(TxnStatus::RolledBack(Action::LockNotExistDoNothing));
+        }
+        mvcc.roll_back(&self.primary, self.start_ts, Retention::Protected)?;
+        Ok(TxnStatus::RolledBack(Action::LockNotExistRollback))
+    }
+}

@@ -1,0 +1,40 @@
+//! Commit: turns a transaction's locks into records. Committing the primary key commits the transaction; the other keys
+//! may follow at any time.
+
+use std::sync::Arc;
+
+use skerry_proto::types::Ts;
+
+use crate::mvcc::{Key, Mvcc, Reader};
+use crate::storage::RegionView;
+use crate::txn::error::Result;
+use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::{Effect, WriteCommand};
+
+#[derive(Clone, Debug)]
+pub struct Commit {
+    pub keys: Vec<Key>,
+    pub start_ts: Ts,
+    pub commit_ts: Ts,
+}
+
+impl WriteCommand for Commit {
+    /// The requested commit timestamp.
+    type Answer = Ts;
+
+    fn name(&self) -> &'static str {
+        "commit"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        self.keys.clone()
+    }
+
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<Ts>> {
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        for key in &self.keys {
+            mvcc.commit(key, self.start_ts, self.commit_ts)?;
+        }
+        Effect::of(mvcc, self.commit_ts)
+    }
+}

@@ -1,0 +1,289 @@
+//! The checks that a key must pass before a transaction may prewrite it.
+//!
+//! | the key has | optimistic | pessimistic, locked in advance | pessimistic, not locked |
+//! | --- | --- | --- | --- |
+//! | another's lock | locked | rejected: our lock is lost | locked, to be resolved at once |
+//! | our lock, prewritten | already done | already done | already done |
+//! | our lock, from an earlier flush | replaced | | |
+//! | our pessimistic lock | rejected | free | checked as if there were none |
+//! | no lock, a newer version | conflict if above start | rejected if above start | conflict if above `for_update_ts` |
+//! | no lock, another's rollback | like a newer version | like a newer version | skipped |
+//! | no lock, our commit | already done | already done | already done |
+//! | no lock, our rollback | conflict: rolled back | rejected | conflict: rolled back |
+//!
+//! A pessimistic lock is lost when another client presumes the transaction dead and removes it. The transaction may
+//! still proceed if the key has not been written since.
+//!
+//! A record counts as a newer version even if it changed no data: another transaction held the key in the meantime, so
+//! this transaction's reads may be out of date.
+
+use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
+use skerry_proto::kvrpcpb::{Assertion, AssertionLevel};
+use skerry_proto::types::Ts;
+
+use super::{Change, Mutation, Prewrite};
+use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, State, WriteRecord};
+use crate::txn::error::{AssertionFailed, Error, Reason, Result};
+use crate::txn::planted::planted;
+
+/// The result for a key that passed the checks.
+pub(super) enum Checked {
+    /// The key may be locked.
+    Free {
+        /// The transaction's existing lock: a pessimistic one, or that of an earlier flush.
+        reserved: Option<Lock>,
+        /// Whether the check proved that no record is newer than the transaction has seen.
+        is_newest_seen: bool,
+    },
+    /// Already prewritten by an earlier attempt.
+    Own(Lock),
+    /// The mutation writes nothing.
+    Nothing,
+}
+
+impl Prewrite {
+    /// Checks one key by the table above.
+    pub(super) fn check(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
+        let key = &mutation.key;
+        if mutation.change == Change::SharedLock
+            && mvcc.reader.lock_of(key, self.start_ts)?.is_none()
+        {
+            return Err(self.lost(key, "the transaction does not share the key")?);
+        }
+        match self.is_pessimistic() {
+            false => self.check_optimistic(mvcc, mutation),
+            true => self.check_pessimistic(mvcc, mutation),
+        }
+    }
+
+    fn check_optimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
+        let (key, start_ts, wanted) =
+            (&mutation.key, self.start_ts, self.bare_lock(LockKind::Lock));
+        let (own, others) = mvcc.reader.own_and_other_locks(key, start_ts)?;
+        match own {
+            Some(lock) if lock.is_pessimistic() => {
+                return Err(Error::LockKindMismatch {
+                    key: key.user_key()?,
+                    start_ts,
+                    found: lock.kind,
+                });
+            }
+            Some(lock) => return self.check_own(&mut mvcc.reader, mutation, lock, &others),
+            None => {}
+        }
+        let checked = mvcc.check_lock(key, &wanted);
+        planted!(OnePhaseIgnoresLock
+            if matches!(checked, Err(Error::Locked { .. })) && self.way == super::CommitMode::OnePhase,
+            let checked = self.check_unchanged(&mut mvcc.reader, mutation).map(drop));
+        checked?;
+        let has_demands = mutation.change.must_not_exist() || mutation.assertion != Assertion::None;
+        let newest = has_demands.then(|| mvcc.reader.newest_record(key, Ts::MAX)).transpose()?;
+        self.check_demands(&mut mvcc.reader, mutation, None, newest, true)
+    }
+
+    fn check_pessimistic(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<Checked> {
+        let reader = &mut mvcc.reader;
+        let (own, others) = reader.own_and_other_locks(&mutation.key, self.start_ts)?;
+        planted!(OnePhaseIgnoresLock if own.is_none() && self.way == super::CommitMode::OnePhase,
+            let others = Vec::new());
+        let reserved = match own {
+            Some(lock) if !lock.is_pessimistic() => {
+                return self.check_own(reader, mutation, lock, &others);
+            }
+            Some(lock) => Some(self.check_reserved(mutation, lock, &others)?),
+            None if others.is_empty() => None,
+            None => return Err(self.in_the_way(mutation, others)?),
+        };
+        let must_be_reserved = mutation.pessimistic == PessimisticAction::DoPessimisticCheck;
+        // A pessimistic lock has kept other writers out. Otherwise, look for a conflict in the newest record.
+        let (newest, is_newest_seen) = match (&reserved, must_be_reserved) {
+            (Some(_), true) => (None, false),
+            (None, true) => (Some(self.check_unchanged(reader, mutation)?), true),
+            (_, false) => {
+                let (newest, is_newest_seen) = self.check_newest(mvcc, mutation)?;
+                (Some(newest), is_newest_seen)
+            }
+        };
+        self.check_demands(&mut mvcc.reader, mutation, reserved, newest, is_newest_seen)
+    }
+
+    /// Checks what the mutation itself demands of a key without conflicts. `newest` is `None` if it was not read.
+    fn check_demands(
+        &self,
+        reader: &mut Reader<'_>,
+        mutation: &Mutation,
+        reserved: Option<Lock>,
+        newest: Option<Newest>,
+        is_newest_seen: bool,
+    ) -> Result<Checked> {
+        if mutation.change.must_not_exist()
+            && let Some(newest) = &newest
+            && data_below(reader, &mutation.key, newest)?.is_some_and(is_put)
+        {
+            return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
+        }
+        self.check_assertion(reader, mutation, newest)?;
+        match mutation.change {
+            Change::CheckNotExists => Ok(Checked::Nothing),
+            _ => Ok(Checked::Free { reserved, is_newest_seen }),
+        }
+    }
+
+    /// Checks a key that this transaction has already prewritten, which only a later flush may change. No other
+    /// transaction can have written it since, and assertions apply to the first flush only.
+    fn check_own(
+        &self,
+        reader: &mut Reader<'_>,
+        mutation: &Mutation,
+        lock: Lock,
+        others: &[Lock],
+    ) -> Result<Checked> {
+        let is_later = self.generation() > lock.generation;
+        planted!(GenerationIgnored, let is_later = self.generation() != lock.generation);
+        if !is_later {
+            return Ok(Checked::Own(lock));
+        }
+        if mutation.change.must_not_exist() {
+            let exists = match lock.kind {
+                LockKind::Put => true,
+                LockKind::Delete => false,
+                _ => reader.visible_put(&mutation.key, Ts::MAX)?.is_some(),
+            };
+            if exists {
+                return Err(Error::AlreadyExists { key: mutation.key.user_key()? });
+            }
+        }
+        match mutation.change {
+            Change::Put(_) | Change::Insert(_) | Change::Delete if !others.is_empty() => {
+                Err(Error::StillShared { key: mutation.key.user_key()? })
+            }
+            Change::Put(_) | Change::Insert(_) | Change::Delete => {
+                Ok(Checked::Free { reserved: Some(lock), is_newest_seen: false })
+            }
+            // Merely locking a key must not undo an earlier write to it.
+            _ => Ok(Checked::Own(lock)),
+        }
+    }
+
+    /// Returns the error for other transactions' locks, which a pessimistic transaction has met.
+    fn in_the_way(&self, mutation: &Mutation, mut locks: Vec<Lock>) -> Result<Error> {
+        if mutation.pessimistic == PessimisticAction::DoPessimisticCheck {
+            return self.lost(&mutation.key, "another transaction has locked the key");
+        }
+        // The lock's owner cannot commit, because this transaction has locked the rows. A TTL of 0 makes the client
+        // resolve it without waiting. Holders of a shared lock write nothing here, and may still commit.
+        locks.iter_mut().filter(|lock| !lock.is_shared).for_each(|lock| lock.ttl_ms = 0);
+        Ok(Error::locked_by(&mutation.key, &locks))
+    }
+
+    /// Checks the pessimistic lock of this transaction.
+    fn check_reserved(&self, mutation: &Mutation, lock: Lock, others: &[Lock]) -> Result<Lock> {
+        if mutation.change != Change::SharedLock && !others.is_empty() {
+            return Err(Error::StillShared { key: mutation.key.user_key()? });
+        }
+        match mutation.expected_for_update_ts {
+            Some(expected) if expected != lock.for_update_ts => {
+                Err(self.lost(&mutation.key, "it was taken with another for_update_ts")?)
+            }
+            _ => Ok(lock),
+        }
+    }
+
+    /// Tolerates a lost pessimistic lock if the key was not written since the transaction started. The lock's
+    /// `for_update_ts` is lost with it, so a request that expects a specific one fails.
+    fn check_unchanged(&self, reader: &mut Reader<'_>, mutation: &Mutation) -> Result<Newest> {
+        let newest = reader.newest_record(&mutation.key, Ts::MAX)?;
+        let is_newer = newest.as_ref().is_some_and(|(commit_ts, _)| *commit_ts >= self.start_ts);
+        if is_newer || mutation.expected_for_update_ts.is_some() {
+            return Err(self.lost(&mutation.key, "the key may have been written since")?);
+        }
+        Ok(newest)
+    }
+
+    /// Checks a key that was not locked in advance. Returns the newest record that counts, and `true` if no newer one
+    /// was skipped.
+    fn check_newest(&self, mvcc: &mut Mvcc<'_>, mutation: &Mutation) -> Result<(Newest, bool)> {
+        let reader = &mut mvcc.reader;
+        let (seen, reason) = match mutation.pessimistic {
+            PessimisticAction::DoConstraintCheck => (self.start_ts, Reason::LazyUniquenessCheck),
+            _ => (self.for_update_ts, Reason::NotLockedKeyConflict),
+        };
+        let mut newest = reader.newest_record(&mutation.key, Ts::MAX)?;
+        let mut is_newest_seen = true;
+        if reason == Reason::NotLockedKeyConflict {
+            // Skip the rollbacks of transactions that lost to this one, which has locked the rows. This is safe even if
+            // one of them replaced our own rollback record. An unprotected record means that our primary key, which had
+            // to be locked in advance, is rolled back too; a protected one is never replaced.
+            while let Some((commit_ts, write)) = &newest
+                && *commit_ts > seen
+                && write.kind == RecordKind::Rollback
+                && write.start_ts != self.start_ts
+            {
+                newest = reader.newest_record(&mutation.key, commit_ts.previous())?;
+                is_newest_seen = false;
+            }
+        }
+        let Some((commit_ts, write)) = &newest else { return Ok((None, is_newest_seen)) };
+        let state = match *commit_ts >= self.start_ts {
+            true => mvcc.recorded_state(&mutation.key, self.start_ts)?,
+            false => State::Absent,
+        };
+        let reason = match state {
+            State::Absent if *commit_ts <= seen => return Ok((newest, is_newest_seen)),
+            State::RolledBack => Reason::SelfRolledBack,
+            // Its own commit is a conflict too, whatever it claims to have seen. The caller then reports success.
+            _ => reason,
+        };
+        let wanted = self.bare_lock(LockKind::Lock);
+        Err(Error::conflict(&mutation.key, &wanted, *commit_ts, write, reason))
+    }
+
+    /// Checks the client's assertion that the key does or does not exist. Level *fast* uses only records already read.
+    fn check_assertion(
+        &self,
+        reader: &mut Reader<'_>,
+        mutation: &Mutation,
+        newest: Option<Newest>,
+    ) -> Result<()> {
+        if mutation.assertion == Assertion::None || self.assertion_level == AssertionLevel::Off {
+            return Ok(());
+        }
+        let data = match newest {
+            Some(newest) if newest.as_ref().is_none_or(|(_, write)| write.kind.changes_data()) => {
+                newest
+            }
+            _ if self.assertion_level == AssertionLevel::Fast => return Ok(()),
+            _ => reader.newest_change(&mutation.key, Ts::MAX)?,
+        };
+        let exists = data.as_ref().is_some_and(|(_, write)| write.kind == RecordKind::Put);
+        if exists == (mutation.assertion == Assertion::Exist) {
+            return Ok(());
+        }
+        Err(Error::AssertionFailed(Box::new(AssertionFailed {
+            key: mutation.key.user_key()?,
+            start_ts: self.start_ts,
+            assertion: mutation.assertion,
+            existing: data.map_or((Ts::ZERO, Ts::ZERO), |(ts, write)| (write.start_ts, ts)),
+        })))
+    }
+
+    fn lost(&self, key: &Key, reason: &'static str) -> Result<Error> {
+        let (key, start_ts) = (key.user_key()?, self.start_ts);
+        Ok(Error::PessimisticLockNotFound { key, start_ts, reason })
+    }
+}
+
+/// The newest record of a key and its timestamp, if it has one.
+type Newest = Option<(Ts, WriteRecord)>;
+
+/// Returns the newest put or delete at or below `newest`.
+fn data_below(reader: &mut Reader<'_>, key: &Key, newest: &Newest) -> Result<Newest> {
+    match newest {
+        Some((ts, write)) if !write.kind.changes_data() => Ok(reader.newest_change(key, *ts)?),
+        other => Ok(other.clone()),
+    }
+}
+
+fn is_put((_, write): (Ts, WriteRecord)) -> bool {
+    write.kind == RecordKind::Put
+}

@@ -1,0 +1,231 @@
+//! ResolveLock: commits or rolls back leftover locks, once their transaction's outcome is known from its primary key.
+//!
+//! Clients either name the keys (*lite*), or have the whole region searched for the locks of some transactions. The
+//! search ([`ResolveRegion`]) runs without latches and yields [`ResolveLocks`] commands for a few keys each. Each
+//! command rechecks its keys under their latches, and skips locks that were resolved meanwhile.
+//!
+//! Where the store has looked the outcomes up itself ([`crate::txn::resolver`]), it uses [`ResolveChecked`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::{ColumnFamily, KeyRange};
+
+use crate::mvcc::{Key, Lock, Mvcc, Reader, RecordKind, Retention};
+use crate::storage::RegionView;
+use crate::txn::error::{Error, Result};
+use crate::txn::planted::planted;
+use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::{Effect, Steps, WriteCommand, range_in};
+
+/// The most locks that one command resolves, to keep its latches few and its write small.
+pub(super) const LOCKS_IN_A_COMMAND: usize = 256;
+/// The most locks that a search examines with one view.
+const LOCKS_IN_A_SEARCH: usize = 4_096;
+
+/// Maps each transaction's start timestamp to its commit timestamp, or to 0 if it was rolled back.
+pub type Outcomes = BTreeMap<Ts, Ts>;
+
+/// Resolves those locks on `keys` that belong to the transactions in `outcomes`.
+#[derive(Clone, Debug)]
+pub struct ResolveLocks {
+    pub keys: Vec<Key>,
+    pub outcomes: Outcomes,
+}
+
+impl WriteCommand for ResolveLocks {
+    type Answer = ();
+
+    fn name(&self) -> &'static str {
+        "resolve_locks"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        self.keys.clone()
+    }
+
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        for key in BTreeSet::from_iter(&self.keys) {
+            for Lock { start_ts, .. } in mvcc.reader.locks(key)? {
+                if let Some(commit_ts) = self.outcomes.get(&start_ts) {
+                    end(&mut mvcc, key, start_ts, *commit_ts)?;
+                }
+            }
+        }
+        Effect::of(mvcc, ())
+    }
+}
+
+/// Commits transaction `start_ts` at `key`, or rolls it back if `commit_ts` is 0.
+fn end(mvcc: &mut Mvcc<'_>, key: &Key, start_ts: Ts, commit_ts: Ts) -> Result<()> {
+    if commit_ts != Ts::ZERO {
+        return mvcc.commit(key, start_ts, commit_ts);
+    }
+    let result = mvcc.roll_back(key, start_ts, Retention::Replaceable);
+    // No lock should stand beside its own commit. If one does, the commit counts, but the lock must go,
+    // or it would block readers and garbage collection forever.
+    if let Err(Error::Committed { .. }) = result
+        && let Some(lock) = mvcc.reader.lock_of(key, start_ts)?
+    {
+        mvcc.changes.delete_lock(key, &lock);
+        return Ok(());
+    }
+    result
+}
+
+/// Resolves one transaction at the keys that the client names. Unlike a search, it knows that the transaction meant to
+/// write these keys, so a missing lock matters: a rollback leaves a record, and a commit fails.
+#[derive(Clone, Debug)]
+pub struct ResolveLite {
+    pub keys: Vec<Key>,
+    pub start_ts: Ts,
+    /// 0 to roll back.
+    pub commit_ts: Ts,
+}
+
+impl WriteCommand for ResolveLite {
+    type Answer = ();
+
+    fn name(&self) -> &'static str {
+        "resolve_lite"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        self.keys.clone()
+    }
+
+    /// A rollback writes its record at `start_ts`.
+    fn highest_ts(&self) -> Ts {
+        if self.commit_ts == Ts::ZERO { self.start_ts } else { Ts::ZERO }
+    }
+
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        for key in &self.keys {
+            end(&mut mvcc, key, self.start_ts, self.commit_ts)?;
+        }
+        Effect::of(mvcc, ())
+    }
+}
+
+/// Resolves locks whose outcomes were each checked at their own primary key. No state of a key makes it fail.
+#[derive(Clone, Debug)]
+pub struct ResolveChecked {
+    /// Each lock with its commit timestamp, or 0 to roll it back.
+    pub locks: Vec<(Key, Lock, Ts)>,
+}
+
+impl WriteCommand for ResolveChecked {
+    type Answer = ();
+
+    fn name(&self) -> &'static str {
+        "resolve_checked"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        self.locks.iter().map(|(key, ..)| key.clone()).collect()
+    }
+
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        for (key, checked, commit_ts) in &self.locks {
+            // A later statement may have locked the key again, and the check says nothing about that lock.
+            let is_same = |lock: &Lock| {
+                (&lock.primary, lock.is_pessimistic(), lock.for_update_ts)
+                    == (&checked.primary, checked.is_pessimistic(), checked.for_update_ts)
+            };
+            match mvcc.reader.lock_of(key, checked.start_ts)?.filter(is_same) {
+                None => {}
+                Some(lock) if lock.is_pessimistic() => mvcc.changes.delete_lock(key, &lock),
+                Some(lock) => {
+                    let commit_ts = possible_outcome(&mvcc, key, &lock, *commit_ts)?;
+                    end(&mut mvcc, key, lock.start_ts, commit_ts)?;
+                }
+            }
+        }
+        Effect::of(mvcc, ())
+    }
+}
+
+/// Returns `commit_ts`, unless a faulty client has committed its primary key at a timestamp that `lock` cannot have.
+/// Such a lock must go all the same: it commits as early as it has promised, or rolls back if another commit is there.
+fn possible_outcome(mvcc: &Mvcc<'_>, key: &Key, lock: &Lock, commit_ts: Ts) -> Result<Ts> {
+    planted!(FaultyLockStays, return Ok(commit_ts));
+    if commit_ts == Ts::ZERO {
+        return Ok(Ts::ZERO);
+    }
+    let commit_ts = commit_ts.max(lock.min_commit_ts);
+    let other = mvcc.reader.record_at(key, commit_ts)?;
+    let is_taken = other.is_some_and(|other| other.kind != RecordKind::Rollback);
+    Ok(if is_taken { Ts::ZERO } else { commit_ts })
+}
+
+/// Searches a region for locks of some transactions.
+#[derive(Clone, Debug)]
+pub struct ResolveRegion {
+    outcomes: Outcomes,
+    search: LockSearch,
+}
+
+impl ResolveRegion {
+    pub fn new(outcomes: Outcomes) -> ResolveRegion {
+        ResolveRegion { outcomes, search: LockSearch::default() }
+    }
+}
+
+impl Steps for ResolveRegion {
+    type Command = ResolveLocks;
+
+    fn next(&mut self, view: &RegionView) -> Result<Option<ResolveLocks>> {
+        let outcomes = &self.outcomes;
+        let keys = self.search.next_keys(view, |lock| outcomes.contains_key(&lock.start_ts))?;
+        Ok(keys.map(|keys| ResolveLocks { keys, outcomes: self.outcomes.clone() }))
+    }
+}
+
+/// Walks the locks of a region, a bounded number at a time.
+#[derive(Clone, Debug, Default)]
+pub(super) struct LockSearch {
+    /// The last key examined; `None` at the start.
+    last_key: Option<Key>,
+    is_done: bool,
+}
+
+impl LockSearch {
+    /// Returns the next keys with `wanted` locks, or `None` at the end. An empty list does not mean the end.
+    pub(super) fn next_keys(
+        &mut self,
+        view: &RegionView,
+        wanted: impl Fn(&Lock) -> bool,
+    ) -> Result<Option<Vec<Key>>> {
+        let region = if self.is_done { None } else { range_in(view, b"", b"") };
+        let Some(mut range) = region else { return Ok(None) };
+        if let Some(last_key) = &self.last_key {
+            // Resume just after that key.
+            range = KeyRange { start: [last_key.as_bytes(), &[0]].concat().into(), end: range.end };
+        }
+        let (mut keys, mut taken) = (Vec::new(), 0);
+        if !range.is_empty() {
+            let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
+            let (mut valid, mut looked) = (cursor.seek_to_first()?, 0);
+            while valid {
+                let key = Key::from_engine(cursor.key());
+                self.last_key = Some(key.clone());
+                let holders = Lock::decode_all(cursor.value())?;
+                if holders.iter().any(&wanted) {
+                    taken += holders.len();
+                    keys.push(key);
+                }
+                looked += 1;
+                if taken >= LOCKS_IN_A_COMMAND || looked >= LOCKS_IN_A_SEARCH {
+                    return Ok(Some(keys));
+                }
+                valid = cursor.next()?;
+            }
+        }
+        self.is_done = true;
+        Ok((!keys.is_empty()).then_some(keys))
+    }
+}
