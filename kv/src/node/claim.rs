@@ -101,7 +101,7 @@ fn advice(failure: &Failure, has_moved: bool) -> &'static str {
 }
 
 /// Whether store `id` accepts raft messages at `address`. Probes with an empty message without a sender.
-pub(super) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, address: &str) -> bool {
+pub(crate) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, address: &str) -> bool {
     let opened = timeout(ANSWER_TIMEOUT, framing::open(dialer, address, cluster_id, "")).await;
     let mut connection = match opened {
         Ok(Ok((connection, Some(Answer::Ok)))) => connection,

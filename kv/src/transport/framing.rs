@@ -29,7 +29,7 @@ use tokio::io::{
 /// The first line of a sender.
 pub(super) const PREFACE: &str = "skerry raft messages v1";
 /// The least time between two [`Answer::Ok`].
-pub(super) const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
+pub(crate) const ANSWER_INTERVAL: Duration = Duration::from_secs(1);
 /// After this long without an answer a sender sends an empty batch. After twice as long it gives up the connection.
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(2);
 

@@ -25,6 +25,7 @@ use crate::txn::commands::delete_range::DeleteRange;
 use crate::txn::commands::garbage::CollectRegion;
 use crate::txn::commands::get::{BatchGet, Get};
 use crate::txn::commands::heartbeat::HeartBeat;
+use crate::txn::commands::history;
 use crate::txn::commands::pessimistic_lock::{LockMode, PessimisticLock, PessimisticLocked};
 use crate::txn::commands::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
 use crate::txn::commands::pipelined::BufferBatchGet;

@@ -1,7 +1,7 @@
 //! `[raft-engine]`: the storage of log entries and raft states.
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::{ByteSize, Check, Knob, check};
+use skerry_base::config::{ByteSize, Check, Knob};
 
 use super::quoted;
 use crate::Result;
@@ -40,7 +40,7 @@ impl RaftEngineConfig {
 
     /// Rejects invalid values. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
-        check::refuse(&self.problems())
+        super::refuse(&self.problems())
     }
 
     /// Returns one sentence per invalid value.

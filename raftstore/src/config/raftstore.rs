@@ -1,7 +1,7 @@
 //! `[raftstore]`: replication. Its reference text is in `raft_reference.rs`.
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::{ByteSize, Check, check};
+use skerry_base::config::{ByteSize, Check};
 
 use crate::Result;
 use crate::region::size::RegionSize;
@@ -187,7 +187,7 @@ impl RaftConfig {
 
     /// Rejects invalid values. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
-        check::refuse(&self.problems())
+        super::refuse(&self.problems())
     }
 
     /// Returns one sentence per invalid value.

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::{ByteSize, Check, Knob, check};
+use skerry_base::config::{ByteSize, Check, Knob};
 
 use super::quoted;
 use crate::Result;
@@ -133,7 +133,7 @@ impl RocksConfig {
 
     /// Rejects values that RocksDB would refuse, misread or crash on. The error names the key and its allowed values.
     pub fn validate(&self) -> Result<()> {
-        check::refuse(&self.problems())
+        super::refuse(&self.problems())
     }
 
     /// Returns one sentence per invalid value.

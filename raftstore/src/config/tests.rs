@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use serde::{Serialize, de};
+use skerry_base::config::{ByteSize, Knob};
 
 use super::*;
 

@@ -45,7 +45,6 @@ mod startup;
 mod streams;
 #[cfg(test)]
 mod tests;
-mod timestamps;
 
 use std::future::{Future, pending};
 use std::sync::Arc;

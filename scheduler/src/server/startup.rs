@@ -29,7 +29,7 @@ impl LeaderState {
     }
 
     /// Whether the clock tells the true age of versions and barriers.
-    pub(super) fn may_collect(&self) -> bool {
+    pub(crate) fn may_collect(&self) -> bool {
         let life_time = Duration::from_millis(self.config.gc_life_time_ms);
         self.knows_time()
             && self.majority_clock.as_ref().is_none_or(|clock| !clock.has_jumped_within(life_time))

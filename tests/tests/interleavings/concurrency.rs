@@ -10,8 +10,8 @@ use crate::in_any_order;
 use crate::kv::mvcc::{Key, Lock, LockKind, ReadRules};
 use crate::kv::txn::timestamps::concurrency::Concurrency;
 use crate::raftstore::engine::KeyRange;
-use crate::raftstore::keys::data_range;
-use crate::raftstore::outside::ReadGuard;
+use crate::raftstore::engine::keys::data_range;
+use crate::raftstore::message::outside::ReadGuard;
 
 fn lock(user: &[u8], start: u64) -> (Key, Lock) {
     let primary = Bytes::copy_from_slice(user);

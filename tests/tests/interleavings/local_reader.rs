@@ -12,10 +12,10 @@ use skerry_proto::types::RegionId;
 
 use crate::in_any_order;
 use crate::raftstore::Result;
+use crate::raftstore::engine::keys::data_key;
 use crate::raftstore::engine::{
     ColumnFamily, Cursor, Durability, Engine, KeyRange, TableWriter, View, WriteBatch,
 };
-use crate::raftstore::keys::data_key;
 use crate::raftstore::message::RequestContext;
 use crate::raftstore::shared::local_reader::{LocalReader, ReadDelegate, Registry};
 use crate::time::ManualClock;

@@ -32,7 +32,7 @@ use crate::txn::timestamps::concurrency::Concurrency;
 use crate::txn::{Effect, WriteCommand};
 
 /// The most transactions that may share a key; further ones wait. Every change rewrites all holders' locks.
-pub(super) const HOLDERS_MAX: usize = 256;
+pub(crate) const HOLDERS_MAX: usize = 256;
 
 #[derive(Clone, Debug)]
 pub struct PessimisticLock {
@@ -165,7 +165,7 @@ impl PessimisticLock {
     }
 
     /// Returns the request, adjusted so that a shared lock does not overtake waiting writers.
-    pub(super) fn behind_writers(&self, waits: &LockWaits) -> Cow<'_, PessimisticLock> {
+    pub(crate) fn behind_writers(&self, waits: &LockWaits) -> Cow<'_, PessimisticLock> {
         if !self.is_shared() {
             return Cow::Borrowed(self);
         }

@@ -20,7 +20,7 @@ use crate::txn::timestamps::concurrency::Concurrency;
 use crate::txn::{Effect, Steps, WriteCommand, range_in};
 
 /// The most locks that one command resolves, to keep its latches few and its write small.
-pub(super) const LOCKS_IN_A_COMMAND: usize = 256;
+pub(crate) const LOCKS_IN_A_COMMAND: usize = 256;
 /// The most locks that a search examines with one view.
 const LOCKS_IN_A_SEARCH: usize = 4_096;
 
@@ -187,7 +187,7 @@ impl Steps for ResolveRegion {
 
 /// Walks the locks of a region, a bounded number at a time.
 #[derive(Clone, Debug, Default)]
-pub(super) struct LockSearch {
+pub(crate) struct LockSearch {
     /// The last key examined; `None` at the start.
     last_key: Option<Key>,
     is_done: bool,
@@ -195,7 +195,7 @@ pub(super) struct LockSearch {
 
 impl LockSearch {
     /// Returns the next keys with `wanted` locks, or `None` at the end. An empty list does not mean the end.
-    pub(super) fn next_keys(
+    pub(crate) fn next_keys(
         &mut self,
         view: &RegionView,
         wanted: impl Fn(&Lock) -> bool,

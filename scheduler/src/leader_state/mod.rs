@@ -37,11 +37,13 @@ use crate::state::moment::Moment;
 use crate::tso::Oracle;
 use crate::{Error, Result};
 
+pub mod timestamps;
+
 /// Region rows per raft entry. They fit even with the longest keys.
 const REGION_ROWS_MAX: usize = 256;
 
 /// Where a leader state's rows are kept.
-pub(super) enum Home {
+pub(crate) enum Home {
     Single(Storage),
     Group(Group, Term),
 }
@@ -53,15 +55,15 @@ pub struct LeaderState {
     pub(crate) logger: Logger,
     home: Home,
     /// Held only for arithmetic.
-    pub(super) oracle: Mutex<Oracle>,
-    pub(super) timestamps_allocated: AtomicU64,
+    pub(crate) oracle: Mutex<Oracle>,
+    pub(crate) timestamps_allocated: AtomicU64,
     /// The permit to write the timestamp limit, so that limits are saved in ascending order.
-    pub(super) limit_turn: Arc<Semaphore>,
+    pub(crate) limit_turn: Arc<Semaphore>,
     /// Set when the leader state ends or the server stops; streams end then.
-    pub(super) stop: watch::Sender<bool>,
+    pub(crate) stop: watch::Sender<bool>,
     is_over: watch::Sender<bool>,
     /// Signalled when there are instructions to push to a store.
-    pub(super) news: watch::Sender<()>,
+    pub(crate) news: watch::Sender<()>,
     /// Requests an early tick, after an event that regions may have been waiting for.
     look: Notify,
     clock: Arc<dyn Clock>,
@@ -94,7 +96,7 @@ impl LeaderState {
     }
 
     /// Restores the state from `rows`.
-    pub(super) fn new(
+    pub(crate) fn new(
         config: SchedulerConfig,
         id: ClusterId,
         rows: Vec<Change>,
@@ -185,7 +187,7 @@ impl LeaderState {
     }
 
     /// Like [`LeaderState::decide`], but also reads the resulting state before the next decision.
-    pub(super) async fn decide_and_read<T, F, L>(
+    pub(crate) async fn decide_and_read<T, F, L>(
         self: &Arc<Self>,
         event: F,
         look: impl FnOnce(&Cluster) -> L,
@@ -205,7 +207,7 @@ impl LeaderState {
 
     /// Blocks all decisions, like a hung write.
     #[cfg(test)]
-    pub(super) async fn hang(&self) -> OwnedSemaphorePermit {
+    pub(crate) async fn hang(&self) -> OwnedSemaphorePermit {
         Arc::clone(&self.turn).acquire_owned().await.expect("never closed")
     }
 
@@ -220,7 +222,7 @@ impl LeaderState {
     }
 
     /// Does the periodic work until the leader state ends.
-    pub(super) async fn run(self: &Arc<Self>) {
+    pub(crate) async fn run(self: &Arc<Self>) {
         let mut is_over = self.is_over.subscribe();
         tokio::select! {
             _ = is_over.wait_for(|is_over| *is_over) => {}
@@ -231,7 +233,7 @@ impl LeaderState {
     }
 
     /// Ticks the cluster and garbage collection periodically, or earlier on request.
-    pub(super) async fn run_ticks(self: &Arc<Self>) {
+    pub(crate) async fn run_ticks(self: &Arc<Self>) {
         let mut ticks = every(self.config.schedule_interval_ms);
         while !self.is_over() {
             tokio::select! {
@@ -260,7 +262,7 @@ impl LeaderState {
     }
 
     /// Requests an immediate tick.
-    pub(super) fn tick_now(&self) {
+    pub(crate) fn tick_now(&self) {
         self.look.notify_one();
     }
 
@@ -269,7 +271,7 @@ impl LeaderState {
         self.news.send_replace(());
     }
 
-    pub(super) async fn keep_regions_saved(self: &Arc<Self>) {
+    pub(crate) async fn keep_regions_saved(self: &Arc<Self>) {
         let mut ticks = every(self.config.region_save_ms);
         while self.save_regions().await.is_ok() {
             ticks.tick().await;
@@ -277,7 +279,7 @@ impl LeaderState {
     }
 
     /// Waits for a turn. Fails if the leader state has ended by then.
-    pub(super) async fn take(&self, turn: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit> {
+    pub(crate) async fn take(&self, turn: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit> {
         let turn = self.unless_over(Arc::clone(turn).acquire_owned()).await;
         let turn = turn.ok_or(Error::NotLeader)?.expect("never closed");
         if *self.is_over.borrow() { Err(Error::NotLeader) } else { Ok(turn) }
@@ -293,12 +295,12 @@ impl LeaderState {
         }
     }
 
-    pub(super) fn install(&self, changes: Vec<Change>) {
+    pub(crate) fn install(&self, changes: Vec<Change>) {
         self.cluster().install(changes, self.now());
     }
 
     /// Writes `changes`, passes them to `then`, and returns the turn. Completes even if the future is dropped.
-    pub(super) async fn write(
+    pub(crate) async fn write(
         self: &Arc<Self>,
         turn: OwnedSemaphorePermit,
         changes: Vec<Change>,
@@ -331,14 +333,14 @@ impl LeaderState {
 }
 
 /// Returns a timer that does not make up for missed ticks.
-pub(super) fn every(milliseconds: u64) -> Interval {
+pub(crate) fn every(milliseconds: u64) -> Interval {
     let mut ticks = tokio::time::interval(Duration::from_millis(milliseconds));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }
 
 /// Runs `work` on the blocking thread pool. It completes even if the future is dropped.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match spawn_blocking(work).await {
         Ok(value) => value,
         Err(error) if error.is_panic() => {

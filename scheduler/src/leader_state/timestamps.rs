@@ -55,7 +55,7 @@ impl LeaderState {
     }
 
     /// Renews the limit ahead of use, so that requests do not wait for it.
-    pub(super) async fn keep_window(self: &Arc<Self>) {
+    pub(crate) async fn keep_window(self: &Arc<Self>) {
         let mut ticks = every(self.config.tso_window_ms / 6);
         // The first limit waits for a request, so that a new cluster is not bound to this machine's clock.
         let is_unused = || self.majority_clock.is_some() && self.oracle().limit_ms() == 0;
@@ -95,7 +95,7 @@ impl LeaderState {
         None
     }
 
-    pub(super) fn oracle(&self) -> MutexGuard<'_, Oracle> {
+    pub(crate) fn oracle(&self) -> MutexGuard<'_, Oracle> {
         self.oracle.lock().unwrap_or_else(|_| fatal("a call panicked while it took timestamps"))
     }
 }
