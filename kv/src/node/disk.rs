@@ -4,7 +4,7 @@
 //! | free space | action |
 //! | --- | --- |
 //! | below 1.5 times `storage.disk-free-min` | *short*: log a warning |
-//! | below `storage.disk-free-min` | *full*: reject new data ([`crate::storage::disk_space`]), reclaim deleted data at once |
+//! | below `storage.disk-free-min` | *full*: reject new data ([`DiskSpace`]), reclaim deleted data at once |
 //! | below half the reserve | release the reserve |
 //! | almost none | *exhausted*: reject all client writes until space is freed |
 //!
@@ -119,27 +119,22 @@ pub(super) struct Clearable {
 impl Clearable {
     /// Compacts garbage until `stop`. A running step holds the engine, so it is finished first.
     async fn compact(&self, space: &DiskSpace, stop: impl Future<Output = ()>, logger: &Logger) {
-        let (mut stop, mut pause, mut debt) = (pin!(stop), LATER, Duration::ZERO);
-        while tokio::time::timeout(pause, &mut stop).await.is_err() {
+        let (mut stop, mut pacing) =
+            (pin!(stop), CompactionPace { debt: Duration::ZERO, pause: LATER });
+        while tokio::time::timeout(pacing.pause, &mut stop).await.is_err() {
             let (engine, began) = (Arc::clone(&self.engine), SystemClock.monotonic());
             let is_full = space.own() >= DiskUsage::Full;
             let step = move || {
-                engine
-                    .compact_garbage()
-                    .and_then(|freed| Ok(freed + engine.collect_blobs(is_full)?))
+                // One that fails every time must not stop the other.
+                let (tables, blobs) = (engine.compact_garbage(), engine.collect_blobs(is_full));
+                tables.and_then(|tables| Ok(tables + blobs?))
             };
             let Ok(step) = spawn_blocking(step).await else { return };
             let freed = step.inspect_err(
                 |error| warn!(logger, "garbage cannot be compacted"; "reason" => %error),
             );
             let took = SystemClock.monotonic().saturating_sub(began);
-            let earned = Duration::from_secs_f64(freed.unwrap_or(0) as f64 / BYTES_FOR_A_SECOND);
-            debt = (debt + took * COMPACTION_PART).saturating_sub(pause + earned * COMPACTION_PART);
-            if is_full {
-                // Clients wait for the space, and the first steps may free none.
-                debt = Duration::ZERO;
-            }
-            pause = debt.saturating_sub(COMPACTION_BURST).max(took).max(LATER);
+            pacing.after_step(took, freed.unwrap_or(0), is_full);
         }
     }
 
@@ -156,6 +151,26 @@ impl Clearable {
                 false
             }
         }
+    }
+}
+
+/// Keeps compactions of garbage to their part of the time.
+struct CompactionPace {
+    debt: Duration,
+    /// The time between the last step and the next.
+    pause: Duration,
+}
+
+impl CompactionPace {
+    fn after_step(&mut self, took: Duration, freed: u64, is_full: bool) {
+        let earned = Duration::from_secs_f64(freed as f64 / BYTES_FOR_A_SECOND);
+        self.debt = (self.debt + took * COMPACTION_PART)
+            .saturating_sub(self.pause + earned * COMPACTION_PART);
+        if is_full {
+            // Clients wait for the space, and the first steps may free none.
+            self.debt = Duration::ZERO;
+        }
+        self.pause = self.debt.saturating_sub(COMPACTION_BURST).max(took).max(LATER);
     }
 }
 
@@ -200,7 +215,7 @@ impl DiskMonitor {
         DiskMonitor { directory, limits, reserve, state: DiskUsage::Enough, logger }
     }
 
-    /// Monitors a store's disk until `stop`, publishing the state to `disk_space`.
+    /// Monitors a store's disk until `stop`, publishing the state to `space`.
     pub(super) async fn run_store(
         self,
         space: Arc<DiskSpace>,
@@ -314,6 +329,16 @@ mod tests {
     use super::*;
 
     const GIB: u64 = 1 << 30;
+
+    #[test]
+    fn a_long_compaction_is_followed_by_a_rest_unless_it_frees_much_or_the_disk_is_full() {
+        let seconds = |freed, is_full| {
+            let mut pacing = CompactionPace { debt: Duration::ZERO, pause: LATER };
+            pacing.after_step(Duration::from_secs(10), freed, is_full);
+            pacing.pause.as_secs()
+        };
+        assert_eq!([seconds(0, false), seconds(1 << 30, false), seconds(0, true)], [79, 10, 10]);
+    }
 
     #[test]
     fn large_disks_keep_what_is_configured_and_small_ones_a_part() {

@@ -343,7 +343,7 @@ impl RocksEngine {
         }
         let live_share = match pairs.status() {
             Err(error) if error.kind() != ErrorKind::Incomplete => {
-                return Err(self.failed("sampling", error));
+                return Err(self.corruption.judge("sampling", self.database.path(), error));
             }
             // Too many tombstones in a row, or nothing else.
             Err(_) => 0.0,
