@@ -97,4 +97,12 @@ pub enum Planted {
     IngestOvertakesBatch,
     /// The change log misses range deletions, so that a backup skips their keys.
     RangeDeletionNotLogged,
+    /// A restart forgets that blobs were deleted.
+    DeletedBlobsForgotten,
+    /// A blob file stays for as long as one of its values lives.
+    LiveBlobsNeverMoved,
+    /// Tables are dropped whole, so that RocksDB never learns that their blobs are garbage.
+    TableWithBlobsDropped,
+    /// The blobs of an ingested table count for no region.
+    IngestedBlobsNotSized,
 }

@@ -429,8 +429,9 @@ fn every_golden_script_is_reached_by_a_test() {
 
 #[test]
 fn every_planted_bug_is_looked_for() {
-    let table =
-        fs::read_to_string(root().join("tests/tests/simulation/planted.rs")).expect("it is there");
+    let table = ["tests/tests/simulation/planted.rs", "raftstore/src/engine/rocks/tests/blobs.rs"]
+        .map(|path| fs::read_to_string(root().join(path)).expect("it is there"))
+        .concat();
     let mut broken = Vec::new();
     for file in rust_files().iter().filter(|file| !file.is_test()) {
         for (line, text) in file.statements() {

@@ -425,10 +425,20 @@ fn bytes_of(piece: &Piece) -> u64 {
 fn fits_a_job(piece: &Piece) -> bool {
     bytes_of(piece) + RECORD_BYTES * piece.pairs <= JOB_BYTES_MAX
 }
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::manifest::File;
+
+    #[test]
+    fn a_piece_is_too_large_for_a_job_by_its_bytes_or_by_its_pairs() {
+        let fits = |bytes, pairs| {
+            let layers = vec![vec![File { name: String::new(), bytes, stored_bytes: 0 }]];
+            fits_a_job(&Piece { pairs, layers, ..Piece::default() })
+        };
+        assert!(fits(8 << 20, 1_000) && !fits(33 << 20, 1) && !fits(8 << 20, 1_000_000));
+    }
 
     /// With another order, a restore would skip the wrong pieces when it resumes after an upgrade.
     #[test]

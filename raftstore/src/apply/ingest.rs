@@ -162,6 +162,18 @@ mod tests {
     }
 
     #[test]
+    fn pairs_that_are_spread_over_much_data_are_worth_no_table() {
+        let (engine, mut batch) = (MemoryEngine::new(), WriteBatch::new());
+        batch.put(ColumnFamily::Raw, "m", vec![0; OVERLAP_BYTES_MAX as usize]);
+        engine.write(batch, crate::engine::Durability::Buffered).unwrap();
+        let is_worth = |last: &'static str| {
+            let pairs = vec![("a".into(), Bytes::new()), (last.into(), Bytes::new())];
+            is_worth_a_table(&engine, ColumnFamily::Raw, &pairs, 0).unwrap()
+        };
+        assert!(is_worth("b") && !is_worth("z"));
+    }
+
+    #[test]
     fn an_entry_with_a_lock_or_a_delete_stays_one_batch() {
         for other in [
             Operation::Put(ColumnFamily::Lock, "a".into(), "1".into()),

@@ -188,7 +188,7 @@ fn a_log_that_is_moved_at_every_start_keeps_what_it_acknowledged() {
 
 #[test]
 fn without_syncing_each_engine_is_caught() {
-    for engine in ["data", "raft-engine", "rocks-log"] {
+    for engine in ["data", "blobs", "raft-engine", "rocks-log"] {
         let ground = tempfile::tempdir().expect("a directory");
         let directory = ground.path().join("store");
         fs::create_dir(&directory).expect("create");

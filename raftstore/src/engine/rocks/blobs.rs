@@ -27,6 +27,7 @@ use super::RocksEngine;
 use super::statistics::{LIVE_BLOB_FILES_SIZE, number};
 use super::view::handle;
 use crate::engine::{ColumnFamily, Engine, KEYS_END, KeyRange, Operation, WriteBatch};
+use crate::planted::planted;
 use crate::{Error, Result};
 
 /// Its keys have a timestamp, so a short value does not replace a long one.
@@ -68,6 +69,7 @@ impl RocksEngine {
         let Some(sizes) = self.blob_sizes(FAMILY) else { return Ok(()) };
         let stored =
             self.database.get_cf(sizes, KEYS_END).map_err(|error| self.failed("get", error))?;
+        planted!(DeletedBlobsForgotten if stored.is_some(), return Ok(()));
         match stored.as_ref().and_then(|bytes| bytes.first_chunk()) {
             Some(count) => self.blobs.deleted.store(u64::from_be_bytes(*count), Relaxed),
             None => self.record_blobs_in(FAMILY, &KeyRange::default())?,
@@ -171,6 +173,7 @@ impl RocksEngine {
         let live = blobs.saturating_sub(garbage);
         let moved = tables.min(live / part).max(self.config.level_base_size.bytes());
         let has_garbage = garbage > (tables + blobs) / part;
+        planted!(LiveBlobsNeverMoved, let has_garbage = false);
         let age_cutoff =
             if has_garbage { age_cutoff_for(self.database.path(), moved)? } else { 0.0 };
         let values = handle(&self.database, FAMILY);

@@ -41,6 +41,7 @@ use super::{
 };
 use crate::config::RocksConfig;
 use crate::engine::disk::Disk;
+use crate::planted::planted;
 use crate::{Error, Result};
 
 mod blobs;
@@ -275,7 +276,9 @@ impl Engine for RocksEngine {
         }
         let last = key_below(range.end_or_last());
         // RocksDB would not count the blobs of a dropped table as garbage.
-        if range.start[..] <= last[..] && self.blob_sizes(family).is_none() {
+        let has_blobs = self.blob_sizes(family).is_some();
+        planted!(TableWithBlobsDropped, let has_blobs = false);
+        if range.start[..] <= last[..] && !has_blobs {
             let handle = handle(&self.database, family);
             let dropped =
                 self.database.delete_file_in_range_cf(handle, &range.start[..], &last[..]);
@@ -309,6 +312,7 @@ impl Engine for RocksEngine {
         }
         let _writing = self.empty_ranges.begin_ingest(family, ranges);
         table::ingest(&self.database, family, tables)?;
+        planted!(IngestedBlobsNotSized, return Ok(()));
         ranges.iter().try_for_each(|range| self.record_blobs_in(family, range))
     }
 

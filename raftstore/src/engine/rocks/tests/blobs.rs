@@ -180,3 +180,37 @@ fn many_small_files_do_not_make_a_step_move_more() {
     };
     assert_eq!([1, 3_500, 20_000].map(files), [1, 3, 100]);
 }
+
+#[test]
+fn a_destroyed_range_of_whole_tables_frees_their_blobs() {
+    let (_home, engine) = filled(true);
+    // Values that stay in the tables, so that there are several.
+    for number in 0..COUNT {
+        age::write(&engine, |batch| batch.put(VALUES, key(number) + "+", vec![0; 30 << 10]));
+    }
+    engine.settle(VALUES);
+    engine.destroy_range(VALUES, &KeyRange::new(key(0), key(90))).unwrap();
+    assert!(collected(&engine, false) <= 20);
+}
+
+/// The simulator has no RocksDB, so the tests above must find these.
+#[cfg(feature = "planted-bugs")]
+#[test]
+fn planted_bugs_are_found() {
+    use crate::planted::{Planted::*, SWITCH};
+
+    let space = the_space_of_blobs_returns_however_they_are_deleted_and_after_a_restart;
+    let cases: [(_, fn()); 4] = [
+        (Some(DeletedBlobsForgotten), space),
+        (Some(LiveBlobsNeverMoved), space),
+        (Some(TableWithBlobsDropped), a_destroyed_range_of_whole_tables_frees_their_blobs),
+        (
+            Some(IngestedBlobsNotSized),
+            a_range_has_the_size_of_its_own_blobs_wherever_they_came_from,
+        ),
+    ];
+    for (bug, test) in cases {
+        let _planted = skerry_base::planted::plant(&SWITCH, bug);
+        assert!(std::panic::catch_unwind(test).is_err(), "{bug:?} is not found");
+    }
+}
