@@ -1,21 +1,22 @@
 //! The client-facing store: storage, the raw and transactional APIs, the gRPC server, and the embedded database.
 //!
-//! Layer map, from the bottom:
+//! Layers, from the bottom. A module uses only those of earlier rows.
 //!
-//! | module | purpose | may depend on |
-//! | --- | --- | --- |
-//! | [`error`] | the one error enum of the crate and its wire forms | `storage` for one type |
-//! | [`storage`] | the seam between requests and regions | `error` |
-//! | [`mvcc`] | versions of keys: locks, records, values, and how they are read | `error` |
-//! | [`txn`] | the commands of transactions, as functions of a view | `mvcc`, `storage`, `error` |
-//! | [`gc`] | garbage collection: safe points, lock resolution, dropping old versions | `txn`, `storage` |
-//! | [`raw`] | the raw API: pairs without transactions | `storage`, `error` |
-//! | [`logging`], [`metrics`] | logs, the slow log and Prometheus metrics | `storage` for its stages |
-//! | [`config`] | one TOML file, one struct | `logging`, limits of `raw` and `storage` |
-//! | [`net`] | the client of the scheduler | `error`, `metrics` |
-//! | [`server`] | gRPC and HTTP: services, limits, status pages | all above |
-//! | [`node`] | a store: everything assembled in order and stopped in reverse | all above |
-//! | [`embedded`] | the library: a database in this process | all above, and the scheduler |
+//! | module | purpose |
+//! | --- | --- |
+//! | `error`, `logging`, `planted` | the one error enum and its wire forms; logs; bugs that a test plants |
+//! | `storage` | the seam between requests and regions |
+//! | `metrics` | Prometheus metrics, the slow log and the slow score |
+//! | `mvcc` | versions of keys: locks, write records, values, and how they are read |
+//! | `txn` | the commands of transactions, and their executor |
+//! | `raw`, `gc` | keys without transactions; garbage collection |
+//! | `config` | one TOML file, one struct |
+//! | `scheduler_client` | heartbeats and reports to the scheduler, and its instructions |
+//! | `transport` | raft messages and snapshots between stores |
+//! | `tasks` | the background tasks of a store |
+//! | `server` | gRPC and HTTP: services, limits, status pages |
+//! | `node` | a store: everything assembled in order and stopped in reverse |
+//! | `embedded` | the library: a database in this process |
 //!
 //! **Invariant.** Only `server`, `net` and the assembly code in `node` and `embedded` use tokio, tonic and axum,
 //! so every layer below them can run in a simulator.
@@ -30,6 +31,7 @@ pub mod logging;
 pub mod metrics;
 pub mod mvcc;
 pub mod node;
+pub mod planted;
 pub mod raw;
 pub mod scheduler_client;
 pub mod server;

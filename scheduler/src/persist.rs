@@ -64,9 +64,8 @@ use skerry_raftstore::engine::{
 };
 
 use crate::Result;
-use crate::cluster::failover::Temporary;
 use crate::gc::{Barrier, BarrierName, Points};
-use crate::schedule::balance::Spec;
+use crate::schedule::balance::{Name, Spec};
 use crate::schedule::rules::{Book, Rules};
 use crate::state::member_list::MemberList;
 use crate::state::stores::StoreTuning;
@@ -404,6 +403,13 @@ fn message<M: Message + Default>(value: &[u8]) -> Option<M> {
 
 fn ids_match(key: &[u8], id: u64) -> bool {
     number(key) == Some(id)
+}
+
+/// Temporary settings and pauses, each with its end in Unix milliseconds.
+#[derive(Clone, Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+pub struct Temporary {
+    pub(crate) settings: Vec<(String, serde_json::Value, u64)>,
+    pub(crate) pauses: Vec<(Name, u64)>,
 }
 
 #[cfg(test)]

@@ -8,6 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+#[path = "tidy/layers.rs"]
+mod layers;
+
 /// Lines of a file, without its tests, beyond which a second concept must be hiding in it.
 const FILE_LINES_MAX: usize = 700;
 /// Lines of a function that still fit on a screen.
@@ -26,6 +29,7 @@ impl Source {
         ["tests/", "benches/"].iter().any(|folder| self.path.starts_with(folder))
             || self.path.contains("/tests/")
             || self.path.ends_with("tests.rs")
+            || self.path.ends_with("fixtures.rs")
     }
 
     /// Returns the text before the inline unit tests. A `mod tests;` has its body elsewhere, and code may follow it.
@@ -251,31 +255,6 @@ fn only_the_edge_knows_the_wire() {
         }
     }
     hold("tokio, tonic and axum stay at the edge", broken);
-}
-
-#[test]
-fn modules_inside_a_crate_keep_their_layers() {
-    // (folder or file, modules of the same crate that it may not name)
-    let rules: [(&str, &[&str]); 6] = [
-        ("raftstore/src/engine/keys.rs", &["crate::engine", "crate::config"]),
-        ("base/src/time/mod.rs", &["crate::engine", "crate::config", "crate::keys"]),
-        ("kv/src/storage/", &["crate::raw", "crate::server", "crate::net", "crate::node"]),
-        ("kv/src/raw/", &["crate::server", "crate::net", "crate::node"]),
-        ("scheduler/src/cluster", &["crate::server", "crate::api"]),
-        ("scheduler/src/tso", &["crate::server", "crate::api", "crate::cluster"]),
-    ];
-    let mut broken = Vec::new();
-    for file in rust_files() {
-        let of_file = rules.iter().filter(|(folder, _)| file.path.starts_with(folder));
-        for (_, forbidden) in of_file.filter(|_| !file.is_test()) {
-            for (line, text) in file.statements() {
-                if let Some(name) = forbidden.iter().find(|name| text.contains(*name)) {
-                    broken.push(format!("{}:{line} names {name}", file.path));
-                }
-            }
-        }
-    }
-    hold("layers inside a crate (docs/architecture.md)", broken);
 }
 
 #[test]

@@ -181,6 +181,11 @@ pub fn fatal(message: &str) -> ! {
     signal_hook::low_level::exit(1)
 }
 
+/// Returns the cluster's time in seconds, against which expiry is measured; 0 if it is not known.
+pub fn now_seconds(clock: &dyn Clock) -> u64 {
+    clock.wall_ms() / 1_000
+}
+
 /// Runs a test in a child process, asserts that it exits with code 1, and returns its stderr.
 pub fn last_words(test: &str) -> String {
     let program = std::env::current_exe().expect("a running test knows its own path");

@@ -52,7 +52,6 @@ use self::fleet::{Fleet, Plan};
 use crate::logging::{self, LogConfig, LogLevel, Logging};
 
 mod barrier;
-mod error;
 mod fleet;
 pub mod settings;
 #[cfg(test)]
@@ -140,5 +139,27 @@ impl Deref for Db {
 impl Drop for Db {
     fn drop(&mut self) {
         let _ = self.stop();
+    }
+}
+
+impl From<crate::Error> for Error {
+    fn from(error: crate::Error) -> Error {
+        use skerry_raftstore::Error as StoreError;
+        let text = error.to_string();
+        match error {
+            crate::Error::Unknown(reason) => Error::Unknown(reason),
+            crate::Error::Startup(_) => Error::Open(text),
+            crate::Error::Store(StoreError::DirectoryLocked(path)) => Error::Open(format!(
+                "{} is open already, in this process or in another one: close it there first",
+                path.display()
+            )),
+            crate::Error::Store(
+                StoreError::DirectoryUnusable { .. }
+                | StoreError::DirectoryMismatch { .. }
+                | StoreError::Config(_),
+            ) => Error::Open(text),
+            crate::Error::Store(_) => Error::Corrupted(text),
+            _ => Error::Busy(text),
+        }
     }
 }

@@ -11,11 +11,11 @@ use std::future::Future;
 
 use skerry_proto::types::Ts;
 
+use crate::planted::planted;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
 use crate::txn::commands::garbage::CollectRegion;
 use crate::txn::error::Result;
-use crate::txn::planted::planted;
 
 /// Permit size for one command.
 const STEP_BYTES: usize = 64 << 10;

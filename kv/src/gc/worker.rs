@@ -25,9 +25,9 @@ use skerry_proto::types::{StoreId, Ts};
 
 use super::collect::collect_region;
 use super::resolve::resolve_region;
+use crate::planted::planted;
 use crate::storage::RequestContext;
 use crate::txn::TxnStore;
-use crate::txn::planted::planted;
 
 /// After this long, regions are checked and reported as free of locks again: a new scheduler leader may have missed the
 /// first reports.

@@ -18,7 +18,7 @@ use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
 use super::{Key, Lock, Reader, WriteRecord};
 use crate::error::Result;
-use crate::txn::planted::planted;
+use crate::planted::planted;
 
 /// The longest value that is stored inline in its lock and record. Longer ones would slow down scans over records, and
 /// this length fits in a byte.

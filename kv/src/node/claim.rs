@@ -24,11 +24,8 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::scheduler_client::{Failure, SchedulerClient};
+use crate::scheduler_client::{Failure, SchedulerClient, check_old_copy};
 use crate::transport::framing::{self, ANSWER_INTERVAL, Answer};
-
-/// The file in a data directory by which an old copy of it is recognised.
-pub const GENERATION_FILE: &str = "generation";
 
 /// Timeout for each answer from the previous address.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,23 +63,6 @@ pub async fn claim(
             }
             Err(Error::Startup(format!("{reason}{advice}")))
         }
-    }
-}
-
-/// Fails with corruption if the scheduler has refused this store's directory as an old copy.
-pub fn check_old_copy(failure: &Failure) -> skerry_raftstore::Result<()> {
-    match failure {
-        Failure::Refused(error) if error.r#type() == ErrorType::DataCompacted => {
-            Err(skerry_raftstore::Error::Corrupted {
-                what: "the data directory".to_string(),
-                reason: format!(
-                    "{}. Put the current directory back; or, to go on without the writes since the copy, delete its \
-                     file `{GENERATION_FILE}`",
-                    error.message
-                ),
-            })
-        }
-        _ => Ok(()),
     }
 }
 

@@ -12,7 +12,7 @@ use skerry_proto::nodepb::Watermark;
 use skerry_raftstore::engine::files::replace_file;
 use tokio::sync::Notify;
 
-use crate::node::claim::GENERATION_FILE;
+use crate::scheduler_client::GENERATION_FILE;
 
 const SAVE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 

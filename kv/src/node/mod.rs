@@ -39,7 +39,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
 
-use self::claim::{check_old_copy, claim};
+use self::claim::claim;
 use crate::config::address::is_address;
 use crate::config::{Config, ServerConfig};
 use crate::error::{Error, Result};
@@ -48,7 +48,7 @@ use crate::metrics::requests::SlowLog;
 use crate::raw::RawStore;
 use crate::scheduler_client::heartbeats::{Heartbeats, Intervals, StatsSource};
 use crate::scheduler_client::timestamps::{PatientTimestamps, keep_time};
-use crate::scheduler_client::{Failure, SchedulerClient};
+use crate::scheduler_client::{Failure, SchedulerClient, check_old_copy};
 use crate::server::deadlocks::{DeadlockService, IsDetector};
 use crate::server::kv_service::{KvService, StoreContext};
 use crate::server::repair::RepairService;

@@ -38,8 +38,8 @@ use skerry_raftstore::shared::local_reader::UnconfirmedView;
 
 use super::RawStore;
 use crate::error::{Error, Result};
+use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext};
-use crate::txn::planted::planted;
 
 /// The longest that a write waits for a cut.
 pub const HOLD_MAX: Duration = Duration::from_millis(500);

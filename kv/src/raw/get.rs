@@ -1,4 +1,4 @@
-//! RawGet and RawBatchGet: values by their keys.
+//! RawGet, RawBatchGet and RawGetKeyTTL: values and their lifetimes, by their keys.
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb::KvPair;
@@ -75,6 +75,19 @@ impl RawStore {
         Ok(value
             .map_or(Ok(None), |value| value.live_at(now_seconds))?
             .map(|value| (value, now_seconds)))
+    }
+
+    /// Returns the seconds until `key` expires, at most its original TTL. Returns 0 if it never expires, and `None` if
+    /// it is absent.
+    pub async fn key_ttl(
+        &self,
+        context: &RequestContext,
+        family: &str,
+        key: &[u8],
+    ) -> Result<Option<u64>> {
+        // Read the clock only once. A pair that expired between two readings would report 0, which means "never".
+        let live = self.get_live(context, family, key).await?;
+        Ok(live.map(|(value, now_seconds)| value.ttl_at(now_seconds)))
     }
 }
 

@@ -6,7 +6,7 @@
 //! 1. `RawStore::admit` rejects the wrong API version and unknown column families.
 //! 2. [`key`] validates every key and turns it into a data key. The storage then checks region, epoch and leadership
 //!    ([`crate::storage`]).
-//! 3. **Reads** ([`get`], [`scan`], [`ttl`], [`checksum`]) decode values ([`value`]) and skip those that had expired
+//! 3. **Reads** ([`get`], [`scan`], [`checksum`]) decode values ([`value`]) and skip those that had expired
 //!    when the read began. Short reads of cached blocks run on the caller's thread, and all others on the
 //!    [read pool](crate::storage::read_pool).
 //! 4. **Writes** ([`put`], [`delete_range`], [`compare_and_swap`]) become one batch, atomic within the region, and
@@ -54,7 +54,6 @@ pub mod get;
 pub mod key;
 pub mod put;
 pub mod scan;
-pub mod ttl;
 pub mod value;
 mod walk;
 
@@ -155,7 +154,7 @@ impl RawStore {
 
     /// The second against which expiry is measured.
     fn now_seconds(&self) -> u64 {
-        value::now_seconds(&*self.clock)
+        skerry_base::time::now_seconds(&*self.clock)
     }
 }
 

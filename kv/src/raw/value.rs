@@ -111,11 +111,6 @@ pub fn check_time(has_expiry: bool, now_seconds: u64) -> Result<()> {
     }
 }
 
-/// Returns the cluster's time in seconds, against which expiry is measured; 0 if it is not known.
-pub fn now_seconds(clock: &dyn Clock) -> u64 {
-    clock.wall_ms() / 1_000
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

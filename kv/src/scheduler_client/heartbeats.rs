@@ -22,8 +22,9 @@ use skerry_raftstore::corruption::raise_alarm;
 use slog::{Logger, error, info, warn};
 use tokio::sync::mpsc;
 
-use crate::node::claim::check_old_copy;
-use crate::scheduler_client::{Failure, Outcome, RegionHeartbeats, SchedulerClient};
+use crate::scheduler_client::{
+    Failure, Outcome, RegionHeartbeats, SchedulerClient, check_old_copy,
+};
 
 /// The pause before a stream that has ended is reopened. Clients may be waiting to learn of new leaders.
 const REOPEN_PAUSE: Duration = Duration::from_millis(50);

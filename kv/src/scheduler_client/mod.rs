@@ -1,10 +1,17 @@
-//! What a store adds to the [`SchedulerClient`]: waiting for a scheduler that is down, and the heartbeat stream.
+//! A store's side of the scheduler's protocol. The calls themselves, the store heartbeat among them, are those of the
+//! one [`SchedulerClient`]. This file adds waiting for a scheduler that is down, and the region heartbeat stream.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `heartbeats` | the task that sends store and region heartbeats |
+//! | `reporter` | raftstore's reports to the scheduler, and the scheduler's instructions to regions |
+//! | `timestamps` | fetches timestamps, retrying until it succeeds |
 
 use std::time::Duration;
 
 pub use skerry_client::grpc::scheduler_client::{Failure, Outcome, SchedulerClient};
 use skerry_proto::grpc::STORE_HEADER;
-use skerry_proto::pdpb;
+use skerry_proto::pdpb::{self, ErrorType};
 use slog::Logger;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -15,6 +22,9 @@ use crate::error::Error;
 pub mod heartbeats;
 pub mod reporter;
 pub mod timestamps;
+
+/// The file in a data directory by which an old copy of it is recognised.
+pub const GENERATION_FILE: &str = "generation";
 
 /// The pause between attempts doubles from the first value to the second.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -46,6 +56,23 @@ where
         }
         tokio::time::sleep(pause).await;
         pause = (2 * pause).min(PAUSE_MAX);
+    }
+}
+
+/// Fails with corruption if the scheduler has refused this store's directory as an old copy.
+pub fn check_old_copy(failure: &Failure) -> skerry_raftstore::Result<()> {
+    match failure {
+        Failure::Refused(error) if error.r#type() == ErrorType::DataCompacted => {
+            Err(skerry_raftstore::Error::Corrupted {
+                what: "the data directory".to_string(),
+                reason: format!(
+                    "{}. Put the current directory back; or, to go on without the writes since the copy, delete its \
+                     file `{GENERATION_FILE}`",
+                    error.message
+                ),
+            })
+        }
+        _ => Ok(()),
     }
 }
 

@@ -6,16 +6,15 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use prost::Message as _;
-use skerry_base::time::{SystemClock, splitmix64};
+use skerry_base::time::{SystemClock, now_seconds, splitmix64};
 use skerry_proto::backuppb::{ExportResponse, Position, Span};
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::Result;
 use skerry_raftstore::engine::keys::{self, DataSpace};
-use skerry_raftstore::engine::{ColumnFamily, KeyRange};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
 use skerry_raftstore::shared::changes::ChangeLog;
 
-use crate::raw::value::now_seconds;
 use crate::storage::RegionView;
 
 /// A destruction is noted before it begins. For this long, a view with the note may still have the destroyed keys.
@@ -95,7 +94,7 @@ fn position_of(
     log: &ChangeLog,
     RegionView { view, region, .. }: &RegionView,
 ) -> Result<Option<Position>> {
-    let destroyed_at = crate::tasks::scrub::hash::destroyed_at(&**view)?;
+    let destroyed_at = destroyed_at(&**view)?;
     if destroyed_at
         .is_some_and(|at| now_seconds(&SystemClock).abs_diff(at) < DESTRUCTION_SECONDS_MAX)
     {
@@ -109,6 +108,23 @@ fn position_of(
         let source = parts.into_iter().fold(id, |source, part| splitmix64(source ^ part));
         Position { source, applied_index: state.applied_index, ..Position::default() }
     }))
+}
+
+/// Notes that this store is about to destroy a range without raft.
+pub fn note_destruction(engine: &dyn Engine) -> Result<()> {
+    let mut batch = WriteBatch::new();
+    batch.put(
+        ColumnFamily::Raft,
+        keys::RANGE_DESTROYED_AT,
+        now_seconds(&SystemClock).to_be_bytes().to_vec(),
+    );
+    engine.write(batch, Durability::Synced)
+}
+
+/// Returns the second of the last [`note_destruction`].
+pub(crate) fn destroyed_at(view: &dyn View) -> Result<Option<u64>> {
+    let noted = view.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?;
+    Ok(noted.and_then(|bytes| bytes[..].try_into().ok()).map(u64::from_be_bytes))
 }
 
 #[cfg(test)]

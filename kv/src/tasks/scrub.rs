@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use skerry_base::time::{Clock, fatal};
+use skerry_base::time::{Clock, fatal, now_seconds};
 use skerry_client::grpc::endpoint;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
@@ -26,7 +26,6 @@ use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
 use self::hash::{Piece, ROUNDS};
-use crate::raw::value::now_seconds;
 use crate::scheduler_client::SchedulerClient;
 
 pub mod hash;

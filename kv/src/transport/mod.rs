@@ -1,4 +1,5 @@
-//! Sends raft messages to other stores.
+//! Raft messages and snapshots between stores. This file sends the messages and `receiver` receives them, in the format
+//! of `framing`. `snapshots` does both for snapshots, and `resolver` finds the address of a store.
 //!
 //! For each store there is a `queue`, and a task that keeps a `connection` open. An actor offers all of a round's
 //! messages for a store at once, and they leave as one batch; a slower connection gets larger batches. A full queue

@@ -29,7 +29,7 @@ use skerry_security::Scopes;
 
 pub use super::error::WaitEdge;
 use super::error::key_hash;
-use super::planted::planted;
+use crate::planted::planted;
 
 /// An edge expires if it is not reported again within this time.
 pub const EDGE_LIFE: Duration = Duration::from_secs(3);

@@ -57,13 +57,13 @@ use super::contention::Contention;
 use super::error::{Error, Result};
 use super::form::TxnKeys;
 use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn, deadlock};
-use super::planted::planted;
 use super::resolved::ResolvedTs;
 use super::timestamps::concurrency::{Concurrency, Published};
 use super::timestamps::freshness::{Freshness, LeaderTerm};
 use super::timestamps::horizon::{Horizon, Timestamps};
 use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
 use crate::mvcc::{Isolation, Key};
+use crate::planted::planted;
 use crate::storage::read_pool::{ReadJob, Slices, cached};
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,

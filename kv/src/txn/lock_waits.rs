@@ -37,8 +37,8 @@ use skerry_proto::types::Ts;
 use skerry_security::Scopes;
 
 use super::error::{self, Error, WaitEdge};
-use super::planted::planted;
 use crate::mvcc::Key;
+use crate::planted::planted;
 
 /// All wait queues of a store.
 #[derive(Default)]

@@ -48,7 +48,6 @@ pub mod executor;
 pub mod form;
 pub mod lock_retry;
 pub mod lock_waits;
-pub mod planted;
 pub mod resolved;
 pub mod resolver;
 pub mod timestamps;

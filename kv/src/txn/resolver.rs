@@ -23,9 +23,9 @@ use skerry_proto::types::Ts;
 use super::TxnStore;
 use super::error::{Error, Result, lock_info};
 use super::executor::STEP_BYTES;
-use super::planted::planted;
 use crate::error::Refusal;
 use crate::mvcc::{Key, Lock, ReadRules, Reader};
+use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext, check_key};
 use crate::txn::commands::resolve_lock::{LOCKS_IN_A_COMMAND, LockSearch, ResolveChecked};
 

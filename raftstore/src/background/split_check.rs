@@ -60,20 +60,20 @@ struct Map {
 impl SplitCheck<'_> {
     /// Returns the split keys (none if no split is needed) and a new size estimate. `known` is the previous estimate.
     pub(super) fn run(&self, known: Estimate) -> Result<(Vec<Bytes>, Estimate)> {
-        if known.is_bound && !self.config.is_large(known.region_size) {
+        if known.is_bound && !known.region_size.is_large(&self.config) {
             return Ok((Vec::new(), known));
         }
         let mut occupied = 0;
         for map in self.maps() {
             occupied += self.engine.table_size(map.family, &map.range)?;
         }
-        if !self.config.is_large(bound(occupied, known)) {
+        if !bound(occupied, known).is_large(&self.config) {
             for map in self.maps() {
                 occupied += self.engine.buffered_size(map.family, &map.range)?;
             }
         }
         let bound = bound(occupied, known);
-        if self.config.is_large(bound) {
+        if bound.is_large(&self.config) {
             return self.find_keys(false);
         }
         let region_size = match known.is_bound {
@@ -99,7 +99,7 @@ impl SplitCheck<'_> {
         let total = total_of(&outlines);
         let size = Estimate { region_size: total, is_bound: true };
         let config = self.config;
-        if !config.is_large(total) && !halve {
+        if !total.is_large(config) && !halve {
             return Ok((Vec::new(), size));
         }
         let by_number = total.bytes <= config.region_size_max.bytes() && !halve;

@@ -4,7 +4,6 @@ use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, Check};
 
 use crate::Result;
-use crate::region::size::RegionSize;
 
 /// `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -167,12 +166,6 @@ impl RaftConfig {
     pub fn lease(&self) -> std::time::Duration {
         let ticks = u64::try_from(self.election_ticks - 1).expect("a small number");
         std::time::Duration::from_millis(ticks * self.tick_ms * 9 / 10)
-    }
-
-    /// Whether a region of this size should be split.
-    pub fn is_large(&self, region_size: RegionSize) -> bool {
-        region_size.bytes > self.region_size_max.bytes()
-            || region_size.records > self.region_keys_max
     }
 
     /// Fills in unset worker counts from the number of cores. Below four cores, a second worker of a kind only makes

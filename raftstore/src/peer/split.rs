@@ -111,7 +111,7 @@ impl Peer {
     /// Requests a split check if the region is estimated to be too large. One check yields only a few parts, and a
     /// previous leader may not have completed its split.
     pub(super) fn check_split_if_large(&mut self, effects: &mut Effects) {
-        if self.is_leader() && self.environment.config.is_large(self.size.region_size) {
+        if self.is_leader() && self.size.region_size.is_large(&self.environment.config) {
             self.request_split_check(effects);
         }
     }

@@ -3,6 +3,7 @@
 use std::ops::{Add, AddAssign, Div};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::config::RaftConfig;
 use crate::engine::ColumnFamily;
 
 /// A region's estimated size.
@@ -27,6 +28,11 @@ impl RegionSize {
     /// The size of one put or delete. A delete counts too, because it is not known whether the key existed.
     pub fn of_pair(family: ColumnFamily, bytes: u64) -> RegionSize {
         RegionSize { bytes, keys: 1, records: u64::from(family == ColumnFamily::Write) }
+    }
+
+    /// Whether a region of this size should be split.
+    pub fn is_large(self, config: &RaftConfig) -> bool {
+        self.bytes > config.region_size_max.bytes() || self.records > config.region_keys_max
     }
 
     /// Scales the size to `bytes`, keeping the mean pair size.

@@ -9,22 +9,13 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::Map;
 use skerry_proto::types::RegionId;
 
 use super::{Cluster, Decision};
-use crate::persist::Change;
-use crate::schedule::balance::Name;
+use crate::persist::{Change, Temporary};
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
-
-/// Temporary settings and pauses, each with its end in Unix milliseconds.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Temporary {
-    settings: Vec<(String, Value, u64)>,
-    pauses: Vec<(Name, u64)>,
-}
 
 impl Cluster {
     pub fn member_list(&self) -> &MemberList {

@@ -78,7 +78,6 @@ pub mod old_copy;
 mod patrol;
 pub mod quotas;
 pub(crate) mod range_deletions;
-mod resolved;
 mod rules;
 pub mod scatter;
 pub mod steps;

@@ -4,7 +4,6 @@
 //! * [`marks`]: the two safe points and their barriers. Persisted, since clients rely on them.
 //! * [`round`]: the stores' progress through a round. In memory: a restart repeats the round.
 //! * [`ranges`]: the union of the key ranges that stores report.
-//! * [`wire`]: protobuf conversions for reports and orders.
 //!
 //! # How old versions are collected
 //!
@@ -40,9 +39,10 @@
 pub mod marks;
 pub mod ranges;
 pub mod round;
-pub mod wire;
 
 use std::time::Duration;
+
+use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 
 use crate::state::moment::Moment;
 pub use marks::{Barrier, BarrierName, Marks, Points, Scope};
@@ -69,5 +69,35 @@ pub struct Collection {
 impl Collection {
     pub fn new(now: Moment) -> Collection {
         Collection { marks: Marks::default(), round: Round::new(now) }
+    }
+}
+
+impl From<ReportRequest> for Report {
+    /// Drops the store id.
+    fn from(request: ReportRequest) -> Report {
+        let free = request.free_of_locks.into_iter();
+        Report {
+            enforced: request.enforced,
+            resolved_to: request.resolved_to,
+            free: free.map(|range| (range.start_key, range.end_key)).collect(),
+            collecting_to: request.collecting_to,
+            regions: request.regions,
+            regions_left: request.regions_left,
+            dropped: request.records_dropped,
+            obstacle: request.obstacle,
+        }
+    }
+}
+
+impl From<Order> for ReportResponse {
+    /// The transport fills in the header.
+    fn from(order: Order) -> ReportResponse {
+        ReportResponse {
+            header: None,
+            safe_point: order.safe_point,
+            lease_ms: u64::try_from(order.lease.as_millis()).unwrap_or(u64::MAX),
+            resolve_to: order.resolve_to,
+            collect_to: order.collect_to,
+        }
     }
 }

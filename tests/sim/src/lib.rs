@@ -48,7 +48,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use skerry_base::planted::plant;
-use skerry_kv::txn::planted::Planted as TxnPlanted;
+use skerry_kv::planted::Planted as TxnPlanted;
 use skerry_raftstore::planted::Planted;
 
 use self::checker::{Checked, isolation};
@@ -130,7 +130,7 @@ impl Settings {
         (
             plant(&skerry_raftstore::planted::SWITCH, self.planted),
             plant(&skerry_scheduler::planted::SWITCH, self.planted_above),
-            plant(&skerry_kv::txn::planted::SWITCH, self.planted_txn),
+            plant(&skerry_kv::planted::SWITCH, self.planted_txn),
             plant(&skerry_backup::planted::SWITCH, self.planted_backup),
         )
     }

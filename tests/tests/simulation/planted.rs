@@ -17,7 +17,7 @@ const SEEDS_MAX: u64 = 200;
 enum Bug {
     Store(skerry_raftstore::planted::Planted),
     Scheduler(skerry_scheduler::planted::Planted),
-    Executor(skerry_kv::txn::planted::Planted),
+    Executor(skerry_kv::planted::Planted),
     Backup(skerry_backup::planted::Planted),
 }
 
@@ -172,7 +172,7 @@ fn bugs_planted_in_members_are_found() {
 #[test]
 #[ignore = "nightly"]
 fn bugs_planted_in_executors_are_found() {
-    use skerry_kv::txn::planted::Planted::*;
+    use skerry_kv::planted::Planted::*;
     find_all(&[
         (Executor(RollbackForgotten), TRANSACTIONAL.settings, 1),
         (Executor(RollbackUnprotected), TRANSACTIONAL.settings, 1),

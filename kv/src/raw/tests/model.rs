@@ -240,7 +240,7 @@ impl Pair {
         match operation {
             Pass(milliseconds) => {
                 self.world.clock.advance_ms(*milliseconds);
-                self.model.now = value::now_seconds(&self.world.clock);
+                self.model.now = skerry_base::time::now_seconds(&self.world.clock);
                 let now = self.model.now;
                 self.model.pairs.retain(|_, (_, end)| *end > now);
             }

@@ -162,7 +162,7 @@ impl StoreCalls {
             let no_cuts = cuts.exclude();
             let engine = Arc::clone(&self.engine);
             let destroyed = tokio::task::spawn_blocking(move || {
-                crate::tasks::scrub::hash::note_destruction(&*engine)?;
+                crate::storage::incremental::note_destruction(&*engine)?;
                 let (_latches, mut tombstones) = (latches, WriteBatch::new());
                 for (family, range) in ranges.into_iter().filter(|(_, range)| !range.is_empty()) {
                     match family == ColumnFamily::Raw && no_cuts.is_none() {

@@ -11,16 +11,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_base::time::SystemClock;
+use skerry_base::time::{SystemClock, now_seconds};
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::{DigestRequest, DigestResponse};
 use skerry_proto::types::RegionId;
 use skerry_raftstore::Result;
-use skerry_raftstore::engine::keys::{DataSpace, RANGE_DESTROYED_AT};
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
+use skerry_raftstore::engine::keys::DataSpace;
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
 use skerry_raftstore::store::stored::StoredReplicas;
 
-use crate::raw::value::{expiry_of, now_seconds};
+use crate::raw::value::expiry_of;
+use crate::storage::incremental::destroyed_at;
 
 /// For how many rounds a difference must stand still. A key that is set and deleted in turns could fake a few.
 pub const ROUNDS: usize = 8;
@@ -84,23 +85,6 @@ pub fn hash(
     let applied_index =
         if has_just_destroyed(&*replica.view.view)? { 0 } else { replica.applied_index };
     Ok(Some(Piece { digest: DigestResponse { applied_index, hash: hash.sum64() }, end, bytes }))
-}
-
-/// Notes that this store is about to destroy a range without raft.
-pub fn note_destruction(engine: &dyn Engine) -> Result<()> {
-    let mut batch = WriteBatch::new();
-    batch.put(
-        ColumnFamily::Raft,
-        RANGE_DESTROYED_AT,
-        now_seconds(&SystemClock).to_be_bytes().to_vec(),
-    );
-    engine.write(batch, Durability::Synced)
-}
-
-/// Returns the second of the last [`note_destruction`].
-pub(crate) fn destroyed_at(view: &dyn View) -> Result<Option<u64>> {
-    let noted = view.get(ColumnFamily::Raft, RANGE_DESTROYED_AT)?;
-    Ok(noted.and_then(|bytes| bytes[..].try_into().ok()).map(u64::from_be_bytes))
 }
 
 fn has_just_destroyed(view: &dyn View) -> Result<bool> {

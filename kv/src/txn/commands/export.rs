@@ -22,12 +22,12 @@ use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{long_value, seek_data_from};
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules, RecordKind, WriteRecord};
+use crate::planted::planted;
 use crate::storage::incremental::Incremental;
 use crate::storage::page::{Page, sum_of};
 use crate::storage::{RegionView, check_key};
 use crate::txn::ReadCommand;
 use crate::txn::error::{Result, lock_infos};
-use crate::txn::planted::planted;
 use crate::txn::timestamps::concurrency::Concurrency;
 
 /// The most locks in one response.

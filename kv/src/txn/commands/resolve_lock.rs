@@ -13,9 +13,9 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 
 use crate::mvcc::{Key, Lock, Mvcc, Reader, RecordKind, Retention};
+use crate::planted::planted;
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
-use crate::txn::planted::planted;
 use crate::txn::timestamps::concurrency::Concurrency;
 use crate::txn::{Effect, Steps, WriteCommand, range_in};
 

@@ -8,8 +8,8 @@ use skerry_proto::types::Ts;
 use skerry_security::Scopes;
 
 use super::TxnStore;
+use crate::planted::planted;
 use crate::txn::Result;
-use crate::txn::planted::planted;
 use crate::txn::resolver::Resolver;
 
 impl TxnStore {

@@ -29,8 +29,8 @@ use skerry_raftstore::store::stored::StoredReplicas;
 
 use super::encode_bound;
 use super::error::Result;
-use super::planted::planted;
 use super::timestamps::concurrency::Concurrency;
+use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext};
 
 mod round;

@@ -20,7 +20,7 @@ use skerry_raftstore::store::stored::StoredReplica;
 
 use super::{ResolvedTs, Result};
 use crate::mvcc::Lock;
-use crate::txn::planted::planted;
+use crate::planted::planted;
 
 /// The most locks to examine per region. A region with more does not advance: it is part of a large transaction, which
 /// would hold it back anyway.

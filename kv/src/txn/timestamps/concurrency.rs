@@ -30,8 +30,8 @@ use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::message::outside::ReadGuard;
 
 use crate::mvcc::{Key, Lock, LockCheck, ReadRules};
+use crate::planted::planted;
 use crate::txn::error::{Error, Result};
-use crate::txn::planted::planted;
 
 /// `max_ts` and the in-memory lock table. One per store.
 #[derive(Debug, Default)]

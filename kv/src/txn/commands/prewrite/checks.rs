@@ -23,8 +23,8 @@ use skerry_proto::types::Ts;
 
 use super::{Change, Mutation, Prewrite};
 use crate::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, State, WriteRecord};
+use crate::planted::planted;
 use crate::txn::error::{AssertionFailed, Error, Reason, Result};
-use crate::txn::planted::planted;
 
 /// The result for a key that passed the checks.
 pub(super) enum Checked {

@@ -13,7 +13,7 @@ thread_local! {
 #[macro_export]
 macro_rules! planted_in_txn {
     ($($site:tt)+) => {
-        skerry_base::planted_site!($crate::txn::planted::SWITCH, $crate::txn::planted::Planted, $($site)+);
+        skerry_base::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
     };
 }
 pub use planted_in_txn as planted;
