@@ -1,4 +1,4 @@
-// Polls the scheduler and draws every part of the page from its answers. See docs/page.md.
+// Polls the scheduler and draws every part of the page from its answers. See docs/operate/page.md.
 
 import { byId, h, patch } from "./dom.js";
 import { copy } from "./parts.js";

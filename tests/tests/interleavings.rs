@@ -6,7 +6,7 @@
 //!
 //! A test starts two to four threads and asserts an invariant. It runs under the same schedules every time: some
 //! random, and some with few context switches, which is enough to expose most bugs. Deadlocks are detected
-//! automatically. `docs/testing.md` explains how to replay a failed schedule.
+//! automatically. `docs/internals/testing.md` explains how to replay a failed schedule.
 //!
 //! What is not found here: bugs that need a memory ordering weaker than `SeqCst`, the only one `shuttle` models, and
 //! races between operations that it does not intercept, such as those of a `DashMap`.

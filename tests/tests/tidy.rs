@@ -1,6 +1,6 @@
 //! The rules of the house that a machine can check: layers, sizes, headers, paths in documents.
 //!
-//! Each rule is one test that names every place where it is broken. `docs/style.md` says why the rules
+//! Each rule is one test that names every place where it is broken. `docs/internals/style.md` says why the rules
 //! are there; change the rule and its sentence together, never a single exception.
 
 use std::collections::BTreeSet;
@@ -275,7 +275,7 @@ fn modules_inside_a_crate_keep_their_layers() {
             }
         }
     }
-    hold("layers inside a crate (docs/architecture.md)", broken);
+    hold("layers inside a crate (docs/internals/architecture.md)", broken);
 }
 
 #[test]
@@ -467,7 +467,7 @@ fn every_test_is_in_a_tier() {
             reasons.filter(|it| !is_run(it)).map(|it| format!("{}: #[ignore{it}", file.path)),
         );
     }
-    hold("a test belongs to a tier (docs/testing.md)", broken);
+    hold("a test belongs to a tier (docs/internals/testing.md)", broken);
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Backups of a running cluster, restores, and moving data in and out. `docs/backup.md` is the guide.
+//! Backups of a running cluster, restores, and moving data in and out. `docs/operate/backup.md` is the guide.
 //!
 //! # What a backup is
 //!

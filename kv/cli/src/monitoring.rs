@@ -11,7 +11,7 @@ mod dashboard;
 const PROMETHEUS: &str = include_str!("monitoring/prometheus.yml");
 const ALERTS: &str = include_str!("monitoring/alerts.yml");
 /// Has one section for each alert, titled with its name.
-const RUNBOOK: &str = include_str!("../../../docs/alerts.md");
+const RUNBOOK: &str = include_str!("../../../docs/operate/alerts.md");
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

@@ -72,7 +72,7 @@ impl From<KeyError> for Error {
             let key = deadlock.lock_key.escape_ascii();
             return Error::Conflict(format!("deadlock while waiting for key \"{key}\""));
         }
-        // The protocol has only words for some errors (docs/error_words.md).
+        // The protocol has only words for some errors (docs/reference/error_words.md).
         match &error.abort {
             _ if !error.retryable.is_empty() => Error::Conflict(error.retryable),
             text if text.starts_with("PessimisticLockNotFound") => Error::Conflict(error.abort),

@@ -13,7 +13,7 @@
 //! # }
 //! ```
 //!
-//! Raw pairs and transactional pairs do not see each other. `docs/client.md` is the guide.
+//! Raw pairs and transactional pairs do not see each other. `docs/use/client.md` is the guide.
 //!
 //! # How it is built
 //!

@@ -10,7 +10,7 @@
 //! 4. each component receives its part of the struct, which never changes afterwards.
 //!
 //! Each section is a struct with defaults, validation and a list of [`Knob`]s. `reference` prints the lists as
-//! `docs/configuration.md`, and a test compares them with the keys that serde accepts.
+//! `docs/reference/configuration.md`, and a test compares them with the keys that serde accepts.
 //!
 //! What it does not do: it does not inspect the machine (files, memory); that happens at startup.
 

@@ -1,5 +1,6 @@
-//! Prints every knob: as markdown (`skerry config reference`, which is `docs/configuration.md`), as a TOML file with
-//! every key at its default (`skerry config default`), and some of them for a terminal (`skerry config explain`).
+//! Prints every knob: as markdown (`skerry config reference`, which is `docs/reference/configuration.md`), as a TOML
+//! file with every key at its default (`skerry config default`), and some of them for a terminal (`skerry config
+//! explain`).
 
 use std::fmt::Write;
 
@@ -10,7 +11,7 @@ use skerry_scheduler::config::names::{PAIRS, Pair, live_name};
 use super::suggest::suggestion;
 use super::{Config, Section};
 
-/// Renders `docs/configuration.md`.
+/// Renders `docs/reference/configuration.md`.
 pub fn markdown() -> String {
     let mut text = String::from(HEAD);
     for section in Config::sections() {

@@ -4,7 +4,7 @@ use skerry_base::config::Knob;
 use skerry_security::SecurityConfig;
 
 pub(super) const ABOUT: &str = "TLS, roles and limits on connections, for all ports of a process. See \
-    `docs/security.md`.";
+    `docs/operate/security.md`.";
 
 pub(super) fn reference() -> Vec<Knob> {
     let defaults = toml::Table::try_from(SecurityConfig::default()).expect("it is plain data");

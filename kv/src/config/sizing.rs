@@ -1,4 +1,4 @@
-//! Derives the sizes of caches, buffers and pools from one memory budget and the cores (`docs/sizing.md`).
+//! Derives the sizes of caches, buffers and pools from one memory budget and the cores (`docs/operate/sizing.md`).
 //!
 //! The shares add up to at most five sixths of the budget. The rest is for regions, connections, threads, compactions
 //! and the allocator. Queues stop growing once they keep the cores busy, because a longer one only adds latency.

@@ -118,13 +118,13 @@ fn the_default_file_reads_as_the_defaults() {
 #[test]
 #[allow(clippy::disallowed_methods)] // The same variable as of golden scripts.
 fn the_documented_reference_is_what_the_binary_prints() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/configuration.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/configuration.md");
     if std::env::var("UPDATE_GOLDENFILES").is_ok_and(|value| value == "1") {
         std::fs::write(path, reference::markdown()).expect("docs/ can be written");
     }
-    let documented = std::fs::read_to_string(path).expect("docs/configuration.md is there");
+    let documented = std::fs::read_to_string(path).expect("docs/reference/configuration.md is there");
     assert!(
         documented == reference::markdown(),
-        "docs/configuration.md is not the output of `skerry config reference`: run `make golden`"
+        "docs/reference/configuration.md is not the output of `skerry config reference`: run `make golden`"
     );
 }

@@ -8,7 +8,8 @@
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message
-//! fails its call, and memory is reserved within its tenant's share. `docs/tenants.md` says what is not bounded.
+//! fails its call, and memory is reserved within its tenant's share. `docs/operate/tenants.md` says what is not
+//! bounded.
 
 use std::future::Future;
 use std::sync::Arc;

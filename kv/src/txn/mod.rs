@@ -3,7 +3,7 @@
 //! A transaction is identified by its start timestamp. It reads at that timestamp, then writes in two phases:
 //! *prewrite* locks all keys and stores the values, and *commit* turns the locks into records, primary key first. A
 //! client that hits a lock looks up the owner's status at the primary key. [`crate::mvcc`] has the rules for one key,
-//! with an example, and `docs/transactions.md` the whole protocol.
+//! with an example, and `docs/internals/transactions.md` the whole protocol.
 //!
 //! # How a command runs
 //!

@@ -2,7 +2,8 @@
 //!
 //! These structs are the sections `[rocksdb]`, `[raft-engine]` and `[raftstore]` of the TOML file. Each has fields,
 //! defaults, `validate` (whose errors name the key and its allowed values) and `reference` (one [`Knob`] per field).
-//! `docs/configuration.md` is generated from the reference, and a test checks its names and defaults against serde's.
+//! `docs/reference/configuration.md` is generated from the reference, and a test checks its names and defaults against
+//! serde's.
 //!
 //! Defaults suit a laptop: caches and write buffers stay within a quarter of a gigabyte under load
 //! and cost next to nothing while idle, because none of them is filled in advance.

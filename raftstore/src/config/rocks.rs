@@ -246,7 +246,7 @@ const DEBT_STOP: &str =
 const FILE_STEP: &str = "Table files are passed to the disk in steps of this size while they are \
     written, which smooths the load. 0 leaves it to the operating system.";
 const BLOBS: &str = "Keeps transactional values of 32 KiB or more out of compactions. See \
-    [large values](sizing.md#large-values).";
+    [large values](../operate/sizing.md#large-values).";
 const WAL_STEP: &str = "The same for the write-ahead log. It does not make a write durable.";
 const WAL_TOTAL: &str = "Size of all write-ahead logs, which bounds how much a restart has to replay. At least \
     `write-buffer-size`.";

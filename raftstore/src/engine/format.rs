@@ -2,7 +2,7 @@
 //!
 //! A program reads all formats up to [`NEWEST`], but writes only the one that its cluster uses. So programs of two
 //! releases can serve together, and the older one can come back, until an operator finishes the upgrade
-//! (`scheduler/src/cluster/upgrade.rs`). `docs/data_layout.md` says how to add a format.
+//! (`scheduler/src/cluster/upgrade.rs`). `docs/internals/data_layout.md` says how to add a format.
 
 /// Everything up to backups. Programs of that time do not name their format.
 pub const FIRST: u32 = 1;

@@ -215,7 +215,7 @@ impl Peer {
                 reason: format!(
                     "{DIVERGED}: entry {index} is of term {term} there. Another node was probably started from an old \
                      copy of its data directory, and this one may have the only copy of acknowledged writes. See \
-                     \"Old copies\" in docs/recovery.md"
+                     \"Old copies\" in docs/operate/recovery.md"
                 ),
             }),
             _ => Ok(()),

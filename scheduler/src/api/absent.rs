@@ -1,6 +1,6 @@
 //! PD paths and balancers that Skerry does not support. Each gets status 412 and a sentence, which PD's tools print,
-//! saying what to do instead. Where PD's response is usually empty, that empty response is returned. `docs/protocol.md`
-//! lists them all.
+//! saying what to do instead. Where PD's response is usually empty, that empty response is returned.
+//! `docs/reference/protocol.md` lists them all.
 
 use axum::Router;
 use axum::body::Bytes;

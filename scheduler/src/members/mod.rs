@@ -1,5 +1,5 @@
 //! Several schedulers as one: the *members* replicate the scheduler's rows in a raft group, and its leader is the
-//! scheduler. `docs/schedulers.md` describes their use.
+//! scheduler. `docs/operate/schedulers.md` describes their use.
 //!
 //! ```text
 //!   client ─► any member's gateway ─┬─ leads: Leader state ── rows, with its term ─► Group ─► raftstore, one region

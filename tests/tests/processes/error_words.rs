@@ -1,4 +1,4 @@
-//! Checks `docs/error_words.md` against a real cluster by provoking each error in its table.
+//! Checks `docs/reference/error_words.md` against a real cluster by provoking each error in its table.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,7 +28,7 @@ async fn errors_have_the_words_that_clients_look_for() {
     said.extend(of_scheduler(cluster.scheduler()).await);
     said.extend(of_reads(leader, &mut cluster).await);
     let rows =
-        include_str!("../../../docs/error_words.md").lines().filter(|it| it.starts_with("| a"));
+        include_str!("../../../docs/reference/error_words.md").lines().filter(|it| it.starts_with("| a"));
     let mut unlisted = said.clone();
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();

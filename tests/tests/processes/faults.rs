@@ -1,5 +1,5 @@
-//! The faults of `docs/faults.md` that leave every process running: none may give wrong data while `ctl health` says
-//! that the cluster is healthy. This file has what the scenarios share.
+//! The faults of `docs/operate/faults.md` that leave every process running: none may give wrong data while `ctl health`
+//! says that the cluster is healthy. This file has what the scenarios share.
 
 mod clocks;
 mod old_copies;

@@ -80,7 +80,7 @@ fn each_part_of_a_tier_has_a_job() {
 fn one_version_is_named_everywhere() {
     let action = format!("    default: '{}'\n", version());
     assert!(text("action.yml").contains(&action), "action.yml downloads another version");
-    let page = text("docs/in_tests.md");
+    let page = text("docs/start/in_tests.md");
     let mut named = 0;
     for before in ["skerry-", "download/v", "skerry@v", "skerry:"] {
         let found = page.split(before).skip(1);
@@ -89,7 +89,7 @@ fn one_version_is_named_everywhere() {
             assert!(rest.starts_with(version()), "{before}{}", rest.lines().next().unwrap_or(rest));
         }
     }
-    assert!(named >= 8, "docs/in_tests.md was not understood: {named} versions");
+    assert!(named >= 8, "docs/start/in_tests.md was not understood: {named} versions");
 }
 
 #[test]

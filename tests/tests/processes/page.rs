@@ -1,6 +1,6 @@
 //! The scheduler's page in a real browser, against real clusters, compared with what `skerry ctl` says.
 //!
-//! * `page/tour.rs` follows `docs/tour.md`: regions split, leaders move, a store joins and dies.
+//! * `page/tour.rs` follows `docs/start/tour.md`: regions split, leaders move, a store joins and dies.
 //! * `page/group.rs` watches through a follower while schedulers die, and attacks it from another site.
 //! * `page/scale.rs` measures updates with very many regions.
 //!

@@ -1,4 +1,4 @@
-//! The examples of `docs/placement_rules.md`, all at once, on real stores.
+//! The examples of `docs/operate/placement_rules.md`, all at once, on real stores.
 
 use std::net::SocketAddr;
 
@@ -8,7 +8,7 @@ use skerry_tests::client;
 use skerry_tests::process::Ground;
 use skerry_tests::wait::{until, until_async};
 
-const DOCUMENT: &str = include_str!("../../../docs/placement_rules.md");
+const DOCUMENT: &str = include_str!("../../../docs/operate/placement_rules.md");
 
 #[test]
 fn the_examples_split_regions_and_place_leaders_voters_and_learners() {

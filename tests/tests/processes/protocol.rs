@@ -1,4 +1,4 @@
-//! Checks `docs/protocol.md` against the public definitions and against a real cluster's responses.
+//! Checks `docs/reference/protocol.md` against the public definitions and against a real cluster's responses.
 //!
 //! What it does not check: that a served call is served correctly, and that an empty gRPC response is empty.
 
@@ -35,7 +35,7 @@ fn rows() -> Vec<Row> {
         let [_, call, answer, note, _] = cells.try_into().expect("three cells");
         Row { call, answer, note }
     };
-    read("docs/protocol.md").lines().filter(|line| line.starts_with("| `")).map(row).collect()
+    read("docs/reference/protocol.md").lines().filter(|line| line.starts_with("| `")).map(row).collect()
 }
 
 #[test]

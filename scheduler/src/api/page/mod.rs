@@ -1,4 +1,4 @@
-//! The page at `/`, and the JSON under `/page` that it shares with `skerry ctl top`. See `docs/page.md`.
+//! The page at `/`, and the JSON under `/page` that it shares with `skerry ctl top`. See `docs/operate/page.md`.
 //!
 //! | path | module | holds |
 //! | --- | --- | --- |

@@ -1,4 +1,4 @@
-//! Types `docs/tour.md` into a shell, block by block, and checks that the page shows what the text promises.
+//! Types `docs/start/tour.md` into a shell, block by block, and checks that the page shows what the text promises.
 //!
 //! The test differs from a reader in its ports and its [`QUICK`] timeouts. With `PICTURES=1` it takes
 //! the tour's pictures, and the whole page at three widths in light and dark, below the target directory.
@@ -57,7 +57,7 @@ impl<'a> Reader<'a> {
             .process_group(0)
             .spawn()
             .expect("bash is installed");
-        let text = std::fs::read_to_string(docs().join("tour.md")).expect("the tour exists");
+        let text = std::fs::read_to_string(docs().join("start/tour.md")).expect("the tour exists");
         let text = text
             .replace("127.0.0.1:2379", &scheduler.to_string())
             .replace("127.0.0.1:20163", &format!("127.0.0.1:{}", free_port()))

@@ -37,6 +37,9 @@ pub(super) enum Kind {
 /// Words with which a command in the middle of a sentence begins. In a block every line is a command.
 const PROGRAMS: [&str; 6] = ["skerry", "target/debug/skerry", "make", "curl", "pip", "apt-get"];
 
+/// Its steps depend on each other, so `page/tour.rs` types them.
+const TOUR: &str = "docs/start/tour.md";
+
 /// The program's commands and flags.
 pub(super) struct Grammar {
     /// All commands, whole: `skerry ctl store list`.
@@ -116,9 +119,8 @@ pub(super) fn root() -> PathBuf {
 /// Everything, in the order in which it is read.
 pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
     let mut told = Vec::new();
-    for (path, text) in files(&["README.md", "CONTRIBUTING.md", "docs/*.md"]) {
-        // The steps of the tour depend on each other, so `page/tour.rs` types them.
-        if !path.starts_with("docs/results/") && path != "docs/tour.md" {
+    for (path, text) in files(&["README.md", "CONTRIBUTING.md"]).into_iter().chain(pages()) {
+        if !path.starts_with("docs/results/") && path != TOUR {
             told.extend(by_document(&path, &text, grammar));
         }
     }
@@ -134,6 +136,15 @@ pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
     }
     told.extend(by_make(&make_help()));
     told
+}
+
+/// Returns the pages in all folders of `docs/`. Their commands share one cluster, so they are ordered by file name:
+/// moving a page does not change the state that it finds.
+fn pages() -> Vec<(String, String)> {
+    let mut pages = files(&["docs/*.md"]);
+    assert!(pages.iter().any(|(path, _)| path == TOUR), "the folders of docs/ were not read");
+    pages.sort_by_key(|(path, _)| path.rsplit('/').next().map(String::from));
+    pages
 }
 
 /// Files that git tracks or would track, with their text.
