@@ -40,7 +40,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry ctl scheduler members priority ...", Understood(GROUP)),
     ("skerry ctl scheduler members remove ...", Understood(GROUP)),
     (
-        "skerry ctl --certs certs health",
+        "skerry ctl --certs certs ...",
         Understood("tests/tests/processes/security/clients.rs runs it"),
     ),
     ("skerry ctl backup restore s3://my-bucket/skerry", Understood(ELSEWHERE)),
