@@ -2,7 +2,7 @@
 //!
 //! Absolute figures on a shared machine mean little. So each benchmark group also measures, in the same run, one
 //! `fdatasync` of a small write ([`SyncProbe`]) and plain RocksDB with the same batch ([`plain_rocks`]).
-//! `docs/benchmarks.md` reports the ratios.
+//! `docs/reference/bench.md` says how to run them.
 //!
 //! Values are random bytes, so compression cannot skew the results.
 

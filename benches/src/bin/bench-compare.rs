@@ -11,7 +11,7 @@ use skerry_benches::compare::{Options, Result, machine, run};
 use skerry_benches::page;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Compares Skerry with etcd and Redis, and writes docs/benchmarks.md.
+/// Compares Skerry with etcd and Redis, and writes docs/results/compare.md.
 #[derive(Debug, Parser)]
 struct CommandLine {
     #[command(subcommand)]

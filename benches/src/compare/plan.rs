@@ -1,4 +1,4 @@
-//! The `skerry bench` invocations to run, each with the goals it measures (`docs/benchmarks.md`).
+//! The `skerry bench` invocations to run (`docs/benchmarks.md`).
 //!
 //! Skerry always runs as separate processes, like the others: three stores and a scheduler against three etcd members.
 //! Keys have at least 21 bytes.
@@ -21,34 +21,22 @@ const fn job(name: &'static str, system: &'static str, words: &'static [&'static
 /// The system that stands for another build of Skerry (`--before`). It gets the client of the build under test.
 pub const BEFORE: &str = "before";
 
-/// The load of etcd's own benchmark (`etcdctl check perf`): P1, P24.
+/// The load of etcd's own benchmark (`etcdctl check perf`).
 pub const LARGE: &str = "puts of 1 KiB, 500 clients";
-/// P1 over batch streams, the default of TiKV's client libraries. etcd has no equivalent, so it is measured only with
-/// [`LARGE`].
+/// The same over batch streams, the default of TiKV's client libraries. etcd has no equivalent.
 pub const LARGE_STREAMS: &str = "puts of 1 KiB, 500 clients, streams of batches";
-/// P4.
 pub const ALONE: &str = "one client";
-/// P6, P9.
 pub const READS: &str = "reads, 64 clients";
-/// P8.
 pub const ANY_REPLICA: &str = "gets at any replica, 64 clients";
-/// P2, P12.
 pub const BATCH: &str = "puts in batches, 256 in flight";
-/// P3.
 pub const UNREPLICATED: &str = "puts of one replica, 256 in flight";
-/// P7.
 pub const BATCH_READS: &str = "gets in batches, 256 in flight";
-/// P10.
 pub const TRANSACTIONS: &str = "transactions, 64 clients";
 
-/// P12.
 pub const BATCH_64: &str = "puts in batches, 64 regions";
-/// P12.
 pub const BATCH_1000: &str = "puts in batches, 1000 regions";
-/// P12.
 pub const BATCH_10000: &str = "puts in batches, 10000 regions";
 
-/// P11.
 pub const TWO_KEYS: &str = "puts of two keys of one region, 64 clients";
 
 const LARGE_PUTS: &[&str] =

@@ -103,8 +103,6 @@ pub struct Sweep {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Scenario {
     pub scenario: String,
-    /// The ids of the goals that it measures.
-    pub goals: String,
     /// The system under test.
     pub target: String,
     pub regions: u64,

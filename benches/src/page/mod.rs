@@ -1,4 +1,4 @@
-//! Generates the tables and charts of `docs/benchmarks.md` from the newest results.
+//! Generates the tables and charts of `docs/results/compare.md` from the newest results.
 //!
 //! The page is hand-written, except for sections between `<!-- made: NAME -->` and `<!-- end -->`. `write`
 //! regenerates those and the charts. A test checks that the committed files are up to date.
@@ -9,11 +9,10 @@ use self::pictures::Picture;
 use crate::compare::results::{Measurement, Results, Sample, Spread};
 use crate::compare::{Result, newest};
 
-mod goals;
 pub mod pictures;
 
 /// Relative to the repository root.
-pub const PAGE: &str = "docs/benchmarks.md";
+pub const PAGE: &str = "docs/results/compare.md";
 /// The directory of results and charts.
 const RESULTS: &str = "docs/results";
 
@@ -49,20 +48,17 @@ pub fn write(root: &Path) -> Result<()> {
 
 /// Summarises a run for the terminal.
 pub fn told(results: &Results) -> String {
-    let goals = [goals::table(results), goals::misses(results)];
-    [run(results), goals.join("\n"), figures(results), events(results)].join("\n")
+    [run(results), figures(results), events(results)].join("\n")
 }
 
 type Sections = Vec<(&'static str, String)>;
 
 fn sections(results: Option<&Results>, pictures: &[Picture]) -> Sections {
     let made = |make: fn(&Results) -> String| results.map_or_else(|| NOTHING.to_string(), make);
-    let shown = pictures.iter().map(|it| format!("![{}](results/{}.svg)\n", it.title, it.name));
+    let shown = pictures.iter().map(|it| format!("![{}]({}.svg)\n", it.title, it.name));
     let shown = shown.collect::<Vec<_>>().join("\n");
     vec![
         ("run", made(run)),
-        ("goals", made(goals::table)),
-        ("misses", made(goals::misses)),
         ("figures", made(figures)),
         ("events", made(events)),
         ("references", made(references)),
@@ -209,7 +205,6 @@ fn events(results: &Results) -> String {
     let rows = results.scenarios.iter().flat_map(|scenario| {
         scenario.figures.iter().map(|figure| {
             vec![
-                scenario.goals.clone(),
                 scenario.scenario.clone(),
                 scenario.target.clone(),
                 scenario.stores.to_string(),
@@ -219,7 +214,7 @@ fn events(results: &Results) -> String {
             ]
         })
     });
-    let heading = ["goal", "scenario", "system", "stores", "regions", "what", "figure"];
+    let heading = ["scenario", "system", "stores", "regions", "what", "figure"];
     table(&heading, rows.collect())
 }
 
@@ -254,8 +249,7 @@ mod tests {
     use super::*;
     use crate::compare::machine::Machine;
     use crate::compare::plan;
-    use crate::compare::references::References;
-    use crate::compare::results::{Round, Scenario, Sweep};
+    use crate::compare::results::{Scenario, Sweep};
 
     /// Puts at this processor time of the servers, which keep one core busy.
     fn puts(servers_cpu_us_per_operation: f64) -> Sample {
@@ -323,95 +317,6 @@ mod tests {
     }
 
     #[test]
-    fn a_goal_is_a_ratio_of_one_run() {
-        let text = goals::table(&invented());
-        let line = text.lines().find(|line| line.starts_with("| P1 |")).expect("it is there");
-        assert!(line.contains("| 5.00 |"), "{line}");
-        assert!(line.ends_with("| floor |"), "{line}");
-        let line = text.lines().find(|line| line.starts_with("| P6 |")).expect("it is there");
-        assert!(line.contains("not measured"), "{line}");
-    }
-
-    #[test]
-    fn a_figure_under_its_floor_is_told_again_with_its_cost() {
-        let reached = goals::misses(&invented());
-        assert!(
-            reached.starts_with("Every figure that was measured reaches its floor"),
-            "{reached}"
-        );
-        let mut results = invented();
-        let ours = &mut results.measurements[0].samples[0].sample;
-        (ours.per_second, ours.servers_cpu_us_per_operation) = (2_000.0, 500.0);
-        ours.client_cpu_us_per_operation = 40.0;
-        results.machine.cores = 2;
-        let missed = goals::misses(&results);
-        assert_eq!(missed.lines().count(), 1, "{missed}");
-        assert!(missed.starts_with("* **P1, servers' time for a put"), "{missed}");
-        assert!(missed.contains("2.00 x less than etcd, floor 5.00."), "{missed}");
-        assert!(missed.contains("servers 500 us"), "{missed}");
-        assert!(missed.contains("1.08 of 2 cores"), "{missed}");
-    }
-
-    #[test]
-    fn a_goal_without_a_floor_is_missed_and_told_again_and_nothing_is_below() {
-        let mut results = invented();
-        let looks = References {
-            fdatasync_us: 100.0,
-            rocks_puts: 1_000.0,
-            rocks_gets: 1_000.0,
-            rocks_scanned: 1_000_000.0,
-        };
-        let sample = Sample { workload: "scan".into(), per_second: 2_000.0, ..Sample::default() };
-        results.add(plan::READS, "skerry", sample, true);
-        results.rounds.push(Round { before: looks, after: looks });
-        let table = goals::table(&results);
-        let line = table.lines().find(|line| line.contains("pairs of these scans"));
-        let line = line.expect("it is there");
-        assert!(line.contains("| - | at least 0.400 x RocksDB's iterator |"), "{line}");
-        assert!(line.ends_with("| 0.200 | goal missed |"), "{line}");
-        let missed = goals::misses(&results);
-        let told = "* **P9, pairs of these scans**: 0.200 x RocksDB's iterator, goal 0.400.";
-        assert!(missed.starts_with(told), "{missed}");
-    }
-
-    #[test]
-    fn puts_stand_beside_the_same_peer_and_beside_the_build_before() {
-        let mut results = invented();
-        results.add(plan::LARGE_STREAMS, "skerry", puts(100.0), true);
-        results.add(plan::LARGE, plan::BEFORE, puts(250.0), true);
-        let table = goals::table(&results);
-        let rows: Vec<&str> = table.lines().filter(|line| line.starts_with("| P1 |")).collect();
-        let ends =
-            ["| 5.00 | floor |", "| 10.0 | goal |", "| 0.800 | **below** |", "| not measured |  |"];
-        assert_eq!(rows.len(), ends.len(), "{table}");
-        assert!(rows.iter().zip(ends).all(|(row, end)| row.ends_with(end)), "{table}");
-    }
-
-    #[test]
-    fn half_of_the_peak_is_a_rate_at_which_both_were_measured() {
-        let mut results = Results::default();
-        let sample = |per_second, p99_ms| Sample { per_second, p99_ms, ..Sample::default() };
-        let mut sweep = |name: &str, system: &str, points: &[(f64, f64, f64)]| {
-            let points = points.iter().map(|(x, rate, p99)| (*x, sample(*rate, *p99))).collect();
-            results.sweeps.push(Sweep { name: name.into(), system: system.into(), points });
-        };
-        sweep(
-            "clients",
-            "skerry",
-            &[(1.0, 900.0, 1.0), (64.0, 9_000.0, 5.0), (256.0, 8_000.0, 9.0)],
-        );
-        for (system, times) in [("skerry", [1.0, 2.0, 9.0]), ("etcd", [2.0, 8.0, 50.0])] {
-            let rates = [2_000.0, 4_000.0, 8_000.0];
-            let points: Vec<_> = rates.into_iter().zip(times).map(|(x, it)| (x, x, it)).collect();
-            sweep("rate", system, &points);
-        }
-        // The peak is 9,000; at 4,000 a second ours takes a quarter of the time.
-        let text = goals::table(&results);
-        let line = text.lines().find(|line| line.starts_with("| P5 |")).expect("it is there");
-        assert!(line.ends_with("| 0.250 | goal |"), "{line}");
-    }
-
-    #[test]
     fn all_three_pictures_are_drawn_and_stand_on_the_page() {
         let mut results = invented();
         let points = vec![(1.0, Sample::default()), (2.0, Sample::default())];
@@ -421,7 +326,6 @@ mod tests {
         }
         results.scenarios.push(Scenario {
             scenario: "failover".into(),
-            goals: "P16".into(),
             target: "skerry".into(),
             regions: 1,
             stores: 3,
@@ -435,7 +339,7 @@ mod tests {
         let page: String = sections.iter().map(|(name, _)| mark(name)).collect();
         let page = filled(&page, &sections).expect("it has all sections");
         for name in names {
-            assert!(page.contains(&format!("](results/{name}.svg)")), "{page}");
+            assert!(page.contains(&format!("]({name}.svg)")), "{page}");
         }
     }
 

@@ -122,7 +122,8 @@ fn the_documented_reference_is_what_the_binary_prints() {
     if std::env::var("UPDATE_GOLDENFILES").is_ok_and(|value| value == "1") {
         std::fs::write(path, reference::markdown()).expect("docs/ can be written");
     }
-    let documented = std::fs::read_to_string(path).expect("docs/reference/configuration.md is there");
+    let documented =
+        std::fs::read_to_string(path).expect("docs/reference/configuration.md is there");
     assert!(
         documented == reference::markdown(),
         "docs/reference/configuration.md is not the output of `skerry config reference`: run `make golden`"

@@ -4,7 +4,8 @@
 //! 2. [`Dispatch`] serves the call.
 //! 3. At shutdown the port closes, and each connection ends once its calls are answered.
 //!
-//! tonic's own server is not used, because it clones and boxes all its layers for every call (`docs/benchmarks.md`).
+//! tonic's own server is not used, because it clones and boxes all its layers for every call
+//! (`docs/decisions/performance.md`).
 //!
 //! What it does not do: it tracks no deadlines. Handlers do, and a client resets the stream of a call that it gives up.
 

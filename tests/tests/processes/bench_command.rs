@@ -624,7 +624,7 @@ fn one_region_becomes_many() {
     let ended = scenario(&["cut", "--regions", "8"]).run_to_end();
     ended.assert_clean();
     let found: Value = serde_json::from_str(&ended.stdout).expect("JSON");
-    assert_eq!((&found["goals"], &found["regions"]), (&"P20".into(), &8.into()), "{found}");
+    assert_eq!(found["regions"], 8, "{found}");
     assert!(found["figures"][0]["value"].as_f64() > Some(0.0), "{found}");
     scenario(&["cut"]).run_to_end().assert_refused(&["--regions says into how many"]);
 }

@@ -27,8 +27,9 @@ async fn errors_have_the_words_that_clients_look_for() {
     let mut said = of_writes(leader.clone()).await;
     said.extend(of_scheduler(cluster.scheduler()).await);
     said.extend(of_reads(leader, &mut cluster).await);
-    let rows =
-        include_str!("../../../docs/reference/error_words.md").lines().filter(|it| it.starts_with("| a"));
+    let rows = include_str!("../../../docs/reference/error_words.md")
+        .lines()
+        .filter(|it| it.starts_with("| a"));
     let mut unlisted = said.clone();
     for row in rows {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();

@@ -35,7 +35,11 @@ fn rows() -> Vec<Row> {
         let [_, call, answer, note, _] = cells.try_into().expect("three cells");
         Row { call, answer, note }
     };
-    read("docs/reference/protocol.md").lines().filter(|line| line.starts_with("| `")).map(row).collect()
+    read("docs/reference/protocol.md")
+        .lines()
+        .filter(|line| line.starts_with("| `"))
+        .map(row)
+        .collect()
 }
 
 #[test]

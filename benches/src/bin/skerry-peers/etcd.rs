@@ -2,7 +2,7 @@
 //!
 //! The messages are hand-written from the public v3 API (`etcdserverpb.KV` and `Maintenance`) and sent through the same
 //! gRPC library as ours, so client overhead is comparable. The published client library needs `protoc` to build, which
-//! this project avoids (`docs/benchmarks.md`, "Beside peers").
+//! this project avoids (`docs/decisions/building.md`).
 //!
 //! Requests go to the members round-robin, like those of many clients, and move to the next member on failure. When
 //! failover is measured, attempts time out early: a put forwarded to the dead leader would return only after seven

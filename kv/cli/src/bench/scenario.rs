@@ -2,7 +2,7 @@
 //!
 //! 1. Servers are started as separate processes, and the keys are split into regions.
 //! 2. The event happens while clients write, or just before.
-//! 3. Each figure is printed, as a table row or JSON, with the id of its goal in `docs/benchmarks.md`.
+//! 3. Each figure is printed, as a table row or JSON.
 //!
 //! | scenario | what happens | module |
 //! | --- | --- | --- |
@@ -164,22 +164,6 @@ impl Name {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
     }
 
-    /// The scenario's goals in `docs/benchmarks.md`.
-    fn goals(self) -> &'static str {
-        match self {
-            Name::Failover => "P16",
-            Name::LeaderEviction => "P18",
-            Name::Split => "P19",
-            Name::Cut => "P20",
-            Name::Restart => "P23",
-            Name::Fill => "P22",
-            Name::FillUnlimited => "P21",
-            Name::Idle => "P13 P15",
-            Name::Timestamps => "P27",
-            Name::Data | Name::Lists | Name::Histories => "-",
-        }
-    }
-
     fn stores(self) -> u16 {
         match self {
             Name::Restart | Name::Timestamps => 1,
@@ -324,23 +308,23 @@ async fn connect(arguments: &Arguments, servers: &Servers) -> Result<Arc<Target>
 }
 
 fn print_results(arguments: &Arguments, stores: u16, report: &Report, is_complete: bool) {
-    let (name, goals) = (arguments.name.name(), arguments.name.goals());
+    let name = arguments.name.name();
     if arguments.json {
         let figures = report.figures.iter().map(
             |figure| json!({ "what": figure.what, "value": figure.value, "unit": figure.unit }),
         );
         let all = json!({
-            "complete": is_complete, "scenario": name, "goals": goals,
+            "complete": is_complete, "scenario": name,
             "target": arguments.target.name(), "regions": arguments.regions, "stores": stores,
             "figures": figures.collect::<Vec<Value>>(), "rates": report.rates,
         });
         return say(&format!("{all}\n"));
     }
-    let heading = ["goal", "scenario", "regions", "what", "figure"].map(String::from).to_vec();
+    let heading = ["scenario", "regions", "what", "figure"].map(String::from).to_vec();
     let rows = report.figures.iter().map(|figure| {
         let value = format!("{} {}", rounded(figure.value), figure.unit);
         let regions = arguments.regions.to_string();
-        vec![goals.to_string(), name.clone(), regions, figure.what.clone(), value]
+        vec![name.clone(), regions, figure.what.clone(), value]
     });
     say(&table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>()));
 }
