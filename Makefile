@@ -16,7 +16,7 @@ endif
 # The test of one kind of seed, or of all kinds. A single seed is of the kind `raft`, unless KIND says otherwise.
 SEED_TESTS = $(subst -,_,$(or $(KIND),$(if $(SEED),raft)))_seeds_hold
 
-.PHONY: help run test dist verify nightly sim lint fmt golden bench setup
+.PHONY: help run test dist verify nightly sim lint fmt golden bench site setup
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-8s %s\n", $$1, $$2}' Makefile
@@ -39,7 +39,7 @@ nightly: setup ## Run what takes hours: planted bugs, new seeds, full drills, so
 sim: setup ## Run seeds of the simulator (SEEDS=500 KIND=governed), or replay one with its trace (SEED=7)
 	@tests/run sim $(SEED_TESTS)
 
-lint: setup ## Check formatting, clippy, scripts and workflows, without changing anything
+lint: setup ## Check formatting, clippy, scripts, workflows and links, without changing anything
 	@tests/run verify lint
 
 fmt: setup ## Format the code
@@ -50,6 +50,10 @@ golden: setup ## Record golden files anew; review the diff like code
 
 bench: setup ## Run the benchmarks beside their references, or one (WHAT=txn)
 	@benches/run "$(WHAT)" $(ARGS)
+
+site: ## Build the documents as a site with search, in target/site, and check its links
+	@.ci/setup --site
+	@.ci/check site
 
 dist: setup ## Make what others download, in dist/: archive, .deb, image; compiles for release
 	@packaging/dist

@@ -17,6 +17,9 @@ runs:
       with:
         go-version-file: tests/clients/go/go.mod
         cache-dependency-path: tests/clients/go/go.sum
+    # .ci/setup installs mdBook with it.
+    - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
+      if: inputs.cache == 'lint'
     # Ubuntu forbids user namespaces, in which tests mount disks and make networks, and Chrome has its sandbox.
     - run: sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
       shell: bash

@@ -32,6 +32,7 @@ fn what_workflows_call_is_there_and_runs() {
         ".github/workflows/verify.yml",
         ".github/workflows/nightly.yml",
         ".github/workflows/release.yml",
+        ".github/workflows/site.yml",
         "action.yml",
     ];
     let makefile = text("Makefile");
