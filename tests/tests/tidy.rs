@@ -3,6 +3,9 @@
 //! Each rule is one test that names every place where it is broken. `docs/internals/style.md` says why the rules
 //! are there; change the rule and its sentence together, never a single exception.
 
+#[path = "tidy/documents.rs"]
+mod documents;
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -279,77 +282,6 @@ fn modules_inside_a_crate_keep_their_layers() {
 }
 
 #[test]
-fn documents_name_only_what_exists() {
-    let mut broken = Vec::new();
-    for document in files(".md") {
-        for (index, line) in document.text.lines().enumerate() {
-            for name in line.split('`').skip(1).step_by(2) {
-                if looks_like_a_path(name) && !root().join(name.trim_end_matches('/')).exists() {
-                    broken.push(format!("{}:{} `{name}`", document.path, index + 1));
-                }
-            }
-        }
-        let titles =
-            outside_code_blocks(&document.text).filter(|line| line.starts_with("# ")).count();
-        if titles != 1 {
-            broken.push(format!("{} has {titles} titles", document.path));
-        }
-    }
-    hold("a path in backticks in a document exists, and a document has one title", broken);
-}
-
-/// Paths from the root of the repository, as documents write them: they begin with one of its folders.
-fn looks_like_a_path(name: &str) -> bool {
-    let folders = [
-        "base/",
-        "kv/",
-        "raftstore/",
-        "scheduler/",
-        "proto/",
-        "security/",
-        "tests/",
-        "benches/",
-        "docs/",
-        ".ci/",
-        "packaging/",
-    ];
-    folders.iter().any(|folder| name.starts_with(folder))
-        && !name
-            .contains(|character: char| character.is_whitespace() || "*{}<>".contains(character))
-}
-
-fn outside_code_blocks(text: &str) -> impl Iterator<Item = &str> {
-    let mut inside = false;
-    text.lines().filter(move |line| {
-        if line.starts_with("```") {
-            inside = !inside;
-        }
-        !inside
-    })
-}
-
-#[test]
-fn links_between_documents_lead_somewhere() {
-    let mut broken = Vec::new();
-    for document in files(".md") {
-        let folder = root().join(&document.path);
-        let folder = folder.parent().expect("a document lies in a folder");
-        for (index, line) in document.text.lines().enumerate() {
-            for rest in line.split("](").skip(1) {
-                let target = rest.split([')', '#']).next().unwrap_or_default();
-                if target.is_empty() || target.contains("://") {
-                    continue;
-                }
-                if !folder.join(target).exists() {
-                    broken.push(format!("{}:{} ({target})", document.path, index + 1));
-                }
-            }
-        }
-    }
-    hold("a link in a document leads to a file", broken);
-}
-
-#[test]
 fn every_dependency_has_its_reason() {
     let manifest =
         fs::read_to_string(root().join("Cargo.toml")).expect("the workspace has a manifest");
@@ -478,9 +410,4 @@ fn the_rules_themselves_can_fail() {
     assert_eq!(functions(&long), vec![(1, "scenario".to_string(), FUNCTION_LINES_MAX + 2)]);
     assert_eq!(function_name("    pub(crate) async fn go<T>("), Some("go"));
     assert_eq!(function_name("    // a comment about fn go("), None);
-    assert!(looks_like_a_path("kv/src/nowhere.rs") && !looks_like_a_path("kv/src/{a,b}"));
-    assert_eq!(
-        outside_code_blocks("a\n```\n# b\n```\n").filter(|line| line.starts_with("# ")).count(),
-        0
-    );
 }

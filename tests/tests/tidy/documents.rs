@@ -1,0 +1,149 @@
+//! The rules for documents: what they name exists, and every page is on the site. `.ci/links` checks the anchors.
+
+use std::fs;
+
+use super::{files, hold, root};
+
+const MAP: &str = "docs/from_tinykv_and_tikv.md";
+
+#[test]
+fn documents_name_only_what_exists() {
+    let mut broken = Vec::new();
+    for document in files(".md") {
+        for (index, line) in document.text.lines().enumerate() {
+            for name in line.split('`').skip(1).step_by(2) {
+                if looks_like_a_path(name) && !root().join(name.trim_end_matches('/')).exists() {
+                    broken.push(format!("{}:{} `{name}`", document.path, index + 1));
+                }
+            }
+        }
+        let titles =
+            outside_code_blocks(&document.text).filter(|line| line.starts_with("# ")).count();
+        // mdBook takes the titles in its table of contents for the names of parts.
+        if titles != 1 && document.path != "docs/SUMMARY.md" {
+            broken.push(format!("{} has {titles} titles", document.path));
+        }
+    }
+    hold("a path in backticks in a document exists, and a document has one title", broken);
+}
+
+/// Paths from the root of the repository, as documents write them: they begin with one of its folders.
+fn looks_like_a_path(name: &str) -> bool {
+    let folders = [
+        "base/",
+        "kv/",
+        "raftstore/",
+        "scheduler/",
+        "proto/",
+        "security/",
+        "tests/",
+        "benches/",
+        "docs/",
+        ".ci/",
+        "packaging/",
+    ];
+    folders.iter().any(|folder| name.starts_with(folder))
+        && !name
+            .contains(|character: char| character.is_whitespace() || "*{}<>".contains(character))
+}
+
+fn outside_code_blocks(text: &str) -> impl Iterator<Item = &str> {
+    let mut inside = false;
+    text.lines().filter(move |line| {
+        if line.starts_with("```") {
+            inside = !inside;
+        }
+        !inside
+    })
+}
+
+#[test]
+fn links_between_documents_lead_somewhere() {
+    let mut broken = Vec::new();
+    for document in files(".md") {
+        let folder = root().join(&document.path);
+        let folder = folder.parent().expect("a document lies in a folder");
+        for (index, line) in document.text.lines().enumerate() {
+            for rest in line.split("](").skip(1) {
+                let target = rest.split([')', '#']).next().unwrap_or_default();
+                if target.is_empty() || target.contains("://") {
+                    continue;
+                }
+                if !folder.join(target).exists() {
+                    broken.push(format!("{}:{} ({target})", document.path, index + 1));
+                }
+            }
+        }
+    }
+    hold("a link in a document leads to a file", broken);
+}
+
+#[test]
+fn every_page_is_on_the_site() {
+    let summary = fs::read_to_string(root().join("docs/SUMMARY.md")).expect("it is there");
+    let is_missing = |page: &str| page != "SUMMARY.md" && !summary.contains(&format!("]({page})"));
+    let paths = files(".md").into_iter().map(|document| document.path);
+    let missing = paths.filter(|path| path.strip_prefix("docs/").is_some_and(is_missing));
+    hold("a page is listed in docs/SUMMARY.md", missing.collect());
+}
+
+#[test]
+fn items_are_defined_where_documents_say() {
+    let mut broken = Vec::new();
+    for document in files(".md") {
+        for (name, path) in named_items(&document.text) {
+            if !defines(&fs::read_to_string(root().join(path)).unwrap_or_default(), name) {
+                broken.push(format!("{}: `{name}` in `{path}`", document.path));
+            }
+        }
+    }
+    hold("an item is defined in the file that a document names with it", broken);
+}
+
+#[test]
+fn the_parts_of_tinykv_are_in_files_of_their_names() {
+    let map = fs::read_to_string(root().join(MAP)).expect("it is there");
+    let items = named_items(&map);
+    let is_found = |part: &str| {
+        let file = format!("/{}.rs", part.to_lowercase());
+        items.iter().any(|(name, path)| *name == part && path.replace('_', "").ends_with(&file))
+    };
+    let parts =
+        ["Router", "RaftWorker", "StoreWorker", "SnapManager", "PeerStorage", "SchedulerClient"];
+    let missing = parts.into_iter().filter(|part| !is_found(part));
+    hold(
+        &format!("{MAP} shows these in files of their names"),
+        missing.map(String::from).collect(),
+    );
+}
+
+/// Returns the name and the Rust file of each "`Name` in `path`". Of `Type::method`, the name is the method.
+fn named_items(text: &str) -> Vec<(&str, &str)> {
+    let pieces: Vec<&str> = text.split('`').collect();
+    let found = pieces
+        .windows(3)
+        .filter(|it| it[1].trim() == "in" && looks_like_a_path(it[2]) && it[2].ends_with(".rs"));
+    found.map(|it| (it[0].rsplit("::").next().unwrap_or_default(), it[2])).collect()
+}
+
+/// Whether `code` defines an item of this name. An import or a comment does not count.
+fn defines(code: &str, name: &str) -> bool {
+    let keywords = ["struct", "enum", "trait", "type", "fn", "const"];
+    code.lines().any(|line| {
+        let statement = line.split("//").next().unwrap_or_default();
+        let words: Vec<&str> = statement.split([' ', '(', '<', ':', ';']).collect();
+        words.windows(2).any(|pair| keywords.contains(&pair[0]) && pair[1] == name)
+    })
+}
+
+#[test]
+fn the_rules_themselves_can_fail() {
+    assert_eq!(named_items("`A` in\n`kv/a.rs`, `B` or `kv/b.rs`"), [("A", "kv/a.rs")]);
+    assert!(defines("pub(crate) struct Router<T> {", "Router"));
+    assert!(!defines("use a::Router;\n// struct Router\nstruct Routers;", "Router"));
+    assert!(looks_like_a_path("kv/src/nowhere.rs") && !looks_like_a_path("kv/src/{a,b}"));
+    assert_eq!(
+        outside_code_blocks("a\n```\n# b\n```\n").filter(|line| line.starts_with("# ")).count(),
+        0
+    );
+}
