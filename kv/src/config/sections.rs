@@ -377,8 +377,8 @@ const DATA_DIR: &str = "The directory under which a scheduler keeps its data in 
 const API_VERSION: &str = "1 (keys as clients send them) or 2 (keys begin with a keyspace). Fixed when the \
     store is made: another value is refused later. Flag: `--api-version`.";
 const MEMORY: &str = "The memory of a store. Caches, buffers and pools that the file does not set follow from it and \
-    from the cores (docs/operate/sizing.md). 0 is three quarters of the control group's or the machine's memory; a playground \
-    then keeps the small defaults that are listed here.";
+    from the cores (docs/operate/sizing.md). 0 is three quarters of the control group's or the machine's memory; \
+    a playground then keeps the small defaults that are listed here.";
 const KEY_SIZE: &str = "The longest key; longer ones are refused.";
 const ENTRY_SIZE: &str = "Maximum size of the keys and values in one write request, and so the longest value; \
     larger requests are refused.";
