@@ -34,6 +34,7 @@ pub struct Manifest {
     /// The exceptions to `since`.
     pub gaps: Vec<Gap>,
     /// The names of the files that this backup could not take over. It has read their keys anew.
+    #[serde(rename = "damaged")]
     pub corrupted: Vec<String>,
     /// The checksum of the last old file that it verified. The next backup goes on from there.
     pub verified_to: String,

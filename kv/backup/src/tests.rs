@@ -331,3 +331,10 @@ fn the_time_that_a_backup_takes_is_no_stall() {
         Manifest { ts: hour(1).get(), progress_ts: hour(30).get(), pieces, ..Manifest::default() };
     assert_eq!(Draft::after(slow).stalled_for(hour(31)).as_secs(), 3_600);
 }
+
+#[test]
+fn the_list_of_corrupted_files_keeps_its_stored_name() {
+    let manifest: Manifest = serde_json::from_str(r#"{"damaged": ["a"]}"#).unwrap();
+    assert_eq!(manifest.corrupted, ["a"]);
+    assert_eq!(serde_json::json!(manifest)["damaged"][0], "a");
+}
