@@ -15,6 +15,8 @@ pub(super) fn router() -> Router<Api> {
     Router::new()
         .route("/store/{id}/lost", post(declare_lost))
         .route("/store/{id}/corruption", post(release))
+        // The path that older stores use.
+        .route("/store/{id}/damage", post(release))
         .route("/stores/corruption", get(corruptions))
         .route("/alarms", get(alarms).post(raise_alarm).delete(disarm))
 }
