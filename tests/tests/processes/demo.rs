@@ -35,11 +35,11 @@ fn watch(demo: &str, stores: u16, seed: u64) -> Value {
 
     let scheduler = told["scheduler"].as_str().expect("it has an address");
     let regions = get(scheduler.parse().expect("an address"), "/regions");
-    assert_was_true(&told["picture"]["regions"], &as_drawn(&regions));
+    assert_was_true(&told["view"]["regions"], &as_drawn(&regions));
     let listed = get(scheduler.parse().expect("an address"), "/stores");
     let state = |store: &Value| json!([store["store"]["id"], store["store"]["state_name"]]);
     let states: Vec<Value> = listed["stores"].as_array().into_iter().flatten().map(state).collect();
-    let drawn = told["picture"]["stores"].as_array().into_iter().flatten();
+    let drawn = told["view"]["stores"].as_array().into_iter().flatten();
     let drawn: Vec<Value> = drawn.map(|store| json!([store["id"], store["state"]])).collect();
     assert_eq!(drawn, states);
 

@@ -125,7 +125,7 @@ fn the_only_copy_of_acknowledged_writes_is_kept_and_can_be_recovered() {
 
     let lost = format!("{},{}", nodes.store_id(copied), nodes.store_id(lagging));
     [copied, lagging].into_iter().for_each(|number| nodes.kill(number));
-    remove(&nodes.directory(good), "CORRUPTED");
+    remove(&nodes.directory(good), "DAMAGED");
     nodes.revive(good);
     until("it is recovered", || {
         ctl(nodes.at, &format!("recover --lost {lost} --yes")).status.success().then_some(())
