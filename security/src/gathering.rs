@@ -162,7 +162,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns a gathering end and its peer, with `disk_space` bytes between them.
+    /// Returns a gathering end and its peer, with `space` bytes between them.
     fn pair(space: usize) -> (Gathering<DuplexStream>, DuplexStream) {
         let (own, peer) = duplex(space);
         (Gathering::new(own), peer)

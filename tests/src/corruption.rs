@@ -27,7 +27,7 @@ pub struct Corrupted {
     before: Vec<u8>,
 }
 
-pub fn corruption(path: &Path, corruption: Corruption) -> Corrupted {
+pub fn corrupt(path: &Path, corruption: Corruption) -> Corrupted {
     let before = fs::read(path).expect("a file of the store");
     // Ignore trailing zeros: the store preallocates space.
     let written = before.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);

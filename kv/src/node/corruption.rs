@@ -1,4 +1,4 @@
-//! Finds out which replicas of a stopped store a piece of corruption concerns, and deletes them. `kv/cli/src/heal.rs`
+//! Finds out which replicas of a stopped store are affected by corruption, and deletes them. `kv/cli/src/heal.rs`
 //! first has them removed from their regions.
 //!
 //! Two kinds of corruption have known limits: a table that can be dropped, and a replica that the others have outvoted.

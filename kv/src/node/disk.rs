@@ -152,7 +152,7 @@ impl Clearable {
         match purged.and_then(|_| self.engine.reclaim()) {
             Ok(any) => any,
             Err(error) => {
-                warn!(logger, "no space could be made on the disk"; "reason" => %error);
+                warn!(logger, "no disk space could be freed"; "reason" => %error);
                 false
             }
         }
@@ -200,7 +200,7 @@ impl DiskMonitor {
         DiskMonitor { directory, limits, reserve, state: DiskUsage::Enough, logger }
     }
 
-    /// Monitors a store's disk until `stop`, publishing the state to `disk_space`.
+    /// Monitors a store's disk until `stop`, publishing the state to `space`.
     pub(super) async fn run_store(
         self,
         space: Arc<DiskSpace>,

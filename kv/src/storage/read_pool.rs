@@ -282,13 +282,13 @@ mod tests {
     use super::*;
 
     /// Writes its name into the log at each slice.
-    struct Scenario {
+    struct LoggedJob {
         name: &'static str,
         slices: usize,
         log: Arc<Mutex<Vec<&'static str>>>,
     }
 
-    impl ReadJob for Scenario {
+    impl ReadJob for LoggedJob {
         type Output = &'static str;
 
         fn slice(&mut self) -> Result<Option<&'static str>> {
@@ -311,11 +311,11 @@ mod tests {
     fn a_long_read_lets_a_short_one_pass_and_an_abandoned_one_ends() {
         let pool = ReadPool::start(0, 10);
         let log = Arc::new(Mutex::new(Vec::new()));
-        let scenario = |name, slices| Scenario { name, slices, log: log.clone() };
+        let logged_job = |name, slices| LoggedJob { name, slices, log: log.clone() };
         let mut context = Context::from_waker(Waker::noop());
-        let mut long = pin!(pool.run(scenario("long", 3)));
-        let mut short = pin!(pool.run(scenario("short", 1)));
-        let mut gone = Box::pin(pool.run(scenario("gone", 1_000)));
+        let mut long = pin!(pool.run(logged_job("long", 3)));
+        let mut short = pin!(pool.run(logged_job("short", 1)));
+        let mut gone = Box::pin(pool.run(logged_job("gone", 1_000)));
         assert!(long.as_mut().poll(&mut context).is_pending());
         assert!(short.as_mut().poll(&mut context).is_pending());
         assert!(gone.as_mut().poll(&mut context).is_pending());
@@ -334,7 +334,7 @@ mod tests {
         for (tenant, permits) in [(1, 100), (2, 10)] {
             let (pool, log) = (ReadPool::start(0, permits), Arc::new(Mutex::new(Vec::new())));
             let begin = |tenant, name, slices| {
-                let mut read = Box::pin(pool.run(Scenario { name, slices, log: log.clone() }));
+                let mut read = Box::pin(pool.run(LoggedJob { name, slices, log: log.clone() }));
                 let poll = || read.as_mut().poll(&mut Context::from_waker(Waker::noop()));
                 assert!(account::as_tenant(tenant, 0, poll).is_pending());
                 read
@@ -351,10 +351,10 @@ mod tests {
     fn reads_for_which_there_is_no_capacity_wait_outside() {
         let pool = ReadPool::start(0, 1);
         let log = Arc::new(Mutex::new(Vec::new()));
-        let scenario = |name| Scenario { name, slices: 1, log: log.clone() };
+        let logged_job = |name| LoggedJob { name, slices: 1, log: log.clone() };
         let mut context = Context::from_waker(Waker::noop());
-        let mut one = pin!(pool.run(scenario("one")));
-        let mut other = pin!(pool.run(scenario("other")));
+        let mut one = pin!(pool.run(logged_job("one")));
+        let mut other = pin!(pool.run(logged_job("other")));
         assert!(one.as_mut().poll(&mut context).is_pending());
         assert!(other.as_mut().poll(&mut context).is_pending());
         assert!(pool.turn() && !pool.turn(), "each holds a view, and space that it keeps");
@@ -367,8 +367,8 @@ mod tests {
     fn a_stopped_pool_has_answered_everything_and_refuses_more() {
         let pool = ReadPool::start(2, 10);
         let log = Arc::new(Mutex::new(Vec::new()));
-        let job = Scenario { name: "late", slices: 1, log: log.clone() };
-        let before = Scenario { name: "before", slices: 5, log };
+        let job = LoggedJob { name: "late", slices: 1, log: log.clone() };
+        let before = LoggedJob { name: "before", slices: 5, log };
         assert_eq!(block_on(pool.run(before)).unwrap(), "before");
         pool.stop();
         assert!(matches!(block_on(pool.run(job)), Err(Error::Stopping)));

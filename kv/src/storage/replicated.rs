@@ -133,7 +133,7 @@ impl Storage for ReplicatedStorage {
         batch: WriteBatch,
         permit: Permit,
     ) -> Answer<()> {
-        assert!(permit.is_of(&self.permits), "a permit of another storage is no space here");
+        assert!(permit.is_of(&self.permits), "the permit belongs to another storage");
         permit.mark_submitted();
         let region = || self.reader.region(context.region_id);
         let admitted = check_store(context, self.store_id)

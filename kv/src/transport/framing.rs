@@ -1,4 +1,4 @@
-//! The format of a *raft connection*: a connection that carries raft messages from one store to another, without gRPC.
+//! The format of a *raft connection*, which carries raft messages from one store to another, without gRPC.
 //!
 //! A connection uses the store's usual port, and TLS if that is on. The port tells it from HTTP by its first byte, or
 //! by the protocol named in the TLS handshake ([`skerry_security::Protocol`]).

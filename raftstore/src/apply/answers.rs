@@ -70,7 +70,7 @@ impl PendingReplies {
         }
     }
 
-    /// Router *unknown* for proposals that will never be settled.
+    /// Queues *unknown* for proposals that will never be settled.
     pub(super) fn abandon(&mut self, proposals: Vec<Proposal>) {
         self.abandoned.extend(proposals);
     }

@@ -71,8 +71,7 @@ impl Peer {
         self.continue_catch_up();
         // Completing one Ready can produce another.
         while self.is_active() && self.raft_group.has_ready() && self.may_take_ready() {
-            // The messages may raise a follower's commit index. LeaderLease reads here must not lag behind follower
-            // reads.
+            // The messages may raise a follower's commit index. Lease reads here must not lag behind follower reads.
             self.keep_read_floor();
             let ready = self.raft_group.ready();
             self.handle_ready(ready, effects);

@@ -125,7 +125,7 @@ impl Peer {
             return self.wake_leader(effects);
         }
         let needed = self.environment.config.hibernate_after_ticks;
-        // LeaderLease reads bypass this worker, so only the read counter reveals them.
+        // Lease reads bypass this worker, so only the read counter reveals them.
         let seen = (self.raft_group.raft.raft_log.last_index(), self.read_tally.keys());
         let is_used = seen != std::mem::replace(&mut self.sleep.seen, seen);
         self.sleep.quiet_ticks = match needed > 0 && !is_used && self.is_group_quiescent() {

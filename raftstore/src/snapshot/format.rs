@@ -68,7 +68,7 @@ pub(super) fn parts(region: &metapb::Region) -> Vec<(ColumnFamily, usize, KeyRan
     let range = |space: DataSpace| {
         let (start, end) = space.range(&region.start_key, &region.end_key);
         let range = KeyRange::new(start, end);
-        assert!(!range.is_empty(), "a region without space for a key: {region}");
+        assert!(!range.is_empty(), "a region has an empty range: {region}");
         range
     };
     let mut parts = Vec::new();

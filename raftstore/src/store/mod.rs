@@ -236,7 +236,7 @@ impl Store {
         }
     }
 
-    /// Router a tick.
+    /// Queues a tick.
     pub fn tick(&mut self) {
         self.handle.router.tick();
         planted!(TicksMadeUp, planted::replay_missed_ticks(self));

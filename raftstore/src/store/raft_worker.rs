@@ -417,7 +417,7 @@ impl RaftWorker {
         Ok(())
     }
 
-    /// Router and returns the initial hard state of a split's child. It preserves any vote that the child's predecessor
+    /// Queues and returns the initial hard state of a split's child. It preserves any vote that the child's predecessor
     /// on this store cast, whether already stored or still being persisted (`former`).
     fn begin_log(
         &self,

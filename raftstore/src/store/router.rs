@@ -157,7 +157,7 @@ impl Router {
         }
     }
 
-    /// Router a message for the store worker. Messages from other stores are dropped if the queue is full.
+    /// Queues a message for the store worker. Messages from other stores are dropped if the queue is full.
     fn to_store_worker(&self, message: StoreMessage) {
         match message {
             StoreMessage::Unknown(message) => {
@@ -177,7 +177,7 @@ impl Router {
         Counters::add(&self.environment.counters.messages_dropped, count as u64);
     }
 
-    /// Router a tick for each actor that is due one, unless its previous tick is still queued.
+    /// Queues a tick for each actor that is due one, unless its previous tick is still queued.
     pub(super) fn tick(&self) {
         let passed = 1 + self.ticks.fetch_add(1, Ordering::Relaxed);
         if passed.is_multiple_of(background::TICKS)

@@ -2,7 +2,7 @@
 //! scheduler. `docs/schedulers.md` describes their use.
 //!
 //! ```text
-//!   client ─► any member's gateway ─┬─ leads: Leader state ── rows, with its term ─► Group ─► raftstore, one region
+//!   client ─► any member's gateway ─┬─ leads: LeaderState ── rows, with its term ─► Group ─► raftstore, one region
 //!                                   └─ does not: passes the call to the leader
 //! ```
 //!

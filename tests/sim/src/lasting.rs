@@ -269,9 +269,9 @@ impl World {
             let Some(wait) = wait.filter(|wait| wait.began >= lasting.noticed_at) else { continue };
             let lasts = self.now - wait.began - wait.excused_until(self.now);
             hold(lasts <= SOON, SERVED_SOON, || {
-                let describe_cluster = self.describe_cluster();
+                let cluster = self.describe_cluster();
                 format!(
-                    "client {client} waits for {lasts} us: {wait:?}; {:?}\n{describe_cluster}",
+                    "client {client} waits for {lasts} us: {wait:?}; {:?}\n{cluster}",
                     lasting.wrong
                 )
             })?;

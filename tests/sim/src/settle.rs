@@ -108,14 +108,12 @@ impl World {
         self.said = 0;
         self.run_until(self.now + REST)?;
         let (written_at, store) = self.written_at;
-        let describe_cluster = || self.describe_cluster();
-        hold(written_at < since, AT_REST, || format!("{store} writes\n{}", describe_cluster()))?;
+        let describe = || self.describe_cluster();
+        hold(written_at < since, AT_REST, || format!("{store} writes\n{}", describe()))?;
         let replicas: usize =
             (0..self.nodes.len()).map(|node| self.invariants.shown(node).count()).sum();
         let (said, most) = (self.said, SAID_MAX * replicas as u64);
-        hold(said <= most, AT_REST, || {
-            format!("{said} messages, {most} would do\n{}", describe_cluster())
-        })
+        hold(said <= most, AT_REST, || format!("{said} messages, {most} would do\n{}", describe()))
     }
 
     /// Adds a final read of every key, from its leader's engine, to the history.

@@ -14,7 +14,7 @@ const BETWEEN_STORES: Duration = Duration::from_secs(3);
 const SILENCE: Duration = Duration::from_secs(6);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_are_started_anew_and_lines_break_while_the_scheduler_is_dead() {
+async fn stores_are_started_anew_and_connections_break_while_the_scheduler_is_dead() {
     let mut cluster = Cluster::start_with_proxies(3, &[]).await;
     let client = Steady::start(cluster.scheduler()).await;
     client.pause().await;
@@ -32,7 +32,7 @@ async fn stores_are_started_anew_and_lines_break_while_the_scheduler_is_dead() {
     let_pass_async(SILENCE).await;
     cluster.repair();
     client.mark();
-    accept("a pause after the lines were back", client.pause().await, ACCEPTED);
+    accept("a pause after the connections were back", client.pause().await, ACCEPTED);
     println!("drill: {} writes by one client, none lost", client.stop().await);
     cluster.stop();
 }

@@ -1,4 +1,4 @@
-//! Raft as the labs see it: members on memory storage, and a network among them that a test corrupts.
+//! Raft as the labs see it: members on memory storage, and a network among them that a test disrupts.
 //!
 //! 1. A [`Member`] is the raft crate's state machine. Stepping it changes memory only; [`Member::persist`] writes its
 //!    unstable state to storage, as a store does with a ready.

@@ -12,7 +12,7 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine as _, KeyRange, keys};
 use skerry_tests::chaos::{Cluster, Ledger};
 use skerry_tests::client::http;
-use skerry_tests::corruption::{Corruption, corruption, files};
+use skerry_tests::corruption::{Corruption, corrupt, files};
 use skerry_tests::wait::until_async;
 use tempfile::NamedTempFile;
 
@@ -88,7 +88,7 @@ async fn a_snapshot_with_a_flipped_bit_is_sent_again() {
     })
     .await;
     let (sender, table) = sent;
-    let _corrupted = corruption(&table, Corruption::BitAtTheEnd);
+    let _corrupted = corrupt(&table, Corruption::BitAtTheEnd);
     cluster.until_whole(3).await;
     until_async("the newcomer has everything", async || ledger.read_through(&cluster, 2).await)
         .await;

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use skerry_tests::chaos::{Cluster, Ledger};
-use skerry_tests::corruption::{Corruption, copy_directory, corruption, exchange, files, largest};
+use skerry_tests::corruption::{Corruption, copy_directory, corrupt, exchange, files, largest};
 use skerry_tests::process::Ended;
 use skerry_tests::wait::until_async;
 use tempfile::NamedTempFile;
@@ -115,7 +115,7 @@ async fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
         (&log[0], Corruption::Removed),
     ] {
         println!("{kind:?} of {}", path.display());
-        let corrupted = corruption(path, kind);
+        let corrupted = corrupt(path, kind);
         let Fate::Refused(ended) = scenario.fate().await else { panic!("{kind:?} is served") };
         match path == &log[0] {
             // The store cannot know the name of a missing file.
@@ -137,13 +137,13 @@ async fn tables_corrupted_at_rest_are_found_when_they_are_read() {
         let table = largest(&directory, "sst");
         for kind in [Corruption::BitInTheMiddle, Corruption::EndCutOff, Corruption::Removed] {
             println!("{kind:?} of {}", table.display());
-            let corrupted = corruption(&table, kind);
+            let corrupted = corrupt(&table, kind);
             match scenario.fate().await {
                 Fate::Refused(ended) => {
                     ended.assert_failed(&["is corrupted", &corrupted.name()]);
                     scenario.assert_kept().await;
                 }
-                // Corruption to entries that are never read again is harmless.
+                // Corruption in entries that are never read again is harmless.
                 Fate::Serves => {
                     assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle))
                 }
@@ -166,7 +166,7 @@ async fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
             let mut scenario = Scenario::begin(config).await;
             scenario.cluster.kill(VICTIM);
             let path = newest(files(&scenario.directory().join(log), ending));
-            let corrupted = corruption(&path, kind);
+            let corrupted = corrupt(&path, kind);
             match scenario.fate().await {
                 Fate::Refused(ended) => {
                     println!("{kind:?} of {}: {:?}", corrupted.name(), ended.complaints());

@@ -19,9 +19,9 @@ fn example(name: &str) -> PathBuf {
 
 /// Checks that an example succeeded and returns its stdout.
 #[track_caller]
-fn scenario_of(output: Output) -> String {
+fn stdout_of(output: Output) -> String {
     assert!(output.status.success(), "{output:#?}");
-    String::from_utf8(output.stdout).expect("scenarios are text")
+    String::from_utf8(output.stdout).expect("the output is text")
 }
 
 #[track_caller]
@@ -42,7 +42,7 @@ fn the_replicated_map_runs_its_scenario() {
         "refuses a corrupted log and says so on its error channel",
         "kvstore: every step was checked",
     ];
-    assert_tells(&scenario_of(output), &lines);
+    assert_tells(&stdout_of(output), &lines);
 }
 
 #[test]
@@ -56,7 +56,7 @@ fn the_node_runs_its_scenario() {
         "120 gets from each of nodes [1, 2, 3]",
         "node: every step was checked",
     ];
-    assert_tells(&scenario_of(output), &lines);
+    assert_tells(&stdout_of(output), &lines);
 }
 
 #[test]
@@ -68,15 +68,15 @@ fn the_library_runs_its_scenario() {
         "opened again: all pairs are as they were",
         "embedded: every step was checked",
     ];
-    assert_tells(&scenario_of(output), &lines);
+    assert_tells(&stdout_of(output), &lines);
 
     // Run it twice from a configuration file: the second run finds the data of the first.
     let data = ground.path("data");
     let text = format!("mode: config\nserversNum: 1\npersistPath: {}\n", data.display());
     let file = ground.file("config.yaml", &text);
     let run = || Command::new(example("embedded")).arg(&file).output().expect("it can be executed");
-    assert_tells(&scenario_of(run()), &["opened: 0 pairs", "embedded: every step was checked"]);
-    let again = scenario_of(run());
+    assert_tells(&stdout_of(run()), &["opened: 0 pairs", "embedded: every step was checked"]);
+    let again = stdout_of(run());
     assert!(!again.contains("opened: 0 pairs"), "{again}");
 }
 
@@ -97,7 +97,7 @@ fn a_node_of_its_own_takes_puts_and_gets_and_remembers() {
         let mut input = node.stdin.take().expect("stdin was asked for as a pipe");
         input.write_all(lines.as_bytes()).expect("it reads");
         drop(input);
-        scenario_of(node.wait_with_output().expect("a child can be waited for"))
+        stdout_of(node.wait_with_output().expect("a child can be waited for"))
     };
     let scenario = say("put apple red\nget apple\nget pear\nwhat\n");
     assert_tells(&scenario, &["Done(None)", "Done(Some(\"red\"))", "put KEY VALUE, or get KEY"]);

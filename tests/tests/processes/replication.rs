@@ -185,14 +185,14 @@ async fn raft_messages_of_strangers_are_refused() {
     let batch = BatchRaftMessage { msgs: vec![message], ..Default::default() }.encode_to_vec();
     let header = [batch.len() as u32, crc32c::crc32c(&batch)].map(u32::to_be_bytes).concat();
     let answers = |cluster: String| {
-        let greeting = format!("skerry raft messages v1\n{cluster} 1 a:1\n");
-        let mut line = TcpStream::connect(launch.addresses().store).expect("it listens");
-        line.write_all(&[greeting.as_bytes(), &header, &batch].concat()).expect("it reads");
-        std::io::read_to_string(line).expect("it is closed in order")
+        let handshake = format!("skerry raft messages v1\n{cluster} 1 a:1\n");
+        let mut connection = TcpStream::connect(launch.addresses().store).expect("it listens");
+        connection.write_all(&[handshake.as_bytes(), &header, &batch].concat()).expect("it reads");
+        std::io::read_to_string(connection).expect("it is closed in order")
     };
     assert!(answers(String::new()).starts_with("refused: raft messages must name their cluster"));
     assert!(answers("7".to_string()).starts_with("refused: this store belongs to cluster"));
-    // For another store: counted, and the line is ended, so that its sender looks for the right one.
+    // For another store: counted, and the connection is ended, so that its sender looks for the right one.
     let own_cluster = answers(status(&launch)["cluster_id"].to_string());
     assert!(own_cluster.starts_with("ok\nrefused: this is s"), "{own_cluster}");
     let (_, metrics) = http(launch.addresses().status, "GET", "/metrics");

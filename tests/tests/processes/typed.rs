@@ -466,7 +466,7 @@ fn everything_that_we_tell_people_to_type_works() {
             ));
         }
     }
-    let hint = "repair the document or the program; what cannot run, and what placeholders stand for, is \
+    let hint = "fix the document or the program; what cannot run, and what placeholders stand for, is \
                 in tests/tests/processes/typed/listed.rs";
     assert!(
         broken.is_empty(),

@@ -161,12 +161,12 @@ fn done_refused_and_unknown_stay_what_they_are() {
 /// Checks whether a permit is free at the moment a response is sent.
 struct Looks {
     permits: Arc<Permits>,
-    found_space: AtomicBool,
+    found_capacity: AtomicBool,
 }
 
 impl Wake for Looks {
     fn wake(self: Arc<Self>) {
-        self.found_space.store(poll(self.permits.acquire(1)).is_some(), Ordering::Relaxed);
+        self.found_capacity.store(poll(self.permits.acquire(1)).is_some(), Ordering::Relaxed);
     }
 }
 
@@ -175,14 +175,14 @@ impl Wake for Looks {
 fn a_write_has_given_everything_back_when_its_client_is_answered() {
     let has_space =
         |storage: Arc<dyn Storage>, context: RequestContext, write: &mut dyn FnMut()| {
-            let (permits, found_space) = (storage.permits().clone(), AtomicBool::new(false));
-            let looks = Arc::new(Looks { permits, found_space });
+            let (permits, found_capacity) = (storage.permits().clone(), AtomicBool::new(false));
+            let looks = Arc::new(Looks { permits, found_capacity });
             let waker = Waker::from(looks.clone());
             let mut answer = storage.async_write(&context, WriteBatch::new(), permit(&*storage));
             assert!(Pin::new(&mut answer).poll(&mut Context::from_waker(&waker)).is_pending());
             write();
             assert!(matches!(poll(answer), Some(Ok(()))));
-            looks.found_space.load(Ordering::Relaxed)
+            looks.found_capacity.load(Ordering::Relaxed)
         };
     let (storage, worker) = setting();
     assert!(has_space(storage, context(), &mut || worker.written().done(WRITTEN)));

@@ -484,7 +484,7 @@ fn a_request_that_waits_for_the_scheduler_releases_its_permit() {
 }
 
 #[test]
-fn a_lock_request_waits_without_space_and_is_to_ask_again_when_the_lock_is_gone() {
+fn a_lock_request_waits_without_a_permit_and_is_to_ask_again_when_the_lock_is_gone() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let mut waiting = world.wait(lock("k", 11, 11));

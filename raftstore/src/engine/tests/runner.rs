@@ -360,7 +360,7 @@ fn scripts(directory: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn every_engine_tells_the_same_scenario() {
+fn every_engine_gives_the_same_results() {
     for script in scripts("src/engine/scripts/engine") {
         let memory = Box::new(MemoryMachine::default());
         goldenscript::run(&mut Runner::new(memory), &script).expect("run on memory");

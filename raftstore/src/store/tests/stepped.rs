@@ -140,7 +140,7 @@ fn invent(chance: &mut Chance, heard: &Heard, from: u64, replica: &PeerStatus) -
 }
 
 /// Corrupts an encoded real message. If it still decodes, its entries are ones a leader could have made.
-fn corruption(chance: &mut Chance, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
+fn corrupt(chance: &mut Chance, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
     let mut bytes = encoded.to_vec();
     if chance.one_in(2) && !bytes.is_empty() {
         bytes.truncate(chance.below(bytes.len() as u64) as usize);
@@ -168,7 +168,7 @@ fn make(chance: &mut Chance, heard: &Heard, replica: &PeerStatus) -> RaftMessage
     envelope.from_peer = Some(from);
     envelope.message = match chance.below(4) {
         0 => envelope.message,
-        1 => corruption(chance, heard, &envelope.message).into(),
+        1 => corrupt(chance, heard, &envelope.message).into(),
         _ => {
             let message = invent(chance, heard, from.id, replica);
             message.write_to_bytes().expect("no required fields").into()

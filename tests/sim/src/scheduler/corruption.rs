@@ -24,7 +24,7 @@ pub(crate) struct Healing {
 }
 
 impl World {
-    pub(super) fn corruption(&mut self) {
+    pub(super) fn step_healing(&mut self) {
         match self.healing.take() {
             Some(healing) if self.nodes[healing.node].life == healing.life => {
                 self.ask_for_release(healing)

@@ -240,7 +240,7 @@ impl World {
         }
         if self.is_dangerous && self.settings.merges {
             self.upgrade();
-            self.corruption();
+            self.step_healing();
         }
         for step in self.scheduler.tick(self.now) {
             self.trace.count("step by the scheduler, unasked");

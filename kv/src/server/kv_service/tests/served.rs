@@ -131,14 +131,14 @@ async fn a_server_that_stops_waits_for_seconds_for_what_does_not_end() {
 }
 
 /// The HTTP/2 client preface and an empty SETTINGS frame.
-const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 #[tokio::test]
 async fn a_client_whose_machine_is_gone_keeps_its_connection_for_a_minute_or_two() {
     let world = World::new();
     let served = serve(world.service.clone(), ServerConfig::default()).await;
     let mut gone = TcpStream::connect(&served.address).await.expect("it listens");
-    gone.write_all(GREETING).await.expect("it is read");
+    gone.write_all(PREFACE).await.expect("it is read");
     let is_closed = || {
         let mut buffer = [0; 1_000];
         loop {

@@ -179,7 +179,7 @@ fn impossible_timestamps_are_found() {
 }
 
 #[test]
-fn a_violation_tells_its_explanation() {
+fn a_violation_is_explained() {
     let history = [
         beginning("a", "1"),
         transaction(3, 5).reads("a", "1").writes("a", "2"),
