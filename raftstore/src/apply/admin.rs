@@ -9,7 +9,7 @@ use std::sync::Arc;
 use raft::eraftpb::ConfChangeV2;
 use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{
-    BatchSplitRequest, CompactLogRequest, RaftCmdRequest, RaftRequestHeader, admin_request,
+    BatchSplitRequest, ChangePeerV2Request, CompactLogRequest, RaftRequestHeader,
 };
 use skerry_proto::raft_serverpb::RaftTruncatedState;
 
@@ -25,15 +25,11 @@ use crate::shared::environment::Environment;
 
 pub(super) fn change_peers(
     applier: &mut Applier,
-    command: &RaftCmdRequest,
+    header: &RaftRequestHeader,
+    request: &ChangePeerV2Request,
     change: ConfChangeV2,
     batch: &mut WriteBatch,
 ) -> EntryResult {
-    let header = command.header.as_ref().expect("every command has a header");
-    let request = command.admin_request.as_ref().and_then(|admin| admin.command.as_ref());
-    let Some(admin_request::Command::ChangePeerV2(request)) = request else {
-        panic!("{} has a change of peers without a request", applier.region);
-    };
     let epoch = header.region_epoch.unwrap_or_default();
     if epoch.conf_ver != applier.region.epoch().conf_ver {
         return Err(Refusal::EpochNotMatch(vec![applier.region.clone()]));
@@ -122,7 +118,9 @@ pub(super) fn compact_log(applier: &mut Applier, request: &CompactLogRequest) ->
         return Err(Refusal::Admin("these entries are gone already".to_string()));
     }
     let (index, term) = (request.compact_index, request.compact_term);
-    assert!(index < applier.state.applied_index, "{} cuts what is not applied", applier.region);
+    if index >= applier.state.applied_index {
+        return Err(Refusal::Admin("these entries are not applied yet".to_string()));
+    }
     applier.state.truncated_state = Some(RaftTruncatedState { index, term });
     Ok(Some(Change::Compacted { first: index + 1 }))
 }

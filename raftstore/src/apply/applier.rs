@@ -8,15 +8,15 @@ use skerry_proto::raft_cmdpb::{self, RaftRequestHeader, Request, admin_request, 
 use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::{mergepb, metapb};
 
-use super::decode::decode;
+use super::decode::{corrupted, decode};
 use super::{Region, admin, merge};
-use crate::Result;
 use crate::engine::{ColumnFamily, KeyRange, WriteBatch};
 use crate::message::reply::Refusal;
 use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
 use crate::planted::planted;
 use crate::region::size::RegionSize;
 use crate::shared::environment::Environment;
+use crate::{Error, Result};
 
 /// What an entry did: changed the region, wrote data or nothing (`None`), or was refused on every replica.
 pub(super) type EntryResult = std::result::Result<Option<Change>, Refusal>;
@@ -92,8 +92,14 @@ impl Applier {
             EntryType::EntryConfChange | EntryType::EntryConfChangeV2 => {
                 let command = decode(&self.region, entry.index, &entry.context)?;
                 let change = ConfChangeV2::parse_from_bytes(&entry.data);
-                let change = change.expect("raft has made this entry");
-                Ok(admin::change_peers(self, &command, change, batch))
+                let change = change.map_err(|error| self.corrupted(error))?;
+                let request = command.admin_request.and_then(|request| request.command);
+                let (Some(header), Some(admin_request::Command::ChangePeerV2(request))) =
+                    (command.header, request)
+                else {
+                    return Err(self.corrupted("it changes peers without a request"));
+                };
+                Ok(admin::change_peers(self, &header, &request, change, batch))
             }
         }
     }
@@ -106,7 +112,7 @@ impl Applier {
         report: &mut Applied,
     ) -> Result<EntryResult> {
         let command = decode(&self.region, entry.index, &entry.data)?;
-        let header = command.header.as_ref().expect("every command has a header");
+        let header = command.header.as_ref().ok_or_else(|| self.corrupted("it has no header"))?;
         Ok(match command.admin_request.and_then(|request| request.command) {
             None => self.write(header, command.requests, batch, report),
             Some(admin_request::Command::Splits(request)) => {
@@ -116,8 +122,13 @@ impl Applier {
             Some(admin_request::Command::Merge(step)) => {
                 merge::step(self, header, step, environment, batch)?
             }
-            Some(other) => panic!("{} has {other:?} in its log", self.region),
+            Some(_) => return Err(self.corrupted("its command belongs in no such entry")),
         })
+    }
+
+    /// Returns the error for the entry that is being applied.
+    pub(super) fn corrupted(&self, reason: impl ToString) -> Error {
+        corrupted(&self.region, self.state.applied_index, reason)
     }
 
     fn write(

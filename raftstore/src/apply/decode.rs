@@ -10,19 +10,38 @@ use skerry_proto::mergepb::step::Kind;
 use skerry_proto::raft_cmdpb::{ColumnFamily, RaftCmdRequest, Request, admin_request, request};
 
 use super::Region;
+use crate::engine::KEYS_END;
 use crate::region::knows_changes;
 use crate::{Error, Result};
 
 /// Decodes entry `index`. Fails unless this version understands all of it.
 pub(super) fn decode(region: &Region, index: u64, data: &Bytes) -> Result<RaftCmdRequest> {
-    let what = || format!("entry {index} in the raft log of {}", region.region_id());
-    let command = RaftCmdRequest::decode(data.clone())
-        .map_err(|error| Error::Corrupted { what: what(), reason: error.to_string() })?;
+    let command =
+        RaftCmdRequest::decode(data.clone()).map_err(|error| corrupted(region, index, error))?;
     // Prost drops unknown fields, and nothing else can make the re-encoded command shorter.
     let is_known = command.encoded_len() == data.len()
         && command.requests.iter().all(has_known_family)
         && changes_are_known(&command);
-    if is_known { Ok(command) } else { Err(Error::NewerVersion { what: what() }) }
+    if !is_known {
+        return Err(Error::NewerVersion { what: entry_name(region, index) });
+    }
+    if command.requests.iter().any(puts_reserved_key) {
+        return Err(corrupted(region, index, "it puts a reserved key"));
+    }
+    Ok(command)
+}
+
+/// Returns the error for an entry that this replica cannot apply.
+pub(super) fn corrupted(region: &Region, index: u64, reason: impl ToString) -> Error {
+    Error::Corrupted { what: entry_name(region, index), reason: reason.to_string() }
+}
+
+fn entry_name(region: &Region, index: u64) -> String {
+    format!("entry {index} in the raft log of {}", region.region_id())
+}
+
+fn puts_reserved_key(request: &Request) -> bool {
+    matches!(&request.command, Some(request::Command::Put(put)) if put.key.starts_with(KEYS_END))
 }
 
 fn has_known_family(request: &Request) -> bool {

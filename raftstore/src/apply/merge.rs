@@ -30,10 +30,12 @@ pub(super) fn step(
     }
     let is_frozen = applier.merge.as_ref().and_then(Step::target).is_some();
     let kind = step.kind();
-    assert_eq!(is_frozen, kind == Kind::Thaw, "{} cannot take the step {kind:?}", applier.region);
+    if is_frozen != (kind == Kind::Thaw) {
+        return Err(applier.corrupted(format!("the region cannot take the step {kind:?}")));
+    }
     let after = match (kind, &step.other) {
         (Kind::Absorb, Some(source)) => {
-            assert_frozen_here(source, &applier.region, environment)?;
+            check_frozen_here(source, applier, environment)?;
             put_region_state(batch, &gone(source));
             region::merge(source, &applier.region)
         }
@@ -46,15 +48,18 @@ pub(super) fn step(
 }
 
 /// Without the frozen source, this store would serve the merged region with a part of its data missing.
-fn assert_frozen_here(
+/// A store that was started from an old copy of its directory may lack it.
+fn check_frozen_here(
     source: &metapb::Region,
-    target: &metapb::Region,
+    target: &Applier,
     environment: &Environment,
 ) -> Result<()> {
     let state = region_state(&*environment.engine, source.region_id())?.unwrap_or_default();
     let is_frozen = state.state() == PeerState::Normal
         && state.region.as_ref() == Some(source)
-        && state.merge.as_ref().and_then(Step::target) == Some(target);
-    assert!(is_frozen, "{target} absorbs {source}, which is not frozen for it on this store");
+        && state.merge.as_ref().and_then(Step::target) == Some(&*target.region);
+    if !is_frozen {
+        return Err(target.corrupted(format!("it absorbs {source}, which is not frozen here")));
+    }
     Ok(())
 }

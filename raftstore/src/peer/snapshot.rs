@@ -32,7 +32,7 @@ use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted;
 use crate::region::size::Estimate;
-use crate::region::state::{gone, local_state, normal, put_region_state};
+use crate::region::state::{conf_state, gone, local_state, normal, put_region_state};
 use crate::snapshot::{Side, SnapshotId};
 
 /// An accepted snapshot on its way into the data engine.
@@ -49,6 +49,14 @@ pub(super) struct Installing {
 /// Decodes the region from a snapshot message.
 fn region_of(message: &Message) -> Option<metapb::Region> {
     RaftSnapshotData::decode(message.get_snapshot().data.clone()).ok()?.region
+}
+
+/// Whether a leader can have made this snapshot. The log and the installation rely on that.
+fn is_consistent(message: &Message, region: &metapb::Region) -> bool {
+    let metadata = message.get_snapshot().get_metadata();
+    metadata.term <= message.term
+        && !region.bounds().is_empty()
+        && *metadata.get_conf_state() == conf_state(region)
 }
 
 impl Peer {
@@ -109,6 +117,9 @@ impl Peer {
             return metadata.index != committed.committed
                 || committed.match_term(metadata.index, metadata.term)
                 || message.term < self.raft_group.raft.term;
+        }
+        if !is_consistent(message, &region) {
+            return false;
         }
         let names_us = region.peer_by_id(self.peer.peer_id()).is_some();
         let is_under_way = self.raft_group.snap().is_some() || self.installing.is_some();
@@ -249,5 +260,24 @@ impl Peer {
         self.register(effects);
         self.raft_group.advance_apply_to(state.applied_index);
         super::assert_same_configuration(self);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_that_no_leader_can_have_made_is_inconsistent() {
+        let peers = vec![metapb::Peer { id: 11, ..Default::default() }];
+        let region = metapb::Region { peers, end_key: "m".into(), ..Default::default() };
+        let mut message = Message { term: 6, ..Message::default() };
+        assert!(!is_consistent(&message, &region), "it has other members");
+        message.mut_snapshot().mut_metadata().set_conf_state(conf_state(&region));
+        assert!(is_consistent(&message, &region));
+        let empty = metapb::Region { start_key: "m".into(), ..region.clone() };
+        assert!(!is_consistent(&message, &empty));
+        message.mut_snapshot().mut_metadata().term = 7;
+        assert!(!is_consistent(&message, &region));
     }
 }

@@ -30,6 +30,7 @@ mod born;
 mod caught_up;
 mod crashes;
 mod deferred_results;
+mod entries;
 mod flow;
 mod guarded_reads;
 mod hang;
@@ -48,6 +49,7 @@ mod sleep;
 mod snapshots;
 mod split_check;
 mod stepped;
+
 mod strangers;
 mod threads;
 mod voters;
