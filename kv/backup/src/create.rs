@@ -201,7 +201,8 @@ impl Run<'_> {
     /// Estimates the present timestamp.
     fn now(&self) -> u64 {
         let passed = self.cluster.client().transport().now() - self.began.1;
-        Ts::compose(self.began.0.physical_ms() + passed.as_millis() as u64, 0).get()
+        let now_ms = self.began.0.physical_ms() + passed.as_millis() as u64;
+        Ts::compose(now_ms.min(Ts::PHYSICAL_MS_MAX), 0).get()
     }
 
     async fn set_barrier(&self) -> Result<bool> {
