@@ -48,3 +48,34 @@ pub(crate) fn fail(error: &Error) -> ! {
     }
     fatal(&error.to_string())
 }
+
+#[cfg(test)]
+mod tests {
+    use skerry_base::time::last_words;
+
+    use super::*;
+
+    fn meet_corruption() {
+        set_alarm(|_| fatal("the alarm is raised"));
+        fail(&Error::Corrupted { what: "a table".into(), reason: "a bit has flipped".into() });
+    }
+
+    #[test]
+    #[ignore = "ends its process"]
+    fn fails_on_a_watched_thread() {
+        watch_thread(true);
+        meet_corruption();
+    }
+
+    #[test]
+    #[ignore = "ends its process"]
+    fn fails_on_another_thread() {
+        meet_corruption();
+    }
+
+    #[test]
+    fn only_a_watched_thread_raises_the_alarm() {
+        assert!(last_words("corruption::tests::fails_on_a_watched_thread").contains("alarm"));
+        assert!(last_words("corruption::tests::fails_on_another_thread").contains("a table"));
+    }
+}

@@ -231,3 +231,62 @@ pub async fn serve(
     };
     Ok(serde_json::json!((output, meter.spent())).to_string().into())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures_util::future::{BoxFuture, pending};
+    use pollster::block_on;
+    use skerry_base::time::{Clock as _, ManualClock};
+    use skerry_client::message::{Request, Response};
+    use skerry_client::transport::Transport;
+    use skerry_client::{Error, Result};
+    use skerry_proto::metapb::{Peer, Region};
+    use skerry_proto::types::Ts;
+
+    use super::*;
+
+    /// Loses every response at once.
+    struct Lossy(ManualClock);
+
+    impl Transport for Lossy {
+        fn send(&self, _: StoreId, _: Request) -> BoxFuture<'_, Result<Response>> {
+            Box::pin(async { Err(Error::Unknown("the connection broke".to_string())) })
+        }
+
+        fn region<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
+            Box::pin(pending())
+        }
+
+        fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
+            Box::pin(pending())
+        }
+
+        fn now(&self) -> Duration {
+            self.0.monotonic()
+        }
+
+        fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+            Box::pin(async move { self.0.advance_ms(time.as_secs() * 1_000) })
+        }
+
+        fn spawn(&self, _: BoxFuture<'static, ()>) {}
+    }
+
+    #[test]
+    fn settling_outlasts_a_job_whose_response_was_lost() {
+        let (clock, store) = (ManualClock::at(0), StoreId::new(1));
+        let client = Client::new(Arc::new(Lossy(clock.clone())), None);
+        let workers = Workers {
+            cluster: Some((client, JobRequest::default())),
+            stores: RefCell::new([(store, Duration::ZERO)].into()),
+            ..Workers::default()
+        };
+        let job = || Job::WriteFile { pages: vec![], keyspace: None, ts: 1, holders: vec![] };
+        assert_eq!(block_on(workers.run::<()>(store, job, &Meter::silent())), None);
+        assert!(clock.monotonic() < JOB_TIMEOUT);
+        block_on(workers.settle());
+        assert!(clock.monotonic() > JOB_TIMEOUT);
+    }
+}

@@ -46,6 +46,12 @@ macro_rules! hot_calls {
         #[derive(Clone, Copy)]
         enum HotCall { $($method,)* }
 
+        #[test]
+        fn no_hot_call_is_audited() {
+            use skerry_security::table::{Access, of_call};
+            $(assert_ne!(of_call(concat!("/tikvpb.Tikv/", stringify!($method))), Some(Access::Admin));)*
+        }
+
         impl HotCall {
             fn of(path: &str) -> Option<HotCall> {
                 match path.strip_prefix("/tikvpb.Tikv/")? {

@@ -242,4 +242,18 @@ mod tests {
         clock.advance_ms(2);
         assert_eq!(milliseconds(&timeline), [0, 0, 7, 0, 0, 2]);
     }
+
+    #[test]
+    fn a_note_from_another_poll_is_ignored() {
+        let clock = ManualClock::at(0);
+        let timeline = Timeline::start(clock.clone());
+        note(Stage::Lock);
+        {
+            let request = pin!(std::future::pending::<()>());
+            let request = pin!(timeline.measure(request));
+            assert!(request.now_or_never().is_none());
+            clock.advance_ms(7);
+        }
+        assert_eq!(milliseconds(&timeline), [0, 0, 0, 0, 0, 7]);
+    }
 }

@@ -156,6 +156,16 @@ impl Applier {
 
     /// Adopts a change of the region, which supersedes any merge step.
     pub(super) fn set_region(&mut self, region: metapb::Region) -> Region {
+        let (old, from, to) = (&self.region, self.region.epoch(), region.epoch());
+        assert!(!to.is_stale(&from), "the epoch of {old} goes back");
+        assert!(
+            to.version > from.version || region.bounds() == old.bounds(),
+            "the range of {old} changes within a version"
+        );
+        assert!(
+            to.conf_ver > from.conf_ver || region.peers == old.peers,
+            "the peers of {old} change within a conf_ver"
+        );
         self.merge = None;
         self.region = Arc::new(region);
         if let Some(peer) = self.region.peer_by_id(self.peer.peer_id()) {

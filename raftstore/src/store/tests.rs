@@ -50,6 +50,7 @@ mod snapshots;
 mod split_check;
 mod stepped;
 
+mod stored;
 mod strangers;
 mod threads;
 mod voters;

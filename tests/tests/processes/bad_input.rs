@@ -224,3 +224,34 @@ async fn requests_that_lie_about_their_region_are_told_the_truth() {
     assert_eq!(client.get("k").await.expect("a get"), None);
     process.stop().assert_clean();
 }
+
+#[tokio::test]
+async fn hot_and_routed_calls_fail_and_count_alike() {
+    let ground = Ground::new();
+    let process = ground.playground().start();
+    let Addresses { store, status, .. } = process.addresses();
+    for (flaw, body) in BROKEN_BODIES {
+        let code = client::call_with_body(store, "/tikvpb.Tikv/RawGet", body).await;
+        let routed = client::call_with_body(store, "/tikvpb.Tikv/RawGetKeyTTL", body).await;
+        assert_eq!(code, routed, "{flaw}");
+        let (_, metrics) = client::http(status, "GET", "/metrics");
+        for method in ["RawGet", "RawGetKeyTTL"] {
+            let labels = format!("code=\"{}\",method=\"{method}\"", i32::from(code));
+            assert!(metrics.contains(&labels), "{labels}");
+        }
+    }
+    process.stop().assert_clean();
+}
+
+#[tokio::test]
+async fn a_client_cannot_create_a_label_value() {
+    let ground = Ground::new();
+    let process = ground.playground().start();
+    let Addresses { store, status, .. } = process.addresses();
+    for path in ["/tikvpb.Tikv/MadeUp", "/MadeUp/RawGet"] {
+        client::call_with_body(store, path, "\0\0\0\0\0").await;
+    }
+    let (_, metrics) = client::http(status, "GET", "/metrics");
+    assert!(metrics.contains("method=\"other\"") && !metrics.contains("MadeUp"), "{metrics}");
+    process.stop().assert_clean();
+}

@@ -1,5 +1,6 @@
 //! Skerry's own client against real processes that die.
 
+use skerry_client::grpc::SchedulerClient;
 use skerry_client::{Client, CommitMode, Error, Options};
 use skerry_kv::embedded::{Db, Scan};
 use skerry_tests::chaos::Cluster;
@@ -62,4 +63,24 @@ fn a_connected_database_takes_large_transactions_and_knows_when_a_write_was_not_
     let refused = unused.with_deadline(std::time::Duration::from_secs(2)).put("k", "v");
     assert!(matches!(refused, Err(Error::Busy(_))), "{refused:?}");
     assert!(matches!(Db::connect(&address), Err(Error::Open(_))));
+}
+
+#[tokio::test]
+async fn calls_to_the_scheduler_can_be_repeated() {
+    let ground = Ground::new();
+    let process = ground.playground().start();
+    let addresses = [process.addresses().scheduler.to_string()];
+    let scheduler = SchedulerClient::connect(&addresses).await.expect("it serves");
+    let store = scheduler.stores().await.expect("it serves").remove(0);
+    let region = scheduler.region(b"a").await.expect("it serves").region.expect("a region");
+    let (ts, mut ids) = (scheduler.timestamp().await.expect("a timestamp").get(), Vec::new());
+    for _ in 0..2 {
+        assert!(!scheduler.bootstrap(store.clone(), region.clone()).await.expect("an answer"));
+        scheduler.put_store(store.clone()).await.expect("it is the same store");
+        assert!(scheduler.set_barrier("twice", ts, 60).await.expect("it is set") <= ts);
+        ids.extend(scheduler.allocate_ids(2).await.expect("new ids"));
+    }
+    assert!(ids.is_sorted_by(|one, next| one < next), "{ids:?}");
+    assert_eq!(scheduler.stores().await.expect("it serves").len(), 1);
+    process.stop().assert_clean();
 }

@@ -1,6 +1,6 @@
 //! The life of a group of schedulers, as an operator sees it. `tests/tests/drills/` has its failures under load.
 
-use skerry_tests::client::{http, http_with_body};
+use skerry_tests::client::{self, http, http_with_body};
 use skerry_tests::members::{Members, Witness};
 use skerry_tests::process::{Ground, Launch, ctl, free_ports};
 use skerry_tests::wait::until;
@@ -156,4 +156,23 @@ fn a_playground_keeps_its_three_schedulers_on_any_ports() {
         assert!(ctl(address, words).stdout.contains(expected));
         process.stop().assert_clean();
     }
+}
+
+#[tokio::test]
+async fn an_empty_process_shows_no_cluster_id() {
+    let (ground, first) = (Ground::new(), free_ports(3));
+    let join = [0, 1, 2].map(|offset| format!("127.0.0.1:{}", first + offset));
+    let config =
+        format!("[storage]\ndata-dir = {:?}\ndisk-reserve-size = \"0B\"\n", ground.path("data"));
+    let node = Launch::of("node")
+        .with("--join", join.join(","))
+        .with("--store-addr", "127.0.0.1:0")
+        .with("--config", ground.file("node.toml", &config))
+        .start_until("may have a cluster already");
+    assert!(std::net::TcpStream::connect(&join[0]).is_ok(), "its port is open");
+    let mut scheduler = client::scheduler(join[0].parse().expect("an address"));
+    let patience = std::time::Duration::from_secs(2);
+    let shown = tokio::time::timeout(patience, client::cluster_id(&mut scheduler)).await;
+    assert!(!matches!(shown, Ok(Ok(1..))), "{shown:?}");
+    node.kill();
 }

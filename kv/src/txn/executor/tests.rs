@@ -646,3 +646,26 @@ fn locks_of_unknown_status_keep_no_others_from_being_resolved() {
         assert_eq!(met, is_locked, "{user}");
     }
 }
+
+#[test]
+fn a_command_without_memory_has_written_nothing() {
+    let write = |bytes_max| {
+        let mut world = World::new();
+        let command = put("key", 10, CommitMode::TwoPhases);
+        let is_done = account::as_tenant(1, bytes_max, || world.write(command)).is_ok();
+        assert_eq!(matches!(world.get("key", 20), Err(Error::Locked { .. })), is_done);
+        is_done
+    };
+    let done = Vec::from_iter((0..16).map(|power| write(1 << power)));
+    assert!(done.contains(&true) && done.contains(&false));
+}
+
+#[test]
+fn a_key_error_leaves_the_other_keys_unwritten() {
+    let mut world = World::new();
+    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    let mut both = commit("k", 10, 20);
+    both.keys.push(key("unlocked"));
+    assert!(matches!(world.write(both), Err(Error::TxnLockNotFound { .. })));
+    assert!(matches!(world.get("k", 20), Err(Error::Locked { .. })));
+}

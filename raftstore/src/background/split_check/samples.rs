@@ -71,6 +71,7 @@ fn add(
         sample += region_size_of(map.family, cursor.as_ref());
         is_valid = cursor.next()?;
     }
+    assert!(!is_valid || cursor.key() < &range.end[..], "a sample extends past its parts");
     let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
     let sampled = KeyRange { start: range.start, end };
     let table_bytes = engine.table_size(map.family, &sampled)?;

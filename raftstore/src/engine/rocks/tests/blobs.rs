@@ -180,3 +180,15 @@ fn many_small_files_do_not_make_a_step_move_more() {
     };
     assert_eq!([1, 3_500, 20_000].map(files), [1, 3, 100]);
 }
+
+#[test]
+fn wrong_sizes_change_no_read() {
+    let (_home, engine) = filled(true);
+    let sizes = engine.blob_sizes(VALUES).unwrap();
+    engine.database.delete_cf(sizes, key(1)).unwrap();
+    engine.database.put_cf(sizes, key(COUNT), [0; 512]).unwrap();
+    let get = |number| engine.get(VALUES, key(number).as_bytes()).unwrap();
+    assert!(get(1).unwrap() == value(1) && get(COUNT).is_none());
+    delete(&engine, 1..2);
+    assert!(get(1).is_none());
+}

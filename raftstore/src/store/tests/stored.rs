@@ -1,0 +1,30 @@
+//! Reads a replica from the engines while its region is written and split.
+
+use prost::Message as _;
+use skerry_proto::raft_serverpb::{RaftApplyState, RegionLocalState};
+
+use super::*;
+use crate::engine::keys;
+use crate::store::stored::StoredReplicas as _;
+
+#[test]
+fn a_stored_replica_agrees_with_its_view() {
+    let mut cluster = Cluster::led(1, 1);
+    let environment = cluster.machine(1).store.environment().clone();
+    let check = || {
+        let replica = environment.replica(RegionId::new(1)).unwrap().unwrap();
+        let get = |key: &[u8]| replica.view.view.get(ColumnFamily::Raft, key).unwrap().unwrap();
+        let applied = RaftApplyState::decode(get(&keys::apply_state(1))).unwrap();
+        let state = RegionLocalState::decode(get(&keys::region_state(1))).unwrap();
+        assert_eq!(applied.applied_index, replica.applied_index);
+        assert_eq!(state.region.as_ref(), Some(&*replica.view.region));
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| (0..20_000).for_each(|_| check()));
+        for (key, new) in ["a", "b", "c", "d"].into_iter().zip(2..) {
+            cluster.put_twenty("k");
+            cluster.split(1, key, new);
+            check();
+        }
+    });
+}
