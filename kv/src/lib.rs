@@ -17,8 +17,9 @@
 //! | [`node`] | a store: everything assembled in order and stopped in reverse | all above |
 //! | [`embedded`] | the library: a database in this process | all above, and the scheduler |
 //!
-//! **Invariant.** Only `server`, `net` and the assembly code in `node` and `embedded` use tokio, tonic and axum,
-//! so every layer below them can run in a simulator.
+//! **Invariant.** Only `server`, `transport`, `scheduler_client`, `tasks` and the assembly code in `node` and
+//! `embedded` use tokio, tonic and axum, so every layer below them can run in a simulator. Checked by
+//! `only_the_edge_knows_the_wire`.
 
 pub mod config;
 pub mod embedded;

@@ -14,8 +14,8 @@
 //! gRPC clients and servers are compiled only with the feature `services`, which the edge of the
 //! system (`kv`, `scheduler`, tests, benches) turns on: the core must not know sockets.
 //!
-//! **Invariant.** Bytes agree with the public definition of these services: a test compares every
-//! name, number and type with the table in `tests/kvproto.tsv`.
+//! **Invariant.** Bytes agree with the public definition of these services: a test compares every name, number and type
+//! with the table in `tests/kvproto.tsv`. Checked by `our_messages_agree_with_the_public_definition`.
 
 pub mod codec;
 pub mod error;

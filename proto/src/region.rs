@@ -4,7 +4,7 @@
 //! An empty end means unbounded but would sort first as bytes, so always compare ends with the functions below.
 //!
 //! **Invariant.** Both counters of a region's epoch only grow. The range changes only together with `version`, and the
-//! peers only together with `conf_ver`.
+//! peers only together with `conf_ver`. Asserted in `Applier::set_region`.
 
 use std::cmp::Ordering;
 use std::fmt;

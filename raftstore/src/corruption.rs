@@ -4,7 +4,7 @@
 //! sets an *alarm*, which notes the error and starts the program anew (`kv/cli/src/heal.rs`).
 //!
 //! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
-//! too, and giving up the store's replicas would not repair those.
+//! too, and giving up the store's replicas would not repair those. Checked by `only_a_watched_thread_raises_the_alarm`.
 
 use std::cell::Cell;
 use std::sync::OnceLock;

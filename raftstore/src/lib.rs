@@ -27,8 +27,8 @@
 //! | [`background`] | slow work | the above but `peer` and `apply` |
 //! | [`store`] | all actors of one store with their queues | all |
 //!
-//! **Invariant.** Nothing here reads a clock, draws a random number, starts a thread or sleeps except
-//! through [`time`].
+//! **Invariant.** Nothing here reads a clock, draws a random number, starts a thread or sleeps except through [`time`].
+//! Checked by `clippy.toml` and `a_seed_is_a_run`.
 
 pub mod apply;
 pub mod background;

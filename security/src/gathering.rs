@@ -10,6 +10,8 @@
 //!
 //! **Invariant.** The bytes of a flush are sent if the task keeps polling the connection, or shuts it down. That holds
 //! for `h2`, which always reads. It does not hold for a task that writes, flushes and then drops the connection.
+//! Checked by `flushes_of_one_turn_arrive_together_while_the_task_only_reads` and
+//! `a_slow_peer_gets_small_and_large_writes_in_order_up_to_the_last_before_shutdown`.
 
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::{Pin, pin};

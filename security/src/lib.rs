@@ -13,10 +13,12 @@
 //! [`authority`] issues and revokes certificates.
 //!
 //! **Invariant.** In the mode `require`, no request reaches a handler unless the table has its path and the peer has a
-//! role that the table names. A connection for raft messages needs the role `node`. *Checked by*
-//! `tests/tests/processes/security/refusals.rs`.
+//! role that the table names. A connection for raft messages needs the role `node`. Checked by
+//! `the_guard_passes_on_only_what_the_table_allows` and `commands_in_streams_and_raft_messages_need_their_roles`.
 //!
 //! **Invariant.** A connection stays open only while the current authorities and revocation lists accept its peer.
+//! Checked by `revoking_cuts_open_connections_in_both_directions_and_no_others` and
+//! `nothing_more_is_read_from_a_peer_whose_authority_is_removed`.
 //!
 //! What it does not do: passwords or tokens, which TiKV's clients cannot send; limits on rates; closing a connection
 //! because its certificate has expired since the handshake.

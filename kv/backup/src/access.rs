@@ -1,7 +1,8 @@
 //! What a store needs to open a repository in an object store. [`crate::jobs`] sends it with every job.
 //!
 //! **Invariant.** It makes a store use nothing of its own: no folder, no file of credentials, and not its machine's
-//! role. Otherwise a caller could send those to an endpoint of its choice.
+//! role. Otherwise a caller could send those to an endpoint of its choice. Checked by
+//! `a_store_lends_neither_its_files_nor_its_role`.
 
 use bytes::Bytes;
 use object_store::aws::AmazonS3ConfigKey;

@@ -11,6 +11,9 @@
 //! 1. A job may run twice. Only the tool writes manifests, so a file whose response was lost is merely spare.
 //! 2. A restore does not end while a job of it may still write ([`Workers::settle`]).
 //!
+//! Checked by `stores_move_the_files_of_an_object_store_and_keep_no_secret` and
+//! `settling_outlasts_a_job_whose_response_was_lost`.
+//!
 //! What it does not do: it sends no job about a folder, which must stay whole on one machine.
 
 use std::cell::{Cell, RefCell};

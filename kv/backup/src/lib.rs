@@ -49,6 +49,10 @@
 //! 4. Nothing is read from a file before its checksum has been compared.
 //! 5. A backup has no gap at its own timestamp, and every file that it names was there when it began.
 //!
+//! Checked by `only_one_of_two_concurrent_backups_is_completed`, `a_lost_manifest_takes_no_other_backup_with_it`,
+//! `expiry_deletes_only_what_no_later_backup_needs`, `any_flipped_byte_is_found_and_its_file_named` and
+//! `a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup`.
+//!
 //! What it does not do: it has no clock, thread or socket of its own, so it also runs in the simulator. It does not
 //! read the formats of TiKV's `br`.
 

@@ -4,7 +4,8 @@
 //! asks the kernel for a parent-death signal and then execs the program. The setting survives `exec`.
 //!
 //! **Invariant.** Servers are started from the main thread, because the kernel sends the signal when the parent
-//! *thread* exits.
+//! *thread* exits. Checked by `servers_end_even_if_it_is_killed` and
+//! `a_killed_store_is_found_to_be_replaced_in_every_region`.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;

@@ -9,6 +9,7 @@
 //! nothing. So it does if the *other* replicas have lost what this one has. It then raises an alarm at the scheduler.
 //!
 //! **Invariant.** The note outlives every step, so a process that is killed in the middle goes on where it was.
+//! Checked by `a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old`.
 
 use std::os::fd::BorrowedFd;
 use std::os::unix::process::CommandExt as _;

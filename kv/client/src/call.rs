@@ -6,7 +6,7 @@
 //!    because the region may have split.
 //!
 //! **Invariant.** Once a write was sent and its response lost, the caller learns of it: by [`Error::Unknown`], or by
-//! [`Reply::after_loss`].
+//! [`Reply::after_loss`]. Checked by `a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never`.
 
 use std::pin::pin;
 use std::sync::Arc;

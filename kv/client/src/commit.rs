@@ -12,6 +12,7 @@
 //!
 //! **Invariant.** The client rolls back only a transaction that certainly has not committed. If the response to a
 //! deciding request was lost and no retry settles it, the client returns [`Error::Unknown`] and leaves the locks alone.
+//! Checked by `a_transaction_is_rolled_back_only_if_it_cannot_have_committed`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;

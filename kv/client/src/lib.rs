@@ -32,7 +32,9 @@
 //! | [`grpc`] | the transport for a cluster on the network |
 //!
 //! **Invariant.** Every error except [`Error::Unknown`] means that the write did not happen and never will. The
-//! exceptions are raw writes of many keys, which are not atomic.
+//! exceptions are raw writes of many keys, which are not atomic. Checked by
+//! `a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never` and
+//! `a_transaction_is_rolled_back_only_if_it_cannot_have_committed`.
 
 #![warn(missing_docs)]
 

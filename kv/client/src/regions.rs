@@ -3,7 +3,8 @@
 //! An entry may be out of date, because stores refuse a request that names the wrong replica or an old region version.
 //! Entries are replaced and never dropped, so the client keeps working while the scheduler is down.
 //!
-//! **Invariant.** Cached regions do not overlap. Of two that would, the one with the higher version stays.
+//! **Invariant.** Cached regions do not overlap. Of two that would, the one with the higher version stays. Checked by
+//! `a_region_from_before_a_split_replaces_none_of_its_parts`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};

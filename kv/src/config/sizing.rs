@@ -3,7 +3,8 @@
 //! The shares add up to at most five sixths of the budget. The rest is for regions, connections, threads, compactions
 //! and the allocator. Queues stop growing once they keep the cores busy, because a longer one only adds latency.
 //!
-//! **Invariant.** A key that the file sets is never changed, and the derived ones stay valid beside it.
+//! **Invariant.** A key that the file sets is never changed, and the derived ones stay valid beside it. Checked by
+//! `a_file_that_is_valid_is_so_on_any_machine_and_is_obeyed`.
 
 use std::collections::BTreeSet;
 

@@ -12,7 +12,7 @@
 //! [`worker`] tracks the progress, driven by a task in [`crate::tasks::gc`]. Transactions, views and latches
 //! belong to [`crate::txn::executor`], which checks reads and locking commands against the safe point.
 //!
-//! **Invariant.** A store never collects above the safe point that it already enforces.
+//! **Invariant.** A store never collects above the safe point that it already enforces. Asserted in `collect_region`.
 
 pub mod collect;
 pub mod config;

@@ -4,6 +4,7 @@
 //! frees the counters of rare keys.
 //!
 //! **Invariant.** A count is never too high, and is too low by at most the number of requests over [`COUNTERS_MAX`].
+//! Checked by `a_key_with_a_twentieth_of_the_requests_is_found_among_thousands_that_came_before_it`.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -3,7 +3,8 @@
 //! Counters live next to the code they count. Values kept by other components (engines, storage, the process) are read
 //! at scrape time by a [`Source`] registered at startup.
 //!
-//! **Invariant.** No label value comes from a client, so cardinality is bounded.
+//! **Invariant.** No label value comes from a client, so cardinality is bounded. Checked by
+//! `a_client_cannot_create_a_label_value`.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;

@@ -7,6 +7,7 @@
 //!    scheduler's page.
 //!
 //! **Invariant.** Memory is bounded however long heartbeats fail. Only slow and sampled requests take the mutex.
+//! Checked by `only_the_slowest_requests_are_reported_and_their_keys_are_cut`.
 //!
 //! What it does not do: it sees only the first key of a request, and not the time before the request was decoded.
 

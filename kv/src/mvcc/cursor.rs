@@ -5,7 +5,7 @@
 //! arrived.
 //!
 //! **Invariant.** The position after a move depends only on the target. The cursor decides from its actual key whether
-//! to step, so it may be moved in any direction and in any order.
+//! to step, so it may be moved in any direction and in any order. Checked by `stepping_ends_where_seeking_does`.
 
 use std::marker::PhantomData;
 use std::ops::DerefMut;

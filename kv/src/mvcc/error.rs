@@ -8,6 +8,7 @@
 //! * **It is not about a key** ([`Error::Other`]): see [`crate::Error`].
 //!
 //! **Invariant.** Every key error means that nothing was written. Only this file converts to [`kvrpcpb::KeyError`].
+//! Checked by `a_key_error_leaves_the_other_keys_unwritten`.
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb;

@@ -159,6 +159,9 @@
 //! 3. No update is lost: a transaction cannot lock a key that has a newer record than it has seen.
 //! 4. While a transaction has a record at a key, it gets no lock and no other record there.
 //!
+//! Asserted in `Mvcc::lock`. Checked by `locking_ends_as_the_header_says`,
+//! `commits_and_rollbacks_end_as_the_header_says` and `transactional_seeds_hold`.
+//!
 //! # What it does not do
 //!
 //! Nothing here waits or writes to the disk. [`crate::txn`] has the requests of TiKV's protocol. It runs one request

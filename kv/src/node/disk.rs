@@ -4,7 +4,7 @@
 //! | free space | action |
 //! | --- | --- |
 //! | below 1.5 times `storage.disk-free-min` | *short*: log a warning |
-//! | below `storage.disk-free-min` | *full*: reject new data ([`crate::storage::disk_space`]), reclaim deleted data at once |
+//! | below `storage.disk-free-min` | *full*: reject new data ([`crate::storage::disk_space`]), reclaim deleted data |
 //! | below half the reserve | release the reserve |
 //! | almost none | *exhausted*: reject all client writes until space is freed |
 //!
@@ -15,6 +15,7 @@
 //! 5. A scheduler writes very little, but other processes can fill its disk. It keeps a reserve and logs warnings.
 //!
 //! **Invariant.** A state is left only when free space is an eighth above its threshold, so states do not flap.
+//! Checked by `a_disk_that_fills_up_and_is_emptied_goes_through_all_states`.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;

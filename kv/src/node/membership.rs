@@ -12,7 +12,8 @@
 //! it, or fails if the operator asked for a different one.
 //!
 //! **Invariant.** An identity in the manifest never changes. A store with regions and no pending offer starts and
-//! serves even if the scheduler is unreachable.
+//! serves even if the scheduler is unreachable. Checked by `an_identity_is_learned_in_parts_and_never_changes` and
+//! `stores_find_each_other_again_while_the_scheduler_is_away`.
 
 use skerry_proto::metapb;
 use skerry_proto::types::StoreId;

@@ -1,6 +1,8 @@
 //! A store's running raftstore, its connections to other stores and the scheduler, and its metrics.
 //!
-//! **Invariant.** The raftstore stops before its engines close, and responds to all pending requests.
+//! **Invariant.** The raftstore stops before its engines close, and responds to all pending requests. Checked by
+//! `a_client_that_waits_for_a_replica_is_answered_when_the_store_stops` and
+//! `stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -16,6 +16,9 @@
 //! * It has moved, split or merged, but its replica here has applied no raw write since step 2. The linearizable read's
 //!   own view then has nothing newer than T.
 //!
+//! Checked by `a_region_is_pinned_if_it_has_stayed_or_was_not_written` and
+//! `the_raw_pairs_of_all_regions_are_of_one_moment`.
+//!
 //! A backup that dies cannot block clients: a write that has waited for [`HOLD_MAX`] abandons the cut, and views that
 //! are no longer read are dropped.
 

@@ -12,6 +12,7 @@
 //! end has no upper bound.
 //!
 //! **Invariant.** Both encodings preserve the order of client keys, so the results of a range need no filtering.
+//! Checked by `both_forms_keep_the_order_of_clients`.
 
 use bytes::Bytes;
 use skerry_proto::codec::{self, KeyMode};

@@ -33,7 +33,8 @@
 //! would silently miss data. The limit protects the store, and is far above the 4 MiB that some clients accept. As with
 //! TiKV, a client that scans large values should request fewer at a time.
 //!
-//! **Invariant.** An expired pair is absent for get, scan, checksum, TTL and compare-and-swap alike.
+//! **Invariant.** An expired pair is absent for get, scan, checksum, TTL and compare-and-swap alike. Checked by
+//! `the_raw_api_is_a_map_with_expiry`.
 //!
 //! What it does not do: no coprocessor, no change feed, no retries.
 

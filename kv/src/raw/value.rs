@@ -9,7 +9,7 @@
 //!
 //! **Invariant.** A pair has *expired* when `expiry <= now`. From then on every read treats it as absent, whether or
 //! not it has been physically removed. Decoding is strict: bytes that the encoder cannot have written are reported as
-//! corruption.
+//! corruption. Checked by `a_value_ends_with_its_second` and `what_can_be_decoded_is_what_would_be_encoded`.
 //!
 //! Expiry uses the store's wall clock, because a TTL must survive a restart. Setting the clock back extends TTLs by the
 //! same amount, and can revive an expired pair that has not been removed yet.

@@ -12,7 +12,7 @@
 //!    Before a transfer or a merge, the leader replicates the locks that only its memory holds.
 //!
 //! **Invariant.** Only tasks spawned here wait for the scheduler, so a scheduler outage never stops a region from
-//! serving.
+//! serving. Checked by `a_cluster_serves_while_the_scheduler_or_one_store_is_away`.
 //!
 //! What it does not do: it makes no placement decisions and does not track operations in progress. The scheduler sees
 //! their results in heartbeats.

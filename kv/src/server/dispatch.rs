@@ -6,7 +6,7 @@
 //! 3. The response keeps its memory until it is sent.
 //!
 //! **Invariant.** A client cannot tell which way its call took: handlers, errors and metrics are the same. No hot call
-//! is audited.
+//! is audited. Checked by `hot_and_routed_calls_fail_and_count_alike` and `no_hot_call_is_audited`.
 
 use std::convert::Infallible;
 use std::pin::pin;

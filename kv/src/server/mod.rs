@@ -7,8 +7,10 @@
 //!    on the same port go to [`crate::transport::receiver`].
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
-//! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message
-//! fails its call, and memory is reserved within its tenant's share. `docs/tenants.md` says what is not bounded.
+//! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message fails
+//! its call, and memory is reserved within its tenant's share. `docs/tenants.md` says what is not bounded. Checked by
+//! `garbage_on_every_port_harms_only_its_sender`, `requests_cut_short_are_errors_to_their_sender` and
+//! `clients_that_accept_no_responses_take_only_their_shares_and_are_cut_off`.
 
 use std::future::Future;
 use std::sync::Arc;

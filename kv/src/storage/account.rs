@@ -9,7 +9,8 @@
 //! The account is thread-local while the request is polled, and follows it into the read pool. Work without one belongs
 //! to [`Tenant::Background`] and is not counted; it bounds its own steps.
 //!
-//! **Invariant.** A command charges only before it writes, so running it again repeats nothing.
+//! **Invariant.** A command charges only before it writes, so running it again repeats nothing. Checked by
+//! `a_command_without_memory_has_written_nothing`.
 
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -12,7 +12,8 @@
 //! 3. The leader rejects a write before proposing it if any store with a replica of the region lacks space, since all
 //!    of them must store it. A replica that is not the leader returns a different error.
 //!
-//! **Invariant.** A rejected write has certainly not happened.
+//! **Invariant.** A rejected write has certainly not happened. Checked by
+//! `a_leader_with_a_full_disk_refuses_new_data_without_proposing_it`.
 //!
 //! What it does not do: it does not limit raft. Snapshots, replicated entries and the store's internal writes use the
 //! remaining space.

@@ -28,7 +28,7 @@
 //!    ([`clamp`]), because clients send the end of their whole range to every region it covers.
 //!
 //! **Invariant.** Keys and [`KeyRange`]s here are *data keys*: they have the data prefix, as in the engine. Region
-//! boundaries and [`KeyBounds`] do not.
+//! boundaries and [`KeyBounds`] do not. Checked by `ranges_are_clamped_to_a_region_and_keys_are_checked`.
 //!
 //! What it does not do: it knows nothing of API versions, expiry or timestamps, and never retries.
 

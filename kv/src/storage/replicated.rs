@@ -14,8 +14,8 @@
 //! The region's worker proposes a write, and responds once it is applied here, which is after a majority has synced it.
 //! The permit is released just before the response.
 //!
-//! **Invariant.** Each outcome of raftstore keeps its meaning: *done*, *refused* (certainly not done) or
-//! *unknown*, which alone becomes [`Error::Unknown`].
+//! **Invariant.** Each outcome of raftstore keeps its meaning: *done*, *refused* (certainly not done) or *unknown*,
+//! which alone becomes [`Error::Unknown`]. Checked by `done_refused_and_unknown_stay_what_they_are`.
 //!
 //! What it does not do: it never retries; clients follow redirects themselves.
 

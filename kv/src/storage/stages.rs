@@ -7,7 +7,8 @@
 //!
 //! So no function in between passes a stopwatch along, and a request that never waits reads no clock here.
 //!
-//! **Invariant.** The note is used only within the poll that wrote it, and no decision depends on it.
+//! **Invariant.** The note is used only within the poll that wrote it, and no decision depends on it. Checked by
+//! `a_note_from_another_poll_is_ignored`.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};

@@ -4,7 +4,8 @@
 //! is woken for them. What the socket does not take stays here, and the connection's task writes it when there is
 //! space.
 //!
-//! **Invariants.** Messages leave in the order of their arrival. No call waits for the network.
+//! **Invariants.** Messages leave in the order of their arrival. No call waits for the network. Checked by
+//! `a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_kept_in_order`.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;

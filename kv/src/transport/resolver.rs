@@ -6,7 +6,9 @@
 //! 3. Addresses can be persisted in the store's engine, so stores find each other after a restart even if the scheduler
 //!    is gone for good.
 //!
-//! **Invariant.** An address is forgotten only when the scheduler says that the store has left.
+//! **Invariant.** An address is forgotten only when the scheduler says that the store has left. Checked by
+//! `a_doubted_address_is_used_on_while_the_scheduler_is_away_and_outlives_a_start` and
+//! `a_store_that_has_left_is_forgotten_for_good`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};

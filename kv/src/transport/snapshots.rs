@@ -13,7 +13,9 @@
 //! after its own pause. Both sides fail a stalled transfer; otherwise a hung disk on one side would occupy a transfer
 //! slot on the other for as long as the connection lives.
 //!
-//! **Invariant.** Raft receives a snapshot that it needs only after all its files are durable.
+//! **Invariant.** Raft receives a snapshot that it needs only after all its files are durable. Checked by
+//! `a_sender_that_pauses_in_the_middle_is_waited_for` and
+//! `a_sender_that_goes_in_the_middle_leaves_nothing_and_the_next_one_begins_anew`.
 //!
 //! What it does not do: it does not interpret snapshots (see `raftstore/src/snapshot`), and it never retries.
 

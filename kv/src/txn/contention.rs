@@ -10,6 +10,8 @@
 //! Both waits are multiples of the time that recent writes have taken, and hold no permit or latch.
 //!
 //! **Invariant.** Only the time of a response changes: each is one that the request could have got without waiting.
+//! Checked by `a_read_waits_for_a_small_young_transaction_and_sees_its_commit` and
+//! `conflicts_on_a_key_take_turns_unless_their_transaction_blocks_another`.
 //!
 //! What it does not do: it promises no order among transactions. Pessimistic ones have that ([`super::lock_waits`]).
 

@@ -37,7 +37,9 @@
 //! gets a [`LockWait`], decides how long to wait, and retries when its turn comes ([`super::lock_waits`]).
 //!
 //! **Invariant.** From a command's view to the end of its write, no other command changes its keys. Latches ensure this
-//! on one store, and the view's term across a change of leader.
+//! on one store, and the view's term across a change of leader. Asserted in `Concurrency::publish`. Checked by
+//! `of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first` and
+//! `what_was_decided_in_a_former_term_is_written_in_none`.
 //!
 //! What it does not do: it knows no wire format, tracks no deadlines, and never retries a failed command. It starts
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.

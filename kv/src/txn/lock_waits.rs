@@ -21,6 +21,7 @@
 //! once the older ones have finished; the waiter could not have proceeded before then anyway.
 //!
 //! **Invariant.** A waiter is either in its queue or has been sent its turn. A turn is either kept or passed on.
+//! Checked by `every_transaction_that_waits_gets_its_turn` and `a_waiter_that_gives_up_leaves_its_turn_to_the_next`.
 //!
 //! What it does not do: it has no clock. The caller decides how long to wait, and leaves the queue by dropping its
 //! wait.

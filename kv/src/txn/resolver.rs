@@ -12,7 +12,7 @@
 //! 3. Resolve the locks of those that have ended ([`ResolveChecked`]). The others stay.
 //!
 //! **Invariant.** Whatever commands were accepted, an expired lock can be resolved if the keys that it names have
-//! leaders. *Checked by* `executor/tests/faulty.rs`.
+//! leaders. Checked by `no_commands_leave_a_lock_that_cannot_be_resolved`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

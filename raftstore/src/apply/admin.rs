@@ -2,7 +2,7 @@
 //!
 //! **Invariants.** A split writes all parts or none. A child that was already destroyed on this store is not recreated,
 //! and its state is not touched. A child is reserved in the store's meta before it becomes visible, so that no message
-//! creates another replica of it.
+//! creates another replica of it. Checked by `raft_seeds_hold`.
 
 use std::sync::Arc;
 

@@ -2,7 +2,8 @@
 //!
 //! **Invariant.** A proposal succeeded if the entry at its index has its term. It certainly failed if that entry has
 //! another term, or if an entry of a later term is applied first, since a log's terms never decrease. Nothing else
-//! settles it.
+//! settles it. Checked by `a_proposal_is_done_only_by_the_entry_of_its_index_and_term` and
+//! `one_entry_answers_all_that_it_decides_and_each_as_it_was`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

@@ -15,6 +15,8 @@
 //! 2. After a crash the data may be ahead of the applied index, by this one entry at most. The entry is committed and
 //!    only puts, so applying it again gives the same data.
 //!
+//! Checked by `an_entry_with_a_lock_or_a_delete_stays_one_batch` and `raft_seeds_hold`.
+//!
 //! What it does not do: it saves no write to the raft log.
 
 use std::io::ErrorKind;

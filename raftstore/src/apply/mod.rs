@@ -15,6 +15,8 @@
 //! 2. An entry's effect depends only on the entry and the region's state, so all replicas apply or refuse it alike.
 //! 3. A refused entry changes nothing but the applied index.
 //!
+//! Asserted in `apply_entry`. Checked by `raft_seeds_hold`.
+//!
 //! What it does not do: it knows nothing of raft, leaders or leases, and does not recover from engine errors.
 
 use std::collections::BTreeMap;

@@ -5,7 +5,7 @@
 //! emptied again and again, where the search would pass all earlier keys. The result is the same either way.
 //!
 //! **Invariant.** Nothing else puts keys into these ranges before the batch is written: they lie in regions of the
-//! calling apply worker.
+//! calling apply worker. Checked by `a_range_that_reaches_beyond_its_region_is_not_removed`.
 
 use std::collections::{BTreeSet, VecDeque};
 

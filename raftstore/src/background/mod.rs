@@ -8,6 +8,8 @@
 //! 2. Range clears and snapshot installations run in request order, so that cleaning up after a removed region never
 //!    deletes a new region's data. A clear checks the store's meta when it runs. If an installation has to wait, all
 //!    later clears and installations wait too.
+//!
+//! Checked by `raft_seeds_hold`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
 //! Scales engine settings down for small disks. By default, logs, write buffers and compactions can temporarily use a
 //! gigabyte on top of the data. That is too much for a disk of a few gigabytes, so there they get a fraction of it.
 //!
-//! **Invariant.** A disk of [`ORDINARY`] or more changes nothing, and no setting is ever increased.
+//! **Invariant.** A disk of [`ORDINARY`] or more changes no default, and no setting is ever increased. Checked by
+//! `an_ordinary_disk_changes_nothing_and_the_smallest_leaves_what_is_valid`.
 
 use skerry_base::config::ByteSize;
 

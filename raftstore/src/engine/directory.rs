@@ -17,10 +17,13 @@
 //!    subdirectory;
 //! 4. migrate the log if the configuration selects the other log engine (see `migrate`).
 //!
-//! **Invariant.** The manifest always names an engine that has the whole log.
+//! **Invariant.** The manifest always names an engine that has the whole log. Checked by
+//! `a_move_of_the_log_that_is_interrupted_anywhere_loses_nothing`.
 //!
 //! **Invariant.** Once a directory has an identity, a missing engine is an error: a store that lost its votes and
-//! acknowledged writes must not rejoin under its old id.
+//! acknowledged writes must not rejoin under its old id. Checked by
+//! `engines_without_a_manifest_and_a_manifest_without_engines_are_refused` and
+//! `a_used_store_never_starts_without_its_log`.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io;

@@ -19,7 +19,8 @@
 //! family `raw`, never the real families of those names, which belong to transactions ([`DataSpace`]).
 //!
 //! **Invariant.** The first byte distinguishes local keys (`01`) from data (`x` to `z`), and local keys sort first. No
-//! other module builds these keys, and a key on disk never changes its meaning.
+//! other module builds these keys, and a key on disk never changes its meaning. Checked by
+//! `keys_on_disk_are_what_they_were` and `a_data_range_holds_exactly_the_keys_of_its_range`.
 
 use bytes::Bytes;
 

@@ -21,7 +21,8 @@
 //! 6. **Errors are fatal**: there is no partial success. After an error from `write`, `sync` or `ingest`, the caller
 //!    terminates the process.
 //!
-//! **Invariant.** Range ends are exclusive everywhere; an empty end means *no upper bound*.
+//! **Invariant.** Range ends are exclusive everywhere; an empty end means *no upper bound*. Checked by
+//! `every_engine_gives_the_same_results` and `the_last_possible_key_lies_inside_a_range_without_end`.
 //!
 //! What an engine does not do: it knows no regions, no timestamps and no expiry; it never retries.
 

@@ -12,7 +12,8 @@
 //! 3. only then truncates the file at that record, so that an interrupted repair finds the hole again.
 //!
 //! **Invariant.** No synced data is removed. Syncing any log makes all earlier writes durable, so nothing after a hole
-//! was synced.
+//! was synced. Checked by `space_allocated_ahead_and_whole_logs_are_left_alone` and
+//! `the_data_engine_keeps_what_it_acknowledged`.
 //!
 //! What it does not do: other invalid records are left to RocksDB, which stops at them. An older log that ends early at
 //! a record boundary goes undetected. That would take a power loss between starting a new log and syncing the old one,

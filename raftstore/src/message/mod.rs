@@ -12,7 +12,8 @@
 //! | raft worker, apply worker | background | [`BackgroundTask`] |
 //!
 //! **Invariant.** Asynchronous work carries the unique [`PeerSerial`] of the replica that requested it, so that a
-//! result meant for an earlier replica of the region is recognised.
+//! result meant for an earlier replica of the region is recognised. Checked by
+//! `an_answer_for_a_former_replica_is_not_taken_for_the_present_ones`.
 
 use std::sync::Arc;
 use std::time::Duration;

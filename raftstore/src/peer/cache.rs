@@ -2,7 +2,8 @@
 //! be applied; and, on a leader, recent ones that followers will need.
 //!
 //! **Invariants.** The entries are a contiguous suffix of the log. Only durable entries are evicted. The store's
-//! `cached_bytes` counter is the total size of all its caches.
+//! `cached_bytes` counter is the total size of all its caches. Asserted in `EntryCache::append` and
+//! `ReplicaLog::evict`. Checked by `what_all_caches_hold_is_counted_until_they_are_gone`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -4,7 +4,9 @@
 //! any of those followers may vote for a candidate.
 //!
 //! **Invariant.** Once a leader has sent `MsgTimeoutNow`, it has no lease for the rest of its term: the message may be
-//! delayed indefinitely, and its receiver campaigns without waiting for an election timeout.
+//! delayed indefinitely, and its receiver campaigns without waiting for an election timeout. Checked by
+//! `a_leader_that_lets_another_one_take_over_reads_nothing_by_the_lease_that_it_had` and
+//! `a_leader_whose_transfer_came_to_nothing_gets_into_a_term_in_which_it_may_read_alone`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -49,6 +49,8 @@
 //! 5. Every entry of the log up to `durable` is on the disk, and every later one is in the cache. Only durable
 //!    entries are applied.
 //!
+//! Asserted in `assert_may_append`, `set_hard_state`, `persisted`, `truncate`, `restore` and `evict`.
+//!
 //! Raft decides what to append and commit, and reads the log through [`super::peer_storage`]. At startup, [`recover`]
 //! opens the log, or refuses one that has lost entries.
 //!

@@ -9,7 +9,10 @@
 //!
 //! **Invariants.** Truncation never removes an unapplied entry, or one that the receiver of a snapshot in flight will
 //! need. Entries are kept for a lagging follower until the log is too long. An unsent snapshot delays truncation no
-//! longer than its follower would, since that follower may get a snapshot from another leader, or go away.
+//! longer than its follower would, since that follower may get a snapshot from another leader, or go away. Checked by
+//! `unapplied_entries_are_not_truncated`, `the_entries_behind_a_snapshot_stay_until_its_follower_has_it`,
+//! `a_log_waits_for_a_follower_until_it_has_too_many_entries` and
+//! `a_snapshot_that_is_no_longer_needed_does_not_hold_the_log`.
 
 use std::sync::atomic::Ordering;
 

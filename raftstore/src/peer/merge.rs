@@ -19,6 +19,8 @@
 //! 2. An absorbed source never thaws. A store may see a later target without having seen the absorb, and propose a
 //!    thaw. But the target does not change again until a majority has ended the source, so that thaw cannot commit.
 //!
+//! Checked by `a_merge_without_its_frozen_source_stops_the_store` and `merge_seeds_hold`.
+//!
 //! What it does not do: it does not choose regions or bring them to the same stores. The scheduler does.
 
 use std::collections::BTreeMap;

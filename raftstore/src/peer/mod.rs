@@ -22,6 +22,8 @@
 //!    destroyed or lost leadership long ago.
 //! 3. After a replica has applied its own removal, its raft state machine is not touched again.
 //!
+//! Checked by `raft_seeds_hold` and `what_was_proposed_by_a_replica_or_store_that_ends_is_unknown`.
+//!
 //! What a replica does not do: it knows nothing of workers, queues, threads or files.
 
 use std::collections::{BTreeMap, VecDeque};

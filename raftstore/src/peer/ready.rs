@@ -18,6 +18,9 @@
 //!    change is applied, and does not let a replica campaign while it knows of a committed but unapplied change. If a
 //!    replica kept the entries after a change but forgot in a crash that the change was committed, the old members
 //!    could elect it while the new members have another leader.
+//!
+//! Checked by `a_voter_that_crashed_before_it_had_applied_a_swap_does_not_lead_without_the_new_one` and
+//! `what_is_committed_is_written_with_the_next_entries_and_not_alone`.
 
 use prost::bytes::Bytes;
 use protobuf::Message as _;

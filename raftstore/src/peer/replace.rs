@@ -5,6 +5,7 @@
 //! keys.
 //!
 //! **Invariant.** The tombstone, the writes that only the log had, and the successors are stored in one batch.
+//! Checked by `recovery_seeds_hold`.
 
 use std::sync::Arc;
 

@@ -19,6 +19,9 @@
 //!    own last message is no later than that, so its lease expires before the follower can vote.
 //! 3. No replica sleeps through the silence of a store that it depends on, and none sleeps forever.
 //!
+//! Checked by `raft_seeds_hold`, `a_dead_leader_is_replaced_as_soon_as_if_no_replica_had_slept` and
+//! `a_replica_that_was_removed_in_its_sleep_does_not_stay`.
+//!
 //! What it does not do: a region stays awake if it has a learner, a membership change in progress, or a replica on a
 //! store that is dead or takes longer than a heartbeat interval to respond. Each round of garbage collection wakes all
 //! regions, by default every ten minutes.

@@ -11,7 +11,9 @@
 //! 5. The replica resumes.
 //!
 //! **Invariants.** Until step 5 no Ready is taken and no read is served. After a crash past step 3, recovery repeats
-//! step 4; after a crash within step 3, it resets the log from the copy of the raft state.
+//! step 4; after a crash within step 3, it resets the log from the copy of the raft state. Checked by
+//! `a_snapshot_that_was_accepted_before_a_power_loss_is_installed_by_the_start` and
+//! `a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with`.
 
 use std::sync::Arc;
 

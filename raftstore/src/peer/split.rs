@@ -6,6 +6,7 @@
 //!
 //! **Invariant.** A child campaigns at once only if its parent replica was leader in the term in which it applied the
 //! split. Every other child waits a full election timeout, so that the parent leader's lease over its range expires.
+//! Checked by `a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off` and `raft_seeds_hold`.
 
 use std::sync::Arc;
 

@@ -5,10 +5,12 @@
 //! retries.
 //!
 //! **Invariant.** If the current leader's heartbeat has a commit index past the end of this replica's log, the replica
-//! has lost acknowledged entries. The store then stops with an error that names the region.
+//! has lost acknowledged entries. The store then stops with an error that names the region. Checked by
+//! `a_store_whose_leader_knows_of_more_than_it_has_ends_and_says_what_was_lost`.
 //!
 //! **Invariant.** A leader that contradicts a committed entry was elected by replicas that have lost it. The store
-//! stops then too, before that leader overwrites what may be the last copy.
+//! stops then too, before that leader overwrites what may be the last copy. Checked by
+//! `a_store_ends_if_a_new_leader_contradicts_a_committed_entry`.
 
 use std::collections::BTreeMap;
 

@@ -13,7 +13,8 @@
 //! The same applies while a snapshot waits for the replica's writes and apply tasks to finish.
 //!
 //! **Invariant.** On this path a follower acknowledges no entries, and promises no term or vote that is not durable. A
-//! candidate with entries that are not durable sends nothing.
+//! candidate with entries that are not durable sends nothing. Checked by
+//! `a_vote_that_overtakes_entries_is_on_the_disk_before_it_leaves` and `raft_seeds_hold`.
 
 use raft::StateRole;
 use raft::eraftpb::Message;

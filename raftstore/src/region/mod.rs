@@ -1,8 +1,11 @@
 //! Splits, merges and membership changes as pure functions on a region. The leader uses them to check a proposal, and
 //! every replica to apply it.
 //!
-//! **Invariant.** The same region and the same request give the same result on every replica and in every
-//! version of this program: this is a part of the replicated state machine.
+//! **Invariant.** The same region and the same request give the same result on every replica and in every version of
+//! this program: this is a part of the replicated state machine. Checked by
+//! `the_parts_tile_the_region_and_either_end_keeps_the_id`,
+//! `one_change_is_made_at_once_and_several_go_through_the_joint_configuration` and
+//! `only_neighbours_on_the_same_stores_merge_and_either_may_keep_its_id`.
 
 use bytes::Bytes;
 use skerry_proto::eraftpb::ConfChangeType;

@@ -2,7 +2,7 @@
 //!
 //! **Invariant.** An uninitialised replica is at index 0 and term 0, while a bootstrapped or split-off region starts at
 //! ([`INITIAL_INDEX`], [`INITIAL_TERM`]). So a leader can never catch up an empty replica from the log, and sends a
-//! snapshot instead.
+//! snapshot instead. Checked by `a_new_member_catches_up_by_snapshot_and_an_old_one_leaves_nothing_behind`.
 
 use prost::Message as _;
 use protobuf::Message as _;

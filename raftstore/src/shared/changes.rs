@@ -5,7 +5,7 @@
 //! 3. The next backup asks for the [`ChangeLog::keys_since`] that index.
 //!
 //! **Invariant.** A list of keys is complete for every view that was taken before it. If keys were dropped for lack of
-//! memory, a range was deleted or a snapshot installed, there is no list.
+//! memory, a range was deleted or a snapshot installed, there is no list. Checked by `a_list_is_complete_or_missing`.
 //!
 //! What it does not do: it persists nothing, and keeps no keys before a store's first backup. It sees neither expiry
 //! nor `UnsafeDestroyRange`, which bypass raft.

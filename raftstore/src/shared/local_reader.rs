@@ -11,7 +11,9 @@
 //!
 //! **Invariant.** This order is safe even if the thread is paused between any two steps. A view is served only if the
 //! lease was valid after it was taken, so no other leader had written yet. Entries applied after the view was taken are
-//! not in it, so they must not count towards the floor: a follower may already have shown them to a client.
+//! not in it, so they must not count towards the floor: a follower may already have shown them to a client. Checked by
+//! `a_leader_whose_lease_has_ended_serves_nothing_that_another_may_have_overwritten` and
+//! `what_is_applied_after_a_view_was_taken_does_not_make_it_newer`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -9,6 +9,8 @@
 //! 2. An accepted snapshot reserves its range until it is installed.
 //! 3. A split reserves each child before the split becomes visible, so nothing else creates a replica of it.
 //!
+//! Asserted in `StoreMeta::set_region`. Checked by `raft_seeds_hold`.
+//!
 //! No engine is read or written and nothing is sent while the mutex is held.
 
 use std::collections::{BTreeMap, VecDeque};

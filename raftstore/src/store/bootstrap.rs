@@ -9,7 +9,7 @@
 //! 3. If the scheduler chose it, [`confirm`] removes the marker. Otherwise [`withdraw`] removes the region.
 //!
 //! **Invariant.** A store is not opened while the marker exists, so a region that may be withdrawn has never served a
-//! request.
+//! request. Checked by `of_all_first_regions_the_one_stays_that_the_cluster_has_begun_with`.
 
 use bytes::Bytes;
 use prost::Message as _;

@@ -8,7 +8,8 @@
 //! results](crate::peer::Peer::awaits_results), or if it changes the region.
 //!
 //! **Invariant.** A replica gets its deferred results in order, before any other message, and at the next tick at the
-//! latest. To the replica, a deferred result is therefore only the result of a slower disk.
+//! latest. To the replica, a deferred result is therefore only the result of a slower disk. Checked by
+//! `a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committed_meanwhile` and `raft_seeds_hold`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,7 +7,8 @@
 //! It has no state of its own, and never waits for the data engine, which may be slow for unrelated reasons.
 //!
 //! **Invariant.** A task is acknowledged and reported only after it and all earlier tasks are as durable as they asked
-//! to be. The effects of a round leave when it is over.
+//! to be. The effects of a round leave when it is over. Checked by `a_batch_is_synced_if_any_of_its_tasks_must_be` and
+//! `a_follower_acknowledges_only_after_its_sync_and_then_applies_what_was_committed_meanwhile`.
 
 use crate::Result;
 use crate::engine::Durability;

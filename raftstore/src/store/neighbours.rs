@@ -10,7 +10,8 @@
 //!    for at least that long.
 //!
 //! **Invariant.** A store sends liveness heartbeats only while all its raft workers are ticking. Otherwise a hung
-//! worker would keep sleeping followers from electing new leaders.
+//! worker would keep sleeping followers from electing new leaders. Checked by
+//! `a_store_is_silent_while_one_of_its_workers_hangs`.
 //!
 //! Each worker measures time in its own ticks, as its replicas do.
 

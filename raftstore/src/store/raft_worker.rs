@@ -13,7 +13,8 @@
 //! and covers all of them once per report interval.
 //!
 //! **Invariant.** A replica is only accessed during a round of its worker. Regions therefore wait for each other only
-//! within one batch, and replica code is written as if single-threaded.
+//! within one batch, and replica code is written as if single-threaded. Checked by
+//! `two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -7,7 +7,7 @@
 //!    are needed after a restart.
 //!
 //! **Invariant.** A store whose log lacks acknowledged entries refuses to start, and names the region
-//! (`peer/log/recover.rs`).
+//! (`peer/log/recover.rs`). Checked by `a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it`.
 
 use std::sync::Arc;
 

@@ -6,6 +6,7 @@
 //! * **A replica is corrupted.** Before its store starts, it is given up ([`give_up`]), once its region has removed it.
 //!
 //! **Invariant.** A replica that loses its data here leaves a tombstone, so it never votes under its old id again.
+//! Checked by `the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced` and `merge_seeds_hold`.
 
 use std::sync::Arc;
 

@@ -5,7 +5,9 @@
 //! ([`super::inbox`]), so simulation can detect a lost wake-up.
 //!
 //! **Invariant.** Each queue is FIFO. A tick is dropped if the previous one is still queued. Missed ticks are never
-//! replayed, because a burst of them would let followers vote while the leader's lease is still valid.
+//! replayed, because a burst of them would let followers vote while the leader's lease is still valid. Checked by
+//! `messages_come_in_order_in_bounded_batches` and
+//! `a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

@@ -1,7 +1,7 @@
 //! Reads replicas directly from the engines, on any thread. No worker is involved, so sleeping replicas stay asleep.
 //!
 //! **Invariant.** The region, applied index and data come from one view, so they are consistent despite concurrent
-//! splits, snapshots and removals.
+//! splits, snapshots and removals. Checked by `a_stored_replica_agrees_with_its_view`.
 //!
 //! What it does not do: it does not guarantee that the data is recent. The caller must establish that.
 

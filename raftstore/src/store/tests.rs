@@ -49,7 +49,6 @@ mod sleep;
 mod snapshots;
 mod split_check;
 mod stepped;
-
 mod stored;
 mod strangers;
 mod threads;

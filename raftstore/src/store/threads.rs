@@ -16,6 +16,10 @@
 //!    everything that was acknowledged.
 //! 2. Only the thread that has the `Hold` of an actor's queue runs that actor and dispatches its effects.
 //! 3. At most one thread of a raft worker is in an inline turn.
+//!
+//! Checked by `an_actor_that_fails_ends_the_process`,
+//! `two_threads_of_one_actor_take_turns_and_an_inline_turn_leaves_no_message_behind` and
+//! `a_raft_worker_goes_on_while_one_of_its_threads_hangs_in_an_inline_turn`.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -11,6 +11,7 @@
 //!    whatever one other tenant holds.
 //!
 //! **Invariant.** All reservations together are within the capacity, but for [`TENANT_BYTES_MIN`] for each tenant.
+//! Checked by `each_tenant_leaves_something_for_the_next_and_all_comes_back`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};

@@ -17,7 +17,7 @@
 //!
 //! A scheduler has all of this in one layer ([`Admitting`]). A store drives it itself.
 //!
-//! **Invariant.** No tenant can take all of a budget.
+//! **Invariant.** No tenant can take all of a budget. Checked by `whatever_one_tenant_holds_another_gets_a_quarter`.
 //!
 //! What it does not do: it does not count the calls that only nodes may make, because writes hold their memory until
 //! they are replicated.

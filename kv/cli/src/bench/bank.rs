@@ -6,7 +6,8 @@
 //! 3. An audit reads all accounts at one timestamp. Their sum must equal the initial total. Clients audit occasionally
 //!    while others transfer, and a final audit follows the run.
 //!
-//! **Invariant.** A wrong sum ends the run with an error: the measured rates are those of a broken store.
+//! **Invariant.** A wrong sum ends the run with an error: the measured rates are those of a broken store. Checked by
+//! `a_bank_from_which_money_is_stolen_is_found_out`.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};

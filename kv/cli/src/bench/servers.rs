@@ -7,7 +7,8 @@
 //! 3. A scenario may [`Servers::kill`] and [`Servers::restart`] one of them.
 //! 4. Dropping [`Servers`] kills the processes and removes the directory.
 //!
-//! **Invariant.** Processes are started by the main thread (see [`super::guarded`]).
+//! **Invariant.** Processes are started by the main thread (see [`super::guarded`]). Checked by
+//! `servers_end_even_if_it_is_killed` and `a_killed_store_is_found_to_be_replaced_in_every_region`.
 
 use std::ffi::OsString;
 use std::fs::File;

@@ -1,6 +1,7 @@
 //! `skerry ctl top`: the scheduler's page for a terminal, drawn from the same JSON. Without a terminal it prints once.
 //!
 //! **Invariant.** The terminal is restored however the command ends, and keys work while the scheduler hangs.
+//! Checked by `top_follows_the_cluster_in_a_terminal_and_restores_it`.
 
 use std::io::{IsTerminal, stdout};
 use std::time::Duration;

@@ -4,7 +4,8 @@
 //! so Ctrl-C reaches only the demo, which then stops them. Their logs go to the scratch directory; the last line is
 //! shown if a process dies unexpectedly.
 //!
-//! **Invariant.** Dropping [`DemoCluster`] kills every process and removes the directory.
+//! **Invariant.** Dropping [`DemoCluster`] kills every process and removes the directory. Checked by
+//! `q_leaves_the_terminal_as_it_was_and_nothing_behind`.
 
 use std::fs::File;
 use std::net::TcpListener;

@@ -5,6 +5,7 @@
 //! 3. Once the cluster id is known, every request carries it and every response is checked against it.
 //!
 //! **Invariant.** Every call here is safe to repeat: lost ids are not missed, and the other calls set or read state.
+//! Checked by `calls_to_the_scheduler_can_be_repeated`.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{RwLock, RwLockReadGuard};

@@ -9,7 +9,8 @@
 //! The port is served throughout, and holds clients' requests while there is no leader. Through `discovery`, members
 //! find the leader and each other, and compare their clocks.
 //!
-//! **Invariant.** An empty process shows no cluster id. Stores treat a wrong one as fatal.
+//! **Invariant.** An empty process shows no cluster id. Stores treat a wrong one as fatal. Checked by
+//! `an_empty_process_shows_no_cluster_id`.
 
 mod discovery;
 pub mod recover;

@@ -20,6 +20,7 @@
 //!   finish. The client retries unanswered commands on a new stream.
 //!
 //! **Invariant.** Every command of a frame that was read is answered exactly once, unless the stream ends first.
+//! Checked by `a_thousand_commands_on_one_stream_are_each_answered_once`.
 //!
 //! What it does not do: commands are not ordered, and the stream has no deadline (each command has its own).
 

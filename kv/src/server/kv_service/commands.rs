@@ -14,7 +14,8 @@
 //! The region error for an unknown outcome, `undetermined_result`, is not used. The Go client gives up on it, although
 //! retrying a transaction's command would reveal the first attempt's outcome. Older clients take it for *not done*.
 //!
-//! **Invariant.** A command that may have taken effect never gets an error that says it did not.
+//! **Invariant.** A command that may have taken effect never gets an error that says it did not. Checked by
+//! `what_may_have_happened_is_not_answered`.
 
 use std::time::Duration;
 

@@ -5,7 +5,8 @@
 //! 2. It reads its own changes back from these locks ([`BufferBatchGet`]).
 //! 3. It commits the primary key, and has all other locks resolved region by region ([`super::resolve_lock`]).
 //!
-//! **Invariant.** A lock's generation never decreases, so a delayed flush changes nothing.
+//! **Invariant.** A lock's generation never decreases, so a delayed flush changes nothing. Checked by
+//! `kv/src/txn/scripts/pipelined`.
 //!
 //! What it does not do: there is no scan over what was flushed, and no pessimistic lock.
 

@@ -11,7 +11,8 @@
 //! without being woken.
 //!
 //! **Invariant.** A read state counts only for the version of the region that it was computed for. After a merge the
-//! region has keys whose locks it has not seen.
+//! region has keys whose locks it has not seen. Checked by
+//! `a_read_for_another_range_or_store_goes_the_usual_way_and_a_replica_that_left_is_forgotten`.
 //!
 //! What it does not do: it persists nothing, so a restarted store has no resolved timestamp for two rounds, nor has a
 //! region after a split or merge. It resolves no locks: an abandoned lock holds its region back until a reader or

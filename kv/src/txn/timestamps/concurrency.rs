@@ -11,7 +11,8 @@
 //! | 3 | takes its view | writes, then removes its locks from memory |
 //!
 //! **Invariant.** If the writer reaches step 2 first, the reader sees the lock. If the reader does, `max_ts` is already
-//! raised and the writer commits above `ts`. A lock leaves memory only once new views contain it.
+//! raised and the writer commits above `ts`. A lock leaves memory only once new views contain it. Checked by
+//! `a_read_of_a_key_meets_the_lock_or_lies_below_the_commit`.
 //!
 //! This works only within one store. A new leader must raise `max_ts` above all reads of its predecessors before it
 //! publishes ([`crate::txn::WriteCommand::needs_fresh_max_ts`]).

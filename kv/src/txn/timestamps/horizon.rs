@@ -17,7 +17,9 @@
 //! The same fetches serve [`super::freshness`]. The store also fetches periodically
 //! ([`crate::scheduler_client::timestamps`]), so that clock drift does not accumulate.
 //!
-//! **Invariant.** A timestamp issued by the scheduler is never rejected.
+//! **Invariant.** A timestamp issued by the scheduler is never rejected. Checked by
+//! `a_scheduler_whose_clock_was_set_forward_is_believed` and
+//! `a_shared_answer_is_above_all_that_was_given_before_it_was_asked_for`.
 //!
 //! What it does not do: it does not know the scheduler's exact time. Accepted timestamps, and so commits, can be ahead
 //! by the allowance, plus however much the local clock gained or the scheduler's was set back since the last fetch. A

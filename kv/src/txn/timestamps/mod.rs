@@ -12,7 +12,9 @@
 //!
 //! The [executor](super::executor) applies them, in the order given in [`crate::txn`].
 //!
-//! **Invariant.** A read either fails, or sees every commit at or below its timestamp.
+//! **Invariant.** A read either fails, or sees every commit at or below its timestamp. Checked by
+//! `what_commits_while_a_view_is_on_its_way_to_a_reader_commits_above_it` and
+//! `a_read_is_served_only_from_a_view_that_was_complete`.
 //!
 //! What it does not do: it issues no timestamps and chooses no safe point. Both come from the scheduler.
 

@@ -10,7 +10,7 @@
 //!   successfully or not. A safe point is *enforced* once all admissions under lower ones are dropped. From then on, a
 //!   scan finds every lock that will ever exist at or below it.
 //!
-//! **Invariant.** The safe point never decreases.
+//! **Invariant.** The safe point never decreases. Checked by `what_is_below_the_safe_point_is_refused`.
 //!
 //! What it does not do: it sends no requests and knows no regions.
 

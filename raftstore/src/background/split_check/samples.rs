@@ -10,6 +10,7 @@
 //!    part that holds them.
 //!
 //! **Invariant.** A sample never extends past its parts. If it reaches their end, it has read everything and is exact.
+//! Asserted in `add`.
 //!
 //! What it does not do: file sizes are current rather than those of the view, and compactions run meanwhile. So results
 //! can vary by a few percent.

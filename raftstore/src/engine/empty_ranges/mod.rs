@@ -18,6 +18,8 @@
 //! 2. A range of keys in family `write` has all versions of a key, or none. Deleting versions cannot revive a key,
 //!    because garbage collection removes a delete record last.
 //!
+//! Checked by `a_skipping_scan_finds_what_a_plain_one_does` and `scans_of_any_time_find_what_the_model_has`.
+//!
 //! *Checked by* `tests.rs`, and by the simulator's scans.
 //!
 //! What it does not do: it persists nothing, and forgets the range of an ingested table. It knows no regions and no

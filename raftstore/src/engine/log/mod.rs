@@ -8,12 +8,14 @@
 //!
 //! 1. **A batch is atomic** across regions, and its operations take effect in the order they were added.
 //! 2. **Append** adds entries with consecutive indexes to a region's log. If the first index already exists, the log is
-//!    truncated from there first (a new leader's entries win). **Invariant.** A log has no gaps: unless it is empty,
-//!    the first appended index is at most last + 1. A violation is a bug in the caller, and panics.
+//!    truncated from there first (a new leader's entries win).
 //! 3. **Compact to** `index` deletes every entry below it. Those entries can no longer be read.
 //! 4. **Clean** deletes a region's entries and state. Later operations in the same batch may recreate it.
 //! 5. **Durability** works as in the data engine: [`Durability::Synced`] covers this batch and all earlier ones, and
 //!    power loss drops only a suffix of the batches.
+//!
+//! **Invariant.** A log has no gaps: unless it is empty, the first appended index is at most last + 1. Asserted in
+//! `PendingBounds::append`.
 //!
 //! What it does not do: it does not know terms, votes or which entries are committed.
 

@@ -9,7 +9,8 @@
 //! 3. Only while a quarter of all bytes is such garbage is RocksDB's blob garbage collection on, and passes repeat.
 //!    Each compaction then moves the live values out of the oldest blob files.
 //!
-//! **Invariant.** No read depends on [`SIZES`]: a wrong entry only makes an estimate wrong.
+//! **Invariant.** No read depends on [`SIZES`]: a wrong entry only makes an estimate wrong. Checked by
+//! `wrong_sizes_change_no_read`.
 //!
 //! What it does not do: raw values stay in the tables, because the filter for expiry would read every blob in every
 //! compaction. After corruption in a blob file or in either family, the store heals as a whole.

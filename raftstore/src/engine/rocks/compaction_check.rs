@@ -8,7 +8,8 @@
 //!    at most about five bytes of writing.
 //!
 //! **Invariant.** Nothing is read while the data does not change. A compaction that frees nothing, because a view still
-//! needs the data, is not repeated: RocksDB does that when the view is released.
+//! needs the data, is not repeated: RocksDB does that when the view is released. Checked by
+//! `what_a_view_needs_is_not_compacted_again_and_again`.
 //!
 //! What it does not do: it persists nothing, so each span is sampled once after a start. It has no thread and no pace.
 

@@ -14,7 +14,8 @@
 //!
 //! **Invariant.** Power loss drops only a suffix of the batches, across all families (contract, 4): there is one WAL,
 //! RocksDB syncs all but its newest file before a flush, and ingest syncs it first. The only exception is the dropped
-//! files of a destroyed range.
+//! files of a destroyed range. Checked by `the_data_engine_keeps_what_it_acknowledged` and
+//! `a_log_cut_anywhere_loses_a_suffix_of_batches`.
 //!
 //! What it does not do: it uses none of RocksDB's transactions, merge operators or user timestamps. It adds no lock
 //! against other processes; `engine::directory` does.
