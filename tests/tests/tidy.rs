@@ -8,6 +8,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+#[path = "tidy/invariants.rs"]
+mod invariants;
+
 /// Lines of a file, without its tests, beyond which a second concept must be hiding in it.
 const FILE_LINES_MAX: usize = 700;
 /// Lines of a function that still fit on a screen.

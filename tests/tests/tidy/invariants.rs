@@ -1,0 +1,125 @@
+//! Each invariant in a module's header names the assertion or the test that checks it.
+//!
+//! An invariant begins at `**Invariant` or `# Invariants`, and includes the lists that follow. It ends with
+//! "Asserted in `function`." or "Checked by `test`." Both may name several, and a test may be given by its file.
+
+use super::{Source, files, functions, hold};
+
+const ASSERTED: &str = "Asserted in ";
+const CHECKED: &str = "Checked by ";
+
+#[test]
+fn every_invariant_names_its_check() {
+    hold(
+        "an invariant ends with \"Asserted in `function`.\" or \"Checked by `test`.\"",
+        flaws(&files("")),
+    );
+}
+
+fn flaws(all: &[Source]) -> Vec<String> {
+    let mut broken = Vec::new();
+    for file in all.iter().filter(|file| is_product(file)) {
+        for text in invariants(&file.text) {
+            let sentences = Vec::from_iter(text.split(". "));
+            if !sentences.last().is_some_and(|last| is_check(last) && last.contains('`')) {
+                broken.push(format!("{} names no check: {text:.60}", file.path));
+            }
+            for sentence in sentences.into_iter().filter(|it| is_check(it)) {
+                for name in sentence.split('`').skip(1).step_by(2) {
+                    let exists = |other: &Source| match sentence.starts_with(ASSERTED) {
+                        true => has_assertion(other, name, file),
+                        false => has_test(other, name),
+                    };
+                    if !all.iter().any(exists) {
+                        broken.push(format!("{}: `{name}` is no such check", file.path));
+                    }
+                }
+            }
+        }
+    }
+    broken
+}
+
+fn is_product(file: &Source) -> bool {
+    file.path.ends_with(".rs") && file.path.contains("/src/") && !file.is_test()
+}
+
+fn is_check(sentence: &str) -> bool {
+    sentence.starts_with(ASSERTED) || sentence.starts_with(CHECKED)
+}
+
+/// Returns the invariants in a file's header, each as one line.
+fn invariants(text: &str) -> Vec<String> {
+    let header = Vec::from_iter(text.lines().map_while(|it| it.strip_prefix("//!")).map(str::trim));
+    let mut paragraphs = header.split(|line| line.is_empty()).map(|it| it.join(" ")).peekable();
+    let continues =
+        |next: &String| is_check(next) || ["1. ", "* ", "- "].iter().any(|it| next.starts_with(it));
+    let mut found = Vec::new();
+    while let Some(mut text) = paragraphs.next() {
+        if text.starts_with("# Invariant") {
+            text = format!("**Invariants.** {}", paragraphs.next().unwrap_or_default());
+        }
+        while let Some(next) = paragraphs.next_if(continues) {
+            text = format!("{text} {next}");
+        }
+        found.extend(
+            text.split("**Invariant").skip(1).map(|it| format!("**Invariant{}", it.trim_end())),
+        );
+    }
+    found
+}
+
+/// Whether `file` has a function `name` that asserts. Without its type or module, it must be in the crate of `header`.
+fn has_assertion(file: &Source, name: &str, header: &Source) -> bool {
+    let mut parts = name.rsplit("::");
+    let name = parts.next().unwrap_or(name);
+    let is_meant = match parts.next() {
+        Some(owner) => file.path.contains(owner) || file.text.contains(owner),
+        None => file.path.split("/src/").next() == header.path.split("/src/").next(),
+    };
+    if !is_meant || !is_product(file) || !file.text.contains(&format!("fn {name}")) {
+        return false;
+    }
+    functions(file.code()).iter().filter(|it| it.1 == name).any(|&(first, _, length)| {
+        let mut body =
+            file.statements().filter(|(line, _)| (first + 1..first + length).contains(line));
+        body.any(|(_, text)| {
+            text.replace("debug_assert", "").contains("assert") || text.contains("panic!")
+        })
+    })
+}
+
+/// Whether `file` is the script or test file `name`, or has a test of that name.
+fn has_test(file: &Source, name: &str) -> bool {
+    if file.path == name || file.path.ends_with(&format!("/{name}")) {
+        return !is_product(file);
+    }
+    let signature = format!("fn {name}(");
+    file.text.contains(&signature)
+        && file.text.match_indices(&signature).any(|(at, _)| {
+            let before = file.text[..=at].lines().rev().skip(1).map(str::trim);
+            before
+                .take_while(|line| line.starts_with("#["))
+                .any(|line| line == "#[test]" || line.starts_with("#[tokio::test"))
+        })
+}
+
+#[test]
+fn an_invariant_without_a_check_is_found() {
+    let code = "fn strict() {\n    assert!(a);\n}\nfn lax() {\n}\n#[test]\nfn tried() {\n}\n";
+    for (header, count) in [
+        ("**Invariant.** A. Asserted in `strict`. Checked by\n`tried` and `golden`.", 0),
+        ("**Invariants.**\n\n1. A.\n2. B.\n\nChecked by `tried`.\n\nMore text.", 0),
+        ("**Invariant.** A.", 1),
+        ("**Invariant.** A. Checked by the simulator.", 1),
+        ("**Invariant.** A.\n**Invariant.** B. Checked by `tried`.", 1),
+        ("# Invariants\n\n1. A. Checked by `tried`.\n2. B.", 1),
+        ("**Invariant.** A. Asserted in `lax` and `missing`.", 2),
+        ("**Invariant.** A. Checked by `strict` and `missing`.", 2),
+    ] {
+        let text = format!("//! {}\n{code}", header.replace('\n', "\n//! "));
+        let script = Source { path: "kv/src/scripts/golden".to_string(), text: String::new() };
+        let found = flaws(&[Source { path: "kv/src/a.rs".to_string(), text }, script]);
+        assert_eq!(found.len(), count, "{header}: {found:?}");
+    }
+}
