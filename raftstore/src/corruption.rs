@@ -4,7 +4,7 @@
 //! sets an *alarm*, which notes the error and starts the program anew (`kv/cli/src/heal.rs`).
 //!
 //! **Invariant.** Only the store's own engines and threads raise the alarm. A scheduler in the same process has engines
-//! too, and giving up the store's replicas would not repair those.
+//! too, and giving up the store's replicas would not repair those. Checked by `only_a_watched_thread_raises_the_alarm`.
 
 use std::cell::Cell;
 use std::sync::OnceLock;
@@ -47,4 +47,35 @@ pub(crate) fn fail(error: &Error) -> ! {
         raise_alarm(error);
     }
     fatal(&error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_base::time::last_words;
+
+    use super::*;
+
+    fn meet_corruption() {
+        set_alarm(|_| fatal("the alarm is raised"));
+        fail(&Error::Corrupted { what: "a table".into(), reason: "a bit has flipped".into() });
+    }
+
+    #[test]
+    #[ignore = "ends its process"]
+    fn fails_on_a_watched_thread() {
+        watch_thread(true);
+        meet_corruption();
+    }
+
+    #[test]
+    #[ignore = "ends its process"]
+    fn fails_on_another_thread() {
+        meet_corruption();
+    }
+
+    #[test]
+    fn only_a_watched_thread_raises_the_alarm() {
+        assert!(last_words("corruption::tests::fails_on_a_watched_thread").contains("alarm"));
+        assert!(last_words("corruption::tests::fails_on_another_thread").contains("a table"));
+    }
 }

@@ -1,6 +1,8 @@
 //! A store's running raftstore, its connections to other stores and the scheduler, and its metrics.
 //!
-//! **Invariant.** The raftstore stops before its engines close, and responds to all pending requests.
+//! **Invariant.** The raftstore stops before its engines close, and responds to all pending requests. Checked by
+//! `a_client_that_waits_for_a_replica_is_answered_when_the_store_stops` and
+//! `stopping_under_load_answers_everyone_and_keeps_what_was_acknowledged`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -209,7 +211,7 @@ const UNSENT: &str = "Outgoing raft messages dropped because a queue was full or
 const REFUSED: &str = "Raft messages that were malformed, asked for a vote right after a start, or found the disk too far behind.";
 const SCANS: &str = "Regions that were scanned to find split keys.";
 const SAMPLES: &str = "Large regions that were sampled to find split keys.";
-const DROPPED: &str = "Raft messages that found no space here; their senders repeat them.";
+const DROPPED: &str = "Raft messages that found their queue full; their senders repeat them.";
 const ASLEEP: &str = "Replicas that hibernate, because nothing happens in their regions.";
 const ELECTIONS: &str = "How often a replica here became leader, also by a split or a transfer.";
 const CACHED: &str = "Log entries in memory, of all replicas.";

@@ -6,7 +6,7 @@
 //! 3. The response keeps its memory until it is sent.
 //!
 //! **Invariant.** A client cannot tell which way its call took: handlers, errors and metrics are the same. No hot call
-//! is audited.
+//! is audited. Checked by `hot_and_routed_calls_fail_and_count_alike` and `no_hot_call_is_audited`.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -45,6 +45,12 @@ macro_rules! hot_calls {
     ($($method:ident $handler:ident;)*) => {
         #[derive(Clone, Copy)]
         enum HotCall { $($method,)* }
+
+        #[test]
+        fn no_hot_call_is_audited() {
+            use skerry_security::table::{Access, of_call};
+            $(assert_ne!(of_call(concat!("/tikvpb.Tikv/", stringify!($method))), Some(Access::Admin));)*
+        }
 
         impl HotCall {
             fn of(path: &str) -> Option<HotCall> {

@@ -14,8 +14,8 @@
 //! The region's worker proposes a write, and responds once it is applied here, which is after a majority has synced it.
 //! The permit is released just before the response.
 //!
-//! **Invariant.** Each outcome of raftstore keeps its meaning: *done*, *refused* (certainly not done) or
-//! *unknown*, which alone becomes [`Error::Unknown`].
+//! **Invariant.** Each outcome of raftstore keeps its meaning: *done*, *refused* (certainly not done) or *unknown*,
+//! which alone becomes [`Error::Unknown`]. Checked by `done_refused_and_unknown_stay_what_they_are`.
 //!
 //! What it does not do: it never retries; clients follow redirects themselves.
 
@@ -133,7 +133,7 @@ impl Storage for ReplicatedStorage {
         batch: WriteBatch,
         permit: Permit,
     ) -> Answer<()> {
-        assert!(permit.is_of(&self.permits), "a permit of another storage is no space here");
+        assert!(permit.is_of(&self.permits), "the permit belongs to another storage");
         permit.mark_submitted();
         let region = || self.reader.region(context.region_id);
         let admitted = check_store(context, self.store_id)

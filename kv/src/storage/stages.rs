@@ -7,7 +7,8 @@
 //!
 //! So no function in between passes a stopwatch along, and a request that never waits reads no clock here.
 //!
-//! **Invariant.** The note is used only within the poll that wrote it, and no decision depends on it.
+//! **Invariant.** The note is used only within the poll that wrote it, and no decision depends on it. Checked by
+//! `a_note_from_another_poll_is_ignored`.
 
 use std::cell::Cell;
 use std::future::{Future, poll_fn};
@@ -241,5 +242,19 @@ mod tests {
         }
         clock.advance_ms(2);
         assert_eq!(milliseconds(&timeline), [0, 0, 7, 0, 0, 2]);
+    }
+
+    #[test]
+    fn a_note_from_another_poll_is_ignored() {
+        let clock = ManualClock::at(0);
+        let timeline = Timeline::start(clock.clone());
+        note(Stage::Lock);
+        {
+            let request = pin!(std::future::pending::<()>());
+            let request = pin!(timeline.measure(request));
+            assert!(request.now_or_never().is_none());
+            clock.advance_ms(7);
+        }
+        assert_eq!(milliseconds(&timeline), [0, 0, 0, 0, 0, 7]);
     }
 }

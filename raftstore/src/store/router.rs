@@ -5,7 +5,9 @@
 //! ([`super::inbox`]), so simulation can detect a lost wake-up.
 //!
 //! **Invariant.** Each queue is FIFO. A tick is dropped if the previous one is still queued. Missed ticks are never
-//! replayed, because a burst of them would let followers vote while the leader's lease is still valid.
+//! replayed, because a burst of them would let followers vote while the leader's lease is still valid. Checked by
+//! `messages_come_in_order_in_bounded_batches` and
+//! `a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not`.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -157,7 +159,7 @@ impl Router {
         }
     }
 
-    /// Router a message for the store worker. Messages from other stores are dropped if the queue is full.
+    /// Queues a message for the store worker. Messages from other stores are dropped if the queue is full.
     fn to_store_worker(&self, message: StoreMessage) {
         match message {
             StoreMessage::Unknown(message) => {
@@ -177,7 +179,7 @@ impl Router {
         Counters::add(&self.environment.counters.messages_dropped, count as u64);
     }
 
-    /// Router a tick for each actor that is due one, unless its previous tick is still queued.
+    /// Queues a tick for each actor that is due one, unless its previous tick is still queued.
     pub(super) fn tick(&self) {
         let passed = 1 + self.ticks.fetch_add(1, Ordering::Relaxed);
         if passed.is_multiple_of(background::TICKS)

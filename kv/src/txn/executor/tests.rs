@@ -484,7 +484,7 @@ fn a_request_that_waits_for_the_scheduler_releases_its_permit() {
 }
 
 #[test]
-fn a_lock_request_waits_without_space_and_is_to_ask_again_when_the_lock_is_gone() {
+fn a_lock_request_waits_without_a_permit_and_is_to_ask_again_when_the_lock_is_gone() {
     let mut world = World::new();
     assert!(matches!(world.lock(lock("k", 10, 10), None), Ok(LockOutcome::Done(_))));
     let mut waiting = world.wait(lock("k", 11, 11));
@@ -645,4 +645,27 @@ fn locks_of_unknown_status_keep_no_others_from_being_resolved() {
         let met = matches!(world.get(user, 30), Err(Error::Locked { .. }));
         assert_eq!(met, is_locked, "{user}");
     }
+}
+
+#[test]
+fn a_command_without_memory_has_written_nothing() {
+    let write = |bytes_max| {
+        let mut world = World::new();
+        let command = put("key", 10, CommitMode::TwoPhases);
+        let is_done = account::as_tenant(1, bytes_max, || world.write(command)).is_ok();
+        assert_eq!(matches!(world.get("key", 20), Err(Error::Locked { .. })), is_done);
+        is_done
+    };
+    let done = Vec::from_iter((0..16).map(|power| write(1 << power)));
+    assert!(done.contains(&true) && done.contains(&false));
+}
+
+#[test]
+fn a_key_error_leaves_the_other_keys_unwritten() {
+    let mut world = World::new();
+    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    let mut both = commit("k", 10, 20);
+    both.keys.push(key("unlocked"));
+    assert!(matches!(world.write(both), Err(Error::TxnLockNotFound { .. })));
+    assert!(matches!(world.get("k", 20), Err(Error::Locked { .. })));
 }

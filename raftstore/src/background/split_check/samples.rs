@@ -10,6 +10,7 @@
 //!    part that holds them.
 //!
 //! **Invariant.** A sample never extends past its parts. If it reaches their end, it has read everything and is exact.
+//! Asserted in `add`.
 //!
 //! What it does not do: file sizes are current rather than those of the view, and compactions run meanwhile. So results
 //! can vary by a few percent.
@@ -71,6 +72,7 @@ fn add(
         sample += region_size_of(map.family, cursor.as_ref());
         is_valid = cursor.next()?;
     }
+    assert!(!is_valid || cursor.key() < &range.end[..], "a sample extends past its parts");
     let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
     let sampled = KeyRange { start: range.start, end };
     let table_bytes = engine.table_size(map.family, &sampled)?;

@@ -214,3 +214,15 @@ fn planted_bugs_are_found() {
         assert!(std::panic::catch_unwind(test).is_err(), "{bug:?} is not found");
     }
 }
+
+#[test]
+fn wrong_sizes_change_no_read() {
+    let (_home, engine) = filled(true);
+    let sizes = engine.blob_sizes(VALUES).unwrap();
+    engine.database.delete_cf(sizes, key(1)).unwrap();
+    engine.database.put_cf(sizes, key(COUNT), [0; 512]).unwrap();
+    let get = |number| engine.get(VALUES, key(number).as_bytes()).unwrap();
+    assert!(get(1).unwrap() == value(1) && get(COUNT).is_none());
+    delete(&engine, 1..2);
+    assert!(get(1).is_none());
+}
