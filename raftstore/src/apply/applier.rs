@@ -15,6 +15,7 @@ use crate::message::reply::Refusal;
 use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
 use crate::planted::planted;
 use crate::region::size::RegionSize;
+use crate::region::state::raft_change;
 use crate::shared::environment::Environment;
 use crate::{Error, Result};
 
@@ -99,6 +100,9 @@ impl Applier {
                 else {
                     return Err(self.corrupted("it changes peers without a request"));
                 };
+                if change != raft_change(&request) {
+                    return Err(self.corrupted("its change of peers contradicts its request"));
+                }
                 Ok(admin::change_peers(self, &header, &request, change, batch))
             }
         }

@@ -13,10 +13,9 @@
 use std::sync::Arc;
 
 use raft::ProgressState;
-use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
-use skerry_proto::eraftpb;
+use raft::eraftpb::ConfChangeV2;
 use skerry_proto::metapb::{self, PeerRole};
-use skerry_proto::raft_cmdpb::{self, ChangePeerV2Request, TransferLeaderRequest, admin_request};
+use skerry_proto::raft_cmdpb::{ChangePeerV2Request, TransferLeaderRequest, admin_request};
 use slog::info;
 
 use super::{Peer, assert_same_configuration, epoch_not_match};
@@ -24,31 +23,11 @@ use crate::message::effects::Effects;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, Waiters};
 use crate::planted::planted;
+use crate::region::state::raft_change;
 use crate::region::{change_peers, knows_changes};
 
 /// How many entries the target of a leader transfer may lag.
 const TRANSFER_LAG_MAX: u64 = 128;
-
-/// Converts a request to raft's configuration change.
-fn raft_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
-    let mut change = ConfChangeV2::default();
-    let single = |change: &raft_cmdpb::ChangePeerRequest| {
-        let kind = match change.change_type() {
-            eraftpb::ConfChangeType::AddNode => ConfChangeType::AddNode,
-            eraftpb::ConfChangeType::RemoveNode => ConfChangeType::RemoveNode,
-            eraftpb::ConfChangeType::AddLearnerNode => ConfChangeType::AddLearnerNode,
-        };
-        let node_id = change.peer.unwrap_or_default().id;
-        ConfChangeSingle { change_type: kind, node_id, ..ConfChangeSingle::default() }
-    };
-    change.set_changes(request.changes.iter().map(single).collect::<Vec<_>>().into());
-    // Raft must never leave a joint configuration automatically: the region's epoch would not advance.
-    change.transition = match request.changes.len() {
-        0 | 1 => ConfChangeTransition::Auto,
-        _ => ConfChangeTransition::Explicit,
-    };
-    change
-}
 
 impl Peer {
     pub(super) fn propose_membership(

@@ -6,13 +6,16 @@
 
 use prost::Message as _;
 use protobuf::Message as _;
-use raft::eraftpb::{ConfState, HardState};
-use skerry_proto::mergepb;
+use raft::eraftpb::{
+    ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2, ConfState, HardState,
+};
 use skerry_proto::metapb::{self, PeerRole};
+use skerry_proto::raft_cmdpb::{self, ChangePeerV2Request};
 use skerry_proto::raft_serverpb::{
     PeerState, RaftApplyState, RaftLocalState, RaftTruncatedState, RegionLocalState,
 };
 use skerry_proto::types::RegionId;
+use skerry_proto::{eraftpb, mergepb};
 
 use crate::engine::{ColumnFamily, Engine, WriteBatch, keys};
 use crate::{Error, Result};
@@ -134,6 +137,27 @@ pub(crate) fn corrupted(region_id: RegionId, reason: String) -> Error {
         "{reason}; put its current files back, or empty the data directory and let it join anew"
     );
     Error::Corrupted { what: format!("the raft log of {region_id}"), reason }
+}
+
+/// Converts a request to raft's configuration change.
+pub(crate) fn raft_change(request: &ChangePeerV2Request) -> ConfChangeV2 {
+    let mut change = ConfChangeV2::default();
+    let single = |change: &raft_cmdpb::ChangePeerRequest| {
+        let kind = match change.change_type() {
+            eraftpb::ConfChangeType::AddNode => ConfChangeType::AddNode,
+            eraftpb::ConfChangeType::RemoveNode => ConfChangeType::RemoveNode,
+            eraftpb::ConfChangeType::AddLearnerNode => ConfChangeType::AddLearnerNode,
+        };
+        let node_id = change.peer.unwrap_or_default().id;
+        ConfChangeSingle { change_type: kind, node_id, ..ConfChangeSingle::default() }
+    };
+    change.set_changes(request.changes.iter().map(single).collect::<Vec<_>>().into());
+    // Raft must never leave a joint configuration automatically: the region's epoch would not advance.
+    change.transition = match request.changes.len() {
+        0 | 1 => ConfChangeTransition::Auto,
+        _ => ConfChangeTransition::Explicit,
+    };
+    change
 }
 
 #[cfg(test)]

@@ -62,6 +62,15 @@ fn a_malformed_entry_stops_the_store() {
     assert_stops(apply(|empty| put(KEYS_END, empty)), "reserved key");
     let change = Entry { entry_type: EntryType::EntryConfChangeV2, ..Entry::default() };
     assert_stops(apply(|_| change), "without a request");
+    let contradictory = |empty| {
+        let mut request = skerry_proto::raft_cmdpb::ChangePeerV2Request::default();
+        request.changes.push(Default::default());
+        let admin_request =
+            Some(AdminRequest { command: Some(admin_request::Command::ChangePeerV2(request)) });
+        let context = normal(RaftCmdRequest { admin_request, ..empty }).data;
+        Entry { entry_type: EntryType::EntryConfChangeV2, context, ..Entry::default() }
+    };
+    assert_stops(apply(contradictory), "contradicts");
     let transfer = admin_request::Command::TransferLeader(Default::default());
     assert_stops(apply_admin(transfer), "no such entry");
 }
