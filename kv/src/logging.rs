@@ -64,25 +64,17 @@ pub enum Marker {
     Marker,
 }
 
-/// The `[log]` section of the configuration.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub struct LogConfig {
-    /// The least important line that is still written.
-    pub level: LogLevel,
-    /// Text or JSON.
-    pub format: LogFormat,
-    /// Whether keys and values of users are hidden.
-    pub redact: Redact,
-}
-
-impl Default for LogConfig {
-    fn default() -> LogConfig {
-        LogConfig {
-            level: LogLevel::default(),
-            format: LogFormat::default(),
-            redact: Redact::Hide(true),
-        }
+skerry_base::section! {
+    /// Logs go to stderr, one line per event.
+    pub struct LogConfig in "log" {
+        /// The minimum log level: `error`, `warn`, `info` or `debug`. A playground uses `warn` unless this or
+        /// `--log-level` is given.
+        level: LogLevel = LogLevel::default(),
+        /// `text` for people or `json` for machines, one object per line.
+        format: LogFormat = LogFormat::default(),
+        /// Hides keys and values of users in the log, in error texts and in `/status`. `false` shows them, and
+        /// `"marker"` shows them between ‹ and ›, so that they can be removed before a log is passed on.
+        redact: Redact = Redact::Hide(true),
     }
 }
 

@@ -1,4 +1,4 @@
-//! The `[security]` section. `kv/src/config/security.rs` describes its keys to users.
+//! The `[security]` section of the configuration.
 
 use std::path::Path;
 
@@ -38,52 +38,52 @@ pub struct LimitedClient {
     pub split: bool,
 }
 
-/// `[security]`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub struct SecurityConfig {
-    pub ca_path: String,
-    pub cert_path: String,
-    pub key_path: String,
-    pub crl_path: String,
-    pub mode: Mode,
-    pub node_names: Vec<String>,
-    pub admin_names: Vec<String>,
-    pub client_names: Vec<String>,
-    pub metrics_names: Vec<String>,
-    pub limited_clients: Vec<LimitedClient>,
-    pub cert_allowed_cn: Vec<String>,
-    pub cert_allowed_san: Vec<String>,
-    pub reload_interval_ms: u32,
-    pub insecure: bool,
-    pub connections_max: u32,
-    pub connections_per_address_max: u32,
-    pub handshake_timeout_ms: u32,
-    pub write_timeout_ms: u32,
-}
-
-impl Default for SecurityConfig {
-    fn default() -> SecurityConfig {
-        SecurityConfig {
-            ca_path: String::new(),
-            cert_path: String::new(),
-            key_path: String::new(),
-            crl_path: String::new(),
-            mode: Mode::default(),
-            node_names: vec![NODE.name.to_string()],
-            admin_names: vec![ADMIN.name.to_string()],
-            client_names: vec![CLIENT.name.to_string()],
-            metrics_names: vec![METRICS.name.to_string()],
-            limited_clients: Vec::new(),
-            cert_allowed_cn: Vec::new(),
-            cert_allowed_san: Vec::new(),
-            reload_interval_ms: 1_000,
-            insecure: false,
-            connections_max: 16_384,
-            connections_per_address_max: 4_096,
-            handshake_timeout_ms: 10_000,
-            write_timeout_ms: 60_000,
-        }
+skerry_base::section! {
+    /// TLS, roles and limits on connections, for all ports of a process. See `docs/security.md`.
+    pub struct SecurityConfig in "security" {
+        /// The trusted authorities, in PEM. With `cert-path` and `key-path` it turns TLS on. `--certs` sets all three,
+        /// and `crl-path`.
+        ca_path: String = String::new(),
+        /// This node's certificate, then any intermediate ones. It must name the hosts by which the node is reached,
+        /// and allow the usages serverAuth and clientAuth.
+        cert_path: String = String::new(),
+        /// The key of that certificate, without a password.
+        key_path: String = String::new(),
+        /// Revocation lists, in PEM. Empty means none.
+        crl_path: String = String::new(),
+        /// With certificates: `accept` takes plain connections and TLS, and dials plain; `prefer` takes both, and dials
+        /// TLS; `require` takes only TLS. A plain connection may do everything. Flag: `--tls-mode`.
+        mode: Mode = Mode::default(),
+        /// Certificates of stores and schedulers, which may do everything. Here and below, a name is compared whole
+        /// with the common name and with each alternative name (host, URI or mail address).
+        node_names: Vec<String> = vec![NODE.name.to_string()],
+        /// Certificates that may change the cluster, and do all that the next two roles may.
+        admin_names: Vec<String> = vec![ADMIN.name.to_string()],
+        /// Certificates that may read and write all keys.
+        client_names: Vec<String> = vec![CLIENT.name.to_string()],
+        /// Certificates that may read the HTTP pages.
+        metrics_names: Vec<String> = vec![METRICS.name.to_string()],
+        /// Clients of some keys only. Each entry has a `name`, and one or more of `keyspace` (an id), `start` and
+        /// `end`. With `split = true` it may split regions there. A name may have several entries.
+        limited_clients: Vec<LimitedClient> = Vec::new(),
+        /// If this list or the next is not empty, a certificate needs a common name from this one or an alternative
+        /// name from the next, besides a role.
+        cert_allowed_cn: Vec<String> = Vec::new(),
+        /// See `cert-allowed-cn`.
+        cert_allowed_san: Vec<String> = Vec::new(),
+        /// How often the four files are read. Changed ones are used without a restart.
+        reload_interval_ms: u32 = 1_000,
+        /// Lets a new data directory be served beyond loopback without requiring TLS. Flag: `--insecure`.
+        insecure: bool = false,
+        /// Connections that the process accepts on all its ports, but at most half of its limit of open files. Nodes
+        /// with a certificate are always accepted.
+        connections_max: u32 = 16_384,
+        /// The same for the connections from one IP address.
+        connections_per_address_max: u32 = 4_096,
+        /// How long a new connection may take for its handshake, and again to begin speaking HTTP.
+        handshake_timeout_ms: u32 = 10_000,
+        /// How long a peer may leave its answers unread before its connection is closed.
+        write_timeout_ms: u32 = 60_000,
     }
 }
 

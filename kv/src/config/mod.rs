@@ -9,13 +9,13 @@
 //!    bound; they are never checked again;
 //! 4. each component receives its part of the struct, which never changes afterwards.
 //!
-//! Each section is a struct with defaults, validation and a list of [`Knob`]s. `reference` prints the lists as
-//! `docs/configuration.md`, and a test compares them with the keys that serde accepts.
+//! Each section is declared with [`skerry_base::section!`], which takes a setting's text from its doc comment.
+//! `reference` prints these as `docs/configuration.md`.
 //!
 //! What it does not do: it does not inspect the machine (files, memory); that happens at startup.
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::Knob;
+use skerry_base::config::Section;
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_security::SecurityConfig;
@@ -27,7 +27,6 @@ pub mod address;
 pub mod load;
 pub mod reference;
 pub mod sections;
-mod security;
 mod sizing;
 mod suggest;
 #[cfg(test)]
@@ -39,34 +38,15 @@ pub use sections::{AnswerCompression, ServerConfig, StorageConfig};
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Config {
-    /// Logs on stderr.
     pub log: LogConfig,
-    /// A store's gRPC and status servers, and its connection to the scheduler.
     pub server: ServerConfig,
-    /// TLS, roles and limits on connections, for all ports.
     pub security: SecurityConfig,
-    /// The data directory, and limits on client requests.
     pub storage: StorageConfig,
-    /// The data engine of a store.
     pub rocksdb: RocksConfig,
-    /// The raft log of a store.
     pub raft_engine: RaftEngineConfig,
-    /// Replication.
     pub raftstore: RaftConfig,
-    /// A store's part in garbage collection.
     pub gc: GcConfig,
-    /// The scheduler.
     pub scheduler: SchedulerConfig,
-}
-
-/// A section of the configuration reference.
-pub struct Section {
-    /// The TOML table.
-    pub name: &'static str,
-    /// A description in one or two sentences.
-    pub about: &'static str,
-    /// One knob per key, in field order.
-    pub knobs: Vec<Knob>,
 }
 
 impl Config {
@@ -124,32 +104,18 @@ impl Config {
         problems
     }
 
-    /// Every section with its knobs, in the order of the file.
+    /// Returns the reference of every section, in the order of the file.
     pub fn sections() -> Vec<Section> {
         vec![
-            Section { name: "log", about: LOG, knobs: sections::log_reference() },
-            Section { name: "server", about: SERVER, knobs: ServerConfig::reference() },
-            Section { name: "security", about: security::ABOUT, knobs: security::reference() },
-            Section { name: "storage", about: STORAGE, knobs: StorageConfig::reference() },
-            Section { name: RocksConfig::SECTION, about: ROCKS, knobs: RocksConfig::reference() },
-            Section {
-                name: RaftEngineConfig::SECTION,
-                about: RAFT_ENGINE,
-                knobs: RaftEngineConfig::reference(),
-            },
-            Section { name: RaftConfig::SECTION, about: RAFTSTORE, knobs: RaftConfig::reference() },
-            Section { name: GcConfig::SECTION, about: GC, knobs: GcConfig::reference() },
-            Section { name: "scheduler", about: SCHEDULER, knobs: SchedulerConfig::reference() },
+            LogConfig::reference(),
+            ServerConfig::reference(),
+            SecurityConfig::reference(),
+            StorageConfig::reference(),
+            RocksConfig::reference(),
+            RaftEngineConfig::reference(),
+            RaftConfig::reference(),
+            GcConfig::reference(),
+            SchedulerConfig::reference(),
         ]
     }
 }
-
-const LOG: &str = "Logs go to stderr, one line per event.";
-const SERVER: &str = "The gRPC and status servers of a store, and how it talks to the scheduler.";
-const STORAGE: &str = "Where data is kept and what clients may store.";
-const ROCKS: &str = "The data engine of a store.";
-const RAFT_ENGINE: &str = "The raft log of a store.";
-const RAFTSTORE: &str = "Replication: raft groups, their logs, splits and snapshots.";
-const GC: &str = "A store's part in collecting old versions of transactional data. The scheduler decides when to \
-    collect and what to keep: see `gc-life-time-ms` and `gc-interval-ms` below.";
-const SCHEDULER: &str = "The scheduler (placement driver), alone or inside a playground.";

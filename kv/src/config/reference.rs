@@ -1,25 +1,25 @@
-//! Prints every knob: as markdown (`skerry config reference`, which is `docs/configuration.md`), as a TOML file with
+//! Prints every setting: as markdown (`skerry config reference`, which is `docs/configuration.md`), as a TOML file with
 //! every key at its default (`skerry config default`), and some of them for a terminal (`skerry config explain`).
 
 use std::fmt::Write;
 
-use skerry_base::config::Knob;
+use skerry_base::config::{Section, Setting};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::config::names::{PAIRS, Pair, live_name};
 
+use super::Config;
 use super::suggest::suggestion;
-use super::{Config, Section};
 
 /// Renders `docs/configuration.md`.
 pub fn markdown() -> String {
     let mut text = String::from(HEAD);
     for section in Config::sections() {
-        let Section { name, about, knobs } = section;
+        let Section { name, about, settings } = section;
         push(&mut text, format_args!("\n## `[{name}]`\n\n{about}\n\n"));
         push(&mut text, format_args!("| key | default | what it does |\n| --- | --- | --- |\n"));
-        for knob in knobs {
-            let (key, default) = (knob.name, knob.default);
-            push(&mut text, format_args!("| `{key}` | `{default}` | {} |\n", knob.description));
+        for setting in settings {
+            let (key, default) = (setting.name, setting.default);
+            push(&mut text, format_args!("| `{key}` | `{default}` | {} |\n", setting.description));
         }
     }
     text.push_str(LIVE);
@@ -33,20 +33,20 @@ pub fn markdown() -> String {
 /// the section, or a whole section. An unknown key fails with a suggestion.
 pub fn explained(keys: &[String]) -> Result<String, String> {
     let sections = Config::sections();
-    let knobs = || sections.iter().flat_map(|section| &section.knobs);
+    let settings = || sections.iter().flat_map(|section| &section.settings);
     let mut text = String::new();
     if keys.is_empty() {
-        knobs().for_each(|knob| explain(&mut text, knob));
+        settings().for_each(|setting| explain(&mut text, setting));
     }
     for key in keys {
         let (section, name) = key.rsplit_once('.').unwrap_or(("", key));
         let name = Pair::of_live(name).map_or(name, |pair| pair.file);
-        let is_meant = |knob: &&Knob| match section {
-            "" => knob.name == name || knob.section == name,
-            section => knob.name == name && knob.section == section,
+        let is_meant = |setting: &&Setting| match section {
+            "" => setting.name == name || setting.section == name,
+            section => setting.name == name && setting.section == section,
         };
         let before = text.len();
-        knobs().filter(is_meant).for_each(|knob| explain(&mut text, knob));
+        settings().filter(is_meant).for_each(|setting| explain(&mut text, setting));
         if text.len() == before {
             return Err(format!("unknown key {key}{}", suggestion(key)));
         }
@@ -54,13 +54,13 @@ pub fn explained(keys: &[String]) -> Result<String, String> {
     Ok(text)
 }
 
-fn explain(text: &mut String, knob: &Knob) {
-    let Knob { section, name, default, description } = knob;
+fn explain(text: &mut String, setting: &Setting) {
+    let Setting { section, name, default, description } = setting;
     push(text, format_args!("{section}.{name} = {default}\n"));
     let live = (*section == "scheduler").then(|| live_name(name)).flatten();
     // On its own line, because a wrapped command cannot be copied.
     let change = live.map(|live| {
-        let other = if live == *name { "" } else { " (its other name)" };
+        let other = if live == name { "" } else { " (its other name)" };
         format!("`skerry ctl config set {live} VALUE`{other} changes it while the cluster runs.")
     });
     for line in wrapped(description).into_iter().chain(change) {
@@ -70,8 +70,9 @@ fn explain(text: &mut String, knob: &Knob) {
 
 /// The default of a key that has two names, in both forms.
 fn example(file: &str) -> String {
-    let (knobs, pair) = (SchedulerConfig::reference(), Pair::of_file(file));
-    let default = knobs.iter().find(|knob| knob.name == file).map(|knob| &knob.default[..]);
+    let (settings, pair) = (SchedulerConfig::reference().settings, Pair::of_file(file));
+    let default =
+        settings.iter().find(|setting| setting.name == file).map(|setting| &setting.default[..]);
     let value: serde_json::Value =
         default.and_then(|it| it.parse().ok()).expect("its default is a number");
     let live = pair.map(|pair| pair.to_live(&value)).expect("it is in the table");
@@ -86,11 +87,11 @@ pub fn default_toml() -> String {
     let mut text = String::from("# Every key of Skerry's configuration with its default.\n");
     for section in Config::sections() {
         push(&mut text, format_args!("\n# {}\n[{}]\n", section.about, section.name));
-        for knob in section.knobs {
-            for line in wrapped(knob.description) {
+        for setting in section.settings {
+            for line in wrapped(setting.description) {
                 push(&mut text, format_args!("# {line}\n"));
             }
-            push(&mut text, format_args!("{} = {}\n", knob.name, knob.default));
+            push(&mut text, format_args!("{} = {}\n", setting.name, setting.default));
         }
     }
     text
@@ -139,7 +140,7 @@ of each key whether it can. **What was set wins over the file, also after a rest
 which the file says something else, and `skerry ctl config show` does in its last column. `replicas-max` is recorded
 when the cluster is founded: a later change of the file counts after `skerry ctl config unset replicas-max`.
 
-Four settings have two names, because PD's tools know them by theirs. The file, `config set`, `config get` and HTTP
+These settings have two names, because PD's tools know them by theirs. The file, `config set`, `config get` and HTTP
 take either; the value has the unit of the name:
 
 | in the file | of PD | by default |

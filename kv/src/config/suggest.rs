@@ -9,7 +9,7 @@ use super::Config;
 pub(super) fn known() -> Vec<String> {
     let sections = Config::sections();
     let keys = sections.iter().flat_map(|section| {
-        section.knobs.iter().map(|knob| format!("{}.{}", section.name, knob.name))
+        section.settings.iter().map(|setting| format!("{}.{}", section.name, setting.name))
     });
     keys.collect()
 }

@@ -92,17 +92,17 @@ fn the_defaults_can_be_used() {
 
 #[test]
 fn the_reference_covers_exactly_the_keys_that_are_read_with_their_defaults() {
-    let knobs = Config::sections().into_iter().flat_map(|section| {
-        section.knobs.into_iter().map(move |knob| {
-            assert_eq!(knob.section, section.name, "{}", knob.name);
-            let value = format!("value = {}", knob.default).parse::<toml::Table>();
+    let lines = Config::sections().into_iter().flat_map(|section| {
+        section.settings.into_iter().map(move |setting| {
+            assert_eq!(setting.section, section.name, "{}", setting.name);
+            let value = format!("value = {}", setting.default).parse::<toml::Table>();
             let value = value.expect("a default in the reference is a TOML value")["value"].clone();
-            format!("{}.{} = {value}", section.name, knob.name)
+            format!("{}.{} = {value}", section.name, setting.name)
         })
     });
-    let listed: Vec<String> = knobs.collect();
+    let listed: Vec<String> = lines.collect();
     let distinct: BTreeSet<String> = listed.iter().cloned().collect();
-    assert_eq!(distinct.len(), listed.len(), "a knob is listed twice");
+    assert_eq!(distinct.len(), listed.len(), "a setting is listed twice");
     assert_eq!(distinct, settings(&Config::default()));
 }
 

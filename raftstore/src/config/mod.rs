@@ -1,18 +1,14 @@
 //! Settings for the two engines and for replication: their defaults, limits and reference text.
 //!
-//! These structs are the sections `[rocksdb]`, `[raft-engine]` and `[raftstore]` of the TOML file. Each has fields,
-//! defaults, `validate` (whose errors name the key and its allowed values) and `reference` (one [`Knob`] per field).
-//! `docs/configuration.md` is generated from the reference, and a test checks its names and defaults against serde's.
+//! These structs are the sections `[rocksdb]`, `[raft-engine]` and `[raftstore]` of the TOML file. The errors of
+//! their `validate` name the key and its allowed values.
 //!
 //! Defaults suit a laptop: caches and write buffers stay within a quarter of a gigabyte under load
 //! and cost next to nothing while idle, because none of them is filled in advance.
 
-use std::fmt;
-
 use crate::{Error, Result};
 
 mod raft_engine;
-mod raft_reference;
 mod raftstore;
 mod rocks;
 mod small_disks;
@@ -22,11 +18,6 @@ mod tests;
 pub use raft_engine::RaftEngineConfig;
 pub use raftstore::RaftConfig;
 pub use rocks::{Compression, LEVELS, RocksConfig};
-
-/// A TOML string.
-fn quoted(value: impl fmt::Display) -> String {
-    format!("\"{value}\"")
-}
 
 /// Joins any problems into one error.
 fn refuse(problems: &[String]) -> Result<()> {

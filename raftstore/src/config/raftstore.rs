@@ -1,163 +1,122 @@
-//! `[raftstore]`: replication. Its reference text is in `raft_reference.rs`.
+//! `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
 
-use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, Check};
 
 use crate::Result;
 use crate::region::size::RegionSize;
 
-/// `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
-pub struct RaftConfig {
-    /// Milliseconds of a tick.
-    pub tick_ms: u64,
-    /// Ticks between a leader's heartbeats.
-    pub heartbeat_ticks: usize,
-    /// Minimum election timeout; the maximum is twice that.
-    pub election_ticks: usize,
-    /// Raft workers; 0 chooses by the number of cores.
-    pub workers: usize,
-    /// Apply workers; 0 chooses by the number of cores.
-    pub apply_workers: usize,
-    /// Messages that an actor takes at a time.
-    pub batch_messages_max: usize,
-    /// Messages of other stores that wait for a raft worker, in bytes.
-    pub messages_waiting_size_max: ByteSize,
-    /// Entries of a raft worker on their way to the raft log, in bytes.
-    pub log_waiting_size_max: ByteSize,
-    /// Entries of a raft worker on their way to the data engine, in bytes.
-    pub apply_waiting_size_max: ByteSize,
-    /// Largest log entry; a larger write is refused. The binary derives it from `storage.entry-size-max`, so it has no
-    /// key of its own.
-    #[serde(skip)]
-    pub entry_size_max: ByteSize,
-    /// Sorted puts of this size in one entry are ingested as a table. It has no key: only tests change it.
-    #[serde(skip)]
-    pub ingest_size_min: ByteSize,
-    /// Entries that a raft message carries, in bytes.
-    pub message_size_max: ByteSize,
-    /// Unacknowledged appends per follower.
-    pub inflight_messages_max: usize,
-    /// Entries that are handed to apply at a time, in bytes.
-    pub apply_size_max: ByteSize,
-    /// Old entries of a raft worker on their way to followers that lack them, in bytes.
-    pub catch_up_size_max: ByteSize,
-    /// Entries of one region kept in memory, in bytes.
-    pub entry_cache_size: ByteSize,
-    /// Entries of all regions kept in memory, in bytes.
-    pub entry_caches_size_max: ByteSize,
-    /// Ticks between checks of the log's length.
-    pub log_gc_ticks: u64,
-    /// Ticks between purges of unused log files.
-    pub log_purge_ticks: u64,
-    /// Fully replicated entries at which the log is truncated.
-    pub log_gc_threshold: u64,
-    /// Entries at which the log is truncated even if a follower still needs them.
-    pub log_gc_count_max: u64,
-    /// The same limit in bytes.
-    pub log_gc_size_max: ByteSize,
-    /// Bytes written to a region between split checks.
-    pub split_check_size: ByteSize,
-    /// Bytes of regions that are measured per second, to find small ones; 0 measures none.
-    pub measure_bytes_per_second: ByteSize,
-    /// Target size of the parts of a split.
-    pub split_size: ByteSize,
-    /// Size above which a region is split.
-    pub region_size_max: ByteSize,
-    /// Target commit records per part when a region is split for having too many.
-    pub split_keys: u64,
-    /// Commit records above which a region is split.
-    pub region_keys_max: u64,
-    /// Whether the right part of a split keeps the region's id.
-    pub right_derive: bool,
-    /// Ticks a read may wait before it is refused.
-    pub read_wait_ticks: u64,
-    /// Ticks after which an undecided write is reported as unknown, if its replica has lost leadership.
-    pub unknown_after_ticks: u64,
-    /// Ticks without disk progress after which the store transfers its leaders away.
-    pub hang_ticks: u64,
-    /// Ticks without disk progress after which the process exits; 0: never.
-    pub hang_ticks_max: u64,
-    /// Whether leaders serve reads locally while they have a lease.
-    pub lease_reads: bool,
-    /// Ticks without a leader after which a replica checks that it is still a member.
-    pub stale_peer_ticks: u64,
-    /// Ticks between reports to the scheduler.
-    pub report_ticks: u64,
-    /// Ticks without reads and writes after which a region's replicas fall asleep; 0: never.
-    pub hibernate_after_ticks: u64,
-    /// Snapshots that are built at once; each holds a view.
-    pub snapshot_generating_max: usize,
-    /// Snapshots on their way to other stores.
-    pub snapshot_sending_max: usize,
-    /// Snapshots on their way here.
-    pub snapshot_receiving_max: usize,
-    /// Snapshots that are loaded into the data engine at once.
-    pub snapshot_applying_max: usize,
-    /// Rate limit for each of building, sending and receiving snapshots; 0 for no limit.
-    pub snapshot_bytes_per_second: ByteSize,
-    /// Ticks between sweeps for unneeded snapshot files.
-    pub snapshot_collect_ticks: u64,
-    /// Ticks to keep snapshot files that a queued message or a follower may still need.
-    pub snapshot_keep_ticks: u64,
-}
-
-impl Default for RaftConfig {
-    fn default() -> RaftConfig {
-        RaftConfig {
-            tick_ms: 100,
-            heartbeat_ticks: 2,
-            election_ticks: 10,
-            workers: 0,
-            apply_workers: 0,
-            batch_messages_max: 256,
-            messages_waiting_size_max: ByteSize::mib(64),
-            log_waiting_size_max: ByteSize::mib(64),
-            apply_waiting_size_max: ByteSize::mib(64),
-            entry_size_max: ByteSize::mib(8),
-            ingest_size_min: ByteSize::mib(2),
-            message_size_max: ByteSize::mib(1),
-            inflight_messages_max: 256,
-            apply_size_max: ByteSize::mib(16),
-            catch_up_size_max: ByteSize::mib(8),
-            entry_cache_size: ByteSize::mib(4),
-            entry_caches_size_max: ByteSize::mib(64),
-            log_gc_ticks: 30,
-            log_purge_ticks: 100,
-            log_gc_threshold: 50,
-            log_gc_count_max: 72_000,
-            log_gc_size_max: ByteSize::mib(72),
-            split_check_size: ByteSize::mib(6),
-            measure_bytes_per_second: ByteSize::mib(16),
-            split_size: ByteSize::mib(96),
-            region_size_max: ByteSize::mib(144),
-            split_keys: 960_000,
-            region_keys_max: 1_440_000,
-            right_derive: true,
-            read_wait_ticks: 50,
-            unknown_after_ticks: 50,
-            hang_ticks: 20,
-            hang_ticks_max: 600,
-            lease_reads: true,
-            stale_peer_ticks: 600,
-            report_ticks: 600,
-            hibernate_after_ticks: 10,
-            snapshot_generating_max: 2,
-            snapshot_sending_max: 8,
-            snapshot_receiving_max: 8,
-            snapshot_applying_max: 2,
-            snapshot_bytes_per_second: ByteSize::mib(100),
-            snapshot_collect_ticks: 300,
-            snapshot_keep_ticks: 6_000,
-        }
+skerry_base::section! {
+    /// Replication: raft groups, their logs, splits and snapshots.
+    pub struct RaftConfig in "raftstore" {
+        /// Milliseconds per tick, the unit of all times here. Must be the same on every store of a cluster, because
+        /// leases depend on it.
+        tick_ms: u64 = 100,
+        /// Ticks between two heartbeats of a leader.
+        heartbeat_ticks: usize = 2,
+        /// Minimum election timeout in ticks; the maximum is twice that. Smaller values replace a dead leader sooner
+        /// and a slow one too often. Must be the same on every store.
+        election_ticks: usize = 10,
+        /// Raft worker threads; regions are spread over them. 0: one to sixteen, by the cores.
+        workers: usize = 0,
+        /// Threads that apply committed writes to the data engine. 0: as for `workers`.
+        apply_workers: usize = 0,
+        /// Messages that a worker takes at a time.
+        batch_messages_max: usize = 256,
+        /// Bytes of raft messages that may queue for one raft worker. Further messages are dropped and counted; the
+        /// sender retries. At least `message-size-max`.
+        messages_waiting_size_max: ByteSize = ByteSize::mib(64),
+        /// Bytes of entries that each raft worker may have in flight to the raft log. Beyond that it takes no more from
+        /// raft until the disk has caught up.
+        log_waiting_size_max: ByteSize = ByteSize::mib(64),
+        /// The same for committed entries on their way to the data engine.
+        apply_waiting_size_max: ByteSize = ByteSize::mib(64),
+        /// Bytes of log entries in one raft message; a longer entry goes alone.
+        message_size_max: ByteSize = ByteSize::mib(1),
+        /// Unacknowledged append messages that may be in flight to one replica.
+        inflight_messages_max: usize = 256,
+        /// Bytes of committed entries of one region that are applied at a time.
+        apply_size_max: ByteSize = ByteSize::mib(16),
+        /// Bytes of old log entries that each raft worker may have in flight to lagging replicas, over all regions.
+        /// Larger values speed up catch-up at the expense of other traffic.
+        catch_up_size_max: ByteSize = ByteSize::mib(8),
+        /// Bytes of the newest log entries of one region that its leader keeps in memory.
+        entry_cache_size: ByteSize = ByteSize::mib(4),
+        /// The same limit for all regions together. Beyond it, applied entries are evicted at once.
+        entry_caches_size_max: ByteSize = ByteSize::mib(64),
+        /// Ticks between checks of a region's log length.
+        log_gc_ticks: u64 = 30,
+        /// Ticks between purges of log files that hold no live entries.
+        log_purge_ticks: u64 = 100,
+        /// Number of fully replicated entries at which the log is truncated.
+        log_gc_threshold: u64 = 50,
+        /// Number of entries at which the log is truncated even if a replica still needs them; that replica then gets a
+        /// snapshot.
+        log_gc_count_max: u64 = 72_000,
+        /// The same limit in bytes. Below the size of a region, the snapshot costs more than the entries would have.
+        log_gc_size_max: ByteSize = ByteSize::mib(72),
+        /// Bytes written to a region before its size is checked again.
+        split_check_size: ByteSize = ByteSize::mib(6),
+        /// How fast regions are read to learn their size after a start, a split or deletes. Only measured regions are
+        /// merged; 0 measures none.
+        measure_bytes_per_second: ByteSize = ByteSize::mib(16),
+        /// Target size of the parts when a region is split.
+        split_size: ByteSize = ByteSize::mib(96),
+        /// Size above which a region is split. The size of a large region is estimated from samples, to within a few
+        /// percent. At least `split-size`.
+        region_size_max: ByteSize = ByteSize::mib(144),
+        /// Target number of commit records per part when a region is split for having too many.
+        split_keys: u64 = 960_000,
+        /// Number of transaction commit records above which a region is split. Raw pairs do not count: they are split
+        /// by size alone. At least `split-keys`.
+        region_keys_max: u64 = 1_440_000,
+        /// Whether the right part of a split keeps the region's id; otherwise the left part does.
+        right_derive: bool = true,
+        /// Ticks a read may wait for the other replicas.
+        read_wait_ticks: u64 = 50,
+        /// Ticks after which an undecided write is reported as unknown, if its replica has lost leadership. Until then
+        /// it occupies capacity that other writes could use.
+        unknown_after_ticks: u64 = 50,
+        /// Ticks without disk progress after which the store transfers its leaders to other stores.
+        hang_ticks: u64 = 20,
+        /// Ticks without disk progress after which the process exits, so that its supervisor can restart it. 0: never.
+        hang_ticks_max: u64 = 600,
+        /// Whether a leader serves reads locally while it holds a lease. `false` confirms every read with a quorum: for
+        /// machines whose clocks cannot be trusted, such as those that are paused and migrated while they run.
+        lease_reads: bool = true,
+        /// Ticks without a leader after which a replica asks whether it still belongs to its region.
+        stale_peer_ticks: u64 = 600,
+        /// Ticks between a leader's reports to the scheduler when nothing has changed. A sleeping region with nothing
+        /// new sends only every fifth report; an awake one reports every `server.region-heartbeat-interval-ms` if that
+        /// is shorter.
+        report_ticks: u64 = 600,
+        /// Ticks without reads and writes after which a region's replicas stop sending heartbeats. The next request
+        /// wakes them. 0: they never stop.
+        hibernate_after_ticks: u64 = 10,
+        /// Snapshots of regions that are built at once; each holds back disk space.
+        snapshot_generating_max: usize = 2,
+        /// Snapshots that are sent to other stores at once.
+        snapshot_sending_max: usize = 8,
+        /// Snapshots that are received from other stores at once.
+        snapshot_receiving_max: usize = 8,
+        /// Snapshots that are loaded into the data engine at once.
+        snapshot_applying_max: usize = 2,
+        /// Bytes per second for each of building, sending and receiving snapshots. `0B` is no limit.
+        snapshot_bytes_per_second: ByteSize = ByteSize::mib(100),
+        /// Ticks between sweeps for unneeded snapshot files.
+        snapshot_collect_ticks: u64 = 300,
+        /// Ticks to keep snapshot files that a queued message or a replica may still need.
+        snapshot_keep_ticks: u64 = 6_000,
+    }
+    without keys {
+        /// Largest log entry; a larger write is refused. The binary derives it from `storage.entry-size-max`, so it has
+        /// no key of its own.
+        entry_size_max: ByteSize = ByteSize::mib(8),
+        /// Sorted puts of this size in one entry are ingested as a table. It has no key: only tests change it.
+        ingest_size_min: ByteSize = ByteSize::mib(2),
     }
 }
 
 impl RaftConfig {
-    /// The TOML table.
-    pub const SECTION: &'static str = "raftstore";
-
     /// The minimum election timeout in milliseconds. Other stores' leases rely on it.
     pub fn election_ms(&self) -> u64 {
         self.tick_ms * u64::try_from(self.election_ticks).expect("a small number")

@@ -1,8 +1,8 @@
-//! Tests the defaults, the limits and the reference text.
+//! Tests the defaults and the limits.
 
 use proptest::prelude::*;
 use serde::{Serialize, de};
-use skerry_base::config::{ByteSize, Knob};
+use skerry_base::config::ByteSize;
 
 use super::*;
 
@@ -28,32 +28,6 @@ proptest! {
     fn a_size_survives_printing_and_reading(size in any::<u64>()) {
         prop_assert_eq!(ByteSize(size).to_string().parse(), Ok(ByteSize(size)));
     }
-}
-
-/// Compares a section's reference with what serde writes: same keys, same order, same defaults.
-fn assert_reference_is_true(knobs: Vec<Knob>, section: &str, written: &str) {
-    let table: toml::Table = written.parse().expect("the defaults are TOML");
-    let mut names: Vec<&str> = knobs.iter().map(|knob| knob.name).collect();
-    names.sort_unstable();
-    let mut keys: Vec<&str> = table.keys().map(String::as_str).collect();
-    keys.sort_unstable();
-    assert_eq!(names, keys);
-    for knob in &knobs {
-        assert_eq!(knob.section, section);
-        let line = format!("value = {}", knob.default).parse::<toml::Table>();
-        let value = line.expect("a default in the reference is a TOML value")["value"].clone();
-        assert_eq!(value, table[knob.name], "{}", knob.name);
-    }
-}
-
-#[test]
-fn the_reference_names_every_knob_with_its_default() {
-    let rocks = toml::to_string(&RocksConfig::default()).expect("serialise");
-    assert_reference_is_true(RocksConfig::reference(), "rocksdb", &rocks);
-    let log = toml::to_string(&RaftEngineConfig::default()).expect("serialise");
-    assert_reference_is_true(RaftEngineConfig::reference(), "raft-engine", &log);
-    let raft = toml::to_string(&RaftConfig::default()).expect("serialise");
-    assert_reference_is_true(RaftConfig::reference(), "raftstore", &raft);
 }
 
 #[test]

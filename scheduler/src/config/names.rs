@@ -187,7 +187,7 @@ fn live_names() -> Vec<String> {
 
 /// The error text for a name that `/config` does not have, with a suggestion.
 pub fn unknown(name: &str) -> String {
-    if SchedulerConfig::reference().iter().any(|knob| knob.name == name) {
+    if SchedulerConfig::reference().settings.iter().any(|setting| setting.name == name) {
         return format!(
             "{name} cannot be changed while the scheduler runs: it is read from the configuration file at start"
         );
@@ -247,10 +247,13 @@ mod tests {
     /// A setting either has the same name everywhere or is listed in `PAIRS`.
     #[test]
     fn every_setting_that_can_be_changed_is_in_the_file_under_a_name_that_is_known() {
-        let file = SchedulerConfig::reference();
+        let file = SchedulerConfig::reference().settings;
         for name in live_names().iter().filter(|name| *name != "halt-scheduling") {
             let in_file = Pair::of_live(name).map_or(&name[..], |pair| pair.file);
-            assert!(file.iter().any(|knob| knob.name == in_file), "{name} is not in the file");
+            assert!(
+                file.iter().any(|setting| setting.name == in_file),
+                "{name} is not in the file"
+            );
             assert_eq!(live_name(in_file), Some(&name[..]));
         }
         assert_eq!(live_name("gc-life-time-ms"), None);

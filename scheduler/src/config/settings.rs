@@ -8,47 +8,31 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use super::SchedulerConfig;
 use crate::{Error, Result};
 
+/// [`SchedulerConfig`] describes each setting, and has its default.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
 pub struct Settings {
-    /// Maximum concurrent leader transfers for balancing.
     pub leader_schedule_limit: u32,
-    /// Maximum concurrent replica moves for balancing.
     pub region_schedule_limit: u32,
-    /// Repairs that may be under way.
     pub replica_schedule_limit: u32,
-    /// Maximum concurrent moves and splits of hot regions.
     pub hot_region_schedule_limit: u32,
-    /// How long a region must be hot before it is moved or split; 0: never.
     pub hot_region_seconds: u64,
-    /// Snapshots that one store may send, or take, at once.
     pub max_snapshot_count: u32,
-    /// Replicas without data that one store may have.
     pub max_pending_peer_count: u32,
-    /// Replicas of typical size that may be added to, or removed from, a store per minute.
     pub store_limit: u32,
-    /// Silence after which a store's replicas are rebuilt elsewhere.
     pub max_store_down_time_ms: u64,
-    /// Disk usage above which a store counts as filling up.
     pub high_space_ratio: f64,
-    /// Disk usage above which a store gets no more replicas.
     pub low_space_ratio: f64,
-    /// Difference between stores, in percent of their average, that is not worth a move.
     pub balance_tolerance_percent: u32,
-    /// Size in MiB at which the scheduler requests a split; 0 leaves it to the stores.
     pub split_size_mib: u64,
-    /// A region of at most this many MiB, and at most `max_merge_region_keys` keys, is merged into a neighbour.
     pub max_merge_region_size: u64,
     pub max_merge_region_keys: u64,
-    /// Maximum concurrent merges.
     pub merge_schedule_limit: u32,
-    /// For how long a region is not merged after its split, or after the scheduler has started.
     pub split_merge_interval_ms: u64,
-    /// Labels that give a store's location, from the largest unit to the smallest.
     pub location_labels: Vec<String>,
-    /// The label whose value no two replicas of a region may share. If empty, spreading is best effort.
     pub isolation_level: String,
     /// Suspends checkers and balancers.
     pub halt_scheduling: bool,
@@ -56,28 +40,7 @@ pub struct Settings {
 
 impl Default for Settings {
     fn default() -> Settings {
-        Settings {
-            leader_schedule_limit: 16,
-            region_schedule_limit: 64,
-            replica_schedule_limit: 64,
-            hot_region_schedule_limit: 4,
-            hot_region_seconds: 300,
-            max_snapshot_count: 16,
-            max_pending_peer_count: 16,
-            store_limit: 60,
-            max_store_down_time_ms: 600_000,
-            high_space_ratio: 0.75,
-            low_space_ratio: 0.85,
-            balance_tolerance_percent: 5,
-            split_size_mib: 0,
-            max_merge_region_size: 54,
-            max_merge_region_keys: 540_000,
-            merge_schedule_limit: 8,
-            split_merge_interval_ms: 3_600_000,
-            location_labels: Vec::new(),
-            isolation_level: String::new(),
-            halt_scheduling: false,
-        }
+        SchedulerConfig::default().settings()
     }
 }
 
