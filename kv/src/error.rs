@@ -107,7 +107,7 @@ pub enum Error {
     /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
     /// clients take a short response for the end of the region.
     #[error(
-        "the answer would be over {bytes_max} bytes: ask for fewer pairs at a time (storage.reply-size-max)"
+        "the answer would be over {bytes_max} bytes: ask for fewer pairs at a time (storage.response-size-max)"
     )]
     ReplyTooLarge { bytes_max: usize },
 

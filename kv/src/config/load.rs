@@ -1,8 +1,8 @@
 //! Reads a configuration file and reports all its problems at once, with actionable messages.
 //!
 //! 1. Parse the TOML. A syntax error names the file and line.
-//! 2. Resolve aliases: a setting may use its `skerry ctl config` name, and its value is then converted (see
-//!    [`skerry_scheduler::config::names`]).
+//! 2. Resolve aliases. A setting may use a former name, or its `skerry ctl config` name, whose value is then converted
+//!    (see [`skerry_scheduler::config::names`]).
 //! 3. Report unknown keys, suggesting the closest known key.
 //! 4. Report and remove values of the wrong type, until the rest deserializes.
 //! 5. If there were problems, also run [`Config::problems`] on the rest. Otherwise the caller runs it later, after
@@ -21,6 +21,19 @@ use toml::de::{DeTable, DeValue, Deserializer, ValueDeserializer};
 use super::Config;
 use super::suggest::{known, suggestion};
 use crate::error::{Error, Result};
+
+/// Renamed keys, which files may still use: the section, the former name and the current one.
+const FORMER_NAMES: [(&str, &str, &str); 9] = [
+    ("server", "answer-compression", "response-compression"),
+    ("server", "keepalive-interval-s", "keepalive-interval-seconds"),
+    ("server", "keepalive-timeout-s", "keepalive-timeout-seconds"),
+    ("storage", "reply-size-max", "response-size-max"),
+    ("storage", "heal-damage", "heal-corruption"),
+    ("storage", "scrub-interval-s", "scrub-interval-seconds"),
+    ("raftstore", "feed-size-max", "catch-up-size-max"),
+    ("gc", "io-rate", "io-bytes-per-second"),
+    ("scheduler", "keep-alive-ms", "keepalive-interval-ms"),
+];
 
 /// A configuration and the keys that its file set.
 #[derive(Debug, Default)]
@@ -107,8 +120,26 @@ impl<'a> Reader<'a> {
         for name in &renamed {
             name.apply(table.get_mut());
         }
+        self.replace_former_names(table.get_mut());
         self.take_keys("", table.get_mut());
         self.values(table)
+    }
+
+    /// Gives the keys in [`FORMER_NAMES`] their current names, keeping their source positions.
+    fn replace_former_names(&mut self, table: &mut DeTable<'_>) {
+        for (section, former, current) in FORMER_NAMES {
+            let Some(DeValue::Table(keys)) = table.get_mut(section).map(Spanned::get_mut) else {
+                continue;
+            };
+            let Some((key, value)) = keys.remove_entry(former) else { continue };
+            if keys.contains_key(current) {
+                let problem =
+                    format!("{section}.{former} is an alias of {current}; set only one of the two");
+                self.problems.push((Some(key.span().start), problem));
+            } else {
+                keys.insert(Spanned::new(key.span(), current.into()), value);
+            }
+        }
     }
 
     /// Finds scheduler settings written under their `skerry ctl config` alias.

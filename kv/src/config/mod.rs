@@ -32,7 +32,7 @@ mod suggest;
 #[cfg(test)]
 mod tests;
 
-pub use sections::{AnswerCompression, ServerConfig, StorageConfig};
+pub use sections::{ResponseCompression, ServerConfig, StorageConfig};
 
 /// The configuration of one process. A playground reads all of it, a scheduler or a server its part.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -129,6 +129,10 @@ from, `skerry config check FILE` says everything that is wrong with one, `skerry
 A file is given with `--config FILE`; without one the defaults hold. Flags win over the file. A key that
 does not exist is refused by name, and so is a value that contradicts another. Sizes are written with a
 unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`; 0 needs none. Addresses may begin with `http://`.
+
+A name begins with its subject, and its unit follows: `-ms`, `-seconds`, `-ticks`, `-percent`, `-mib` or
+`-bytes-per-second`; a `-size` has the unit in its value. A limit then ends in `-max` or `-min`. Settings that are taken
+over from TiKV, PD or RocksDB keep their names and units, such as `memory-usage-limit` and `max-snapshot-count`.
 ";
 
 const LIVE: &str = "

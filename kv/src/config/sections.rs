@@ -16,7 +16,7 @@ use crate::txn::TxnLimits;
 /// Whether responses are compressed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum AnswerCompression {
+pub enum ResponseCompression {
     #[default]
     None,
     /// With gzip, for clients that accept it.
@@ -41,7 +41,7 @@ skerry_base::section! {
         scheduler_addr: String = "127.0.0.1:2379".to_string(),
         /// `gzip` compresses answers to clients that accept it, for slow networks. Requests may be compressed either
         /// way.
-        answer_compression: AnswerCompression = AnswerCompression::None,
+        response_compression: ResponseCompression = ResponseCompression::None,
         /// The longest request; longer ones are refused before memory is reserved for them. Compressed requests must
         /// fit unpacked.
         request_size_max: ByteSize = ByteSize::mib(64),
@@ -52,9 +52,9 @@ skerry_base::section! {
         /// Requests that one connection may have open at a time; further ones wait at the client.
         streams_per_connection_max: u32 = 1_024,
         /// Seconds of silence on a connection after which the server pings the client.
-        keepalive_interval_s: u32 = 60,
+        keepalive_interval_seconds: u32 = 60,
         /// Seconds a client has to answer a ping before its connection is closed.
-        keepalive_timeout_s: u32 = 20,
+        keepalive_timeout_seconds: u32 = 20,
         /// Threads that serve requests. 0 means one for each core up to four, and then for every other core.
         worker_threads: u32 = 0,
         /// How long shutdown waits for requests in flight, in milliseconds; afterwards they are aborted.
@@ -120,8 +120,8 @@ impl ServerConfig {
         check.at_least("requests-in-flight-size-max", in_flight, request..=most, reason);
         let streams = self.streams_per_connection_max;
         check.within("streams-per-connection-max", streams, 1..=100_000);
-        check.within("keepalive-interval-s", self.keepalive_interval_s, 1..=86_400);
-        check.within("keepalive-timeout-s", self.keepalive_timeout_s, 1..=86_400);
+        check.within("keepalive-interval-seconds", self.keepalive_interval_seconds, 1..=86_400);
+        check.within("keepalive-timeout-seconds", self.keepalive_timeout_seconds, 1..=86_400);
         check.within("worker-threads", self.worker_threads, 0..=1_024);
         check.within("stop-timeout-ms", self.stop_timeout_ms, 0..=600_000);
         // The scheduler considers a store disconnected after 20 s without a heartbeat.
@@ -152,7 +152,7 @@ skerry_base::section! {
         /// refused.
         entry_size_max: ByteSize = ByteSize::mib(8),
         /// Maximum size of the keys and values in one response; a larger one is refused, never truncated.
-        reply_size_max: ByteSize = ByteSize::mib(64),
+        response_size_max: ByteSize = ByteSize::mib(64),
         /// Threads for scans, checksums and large batches. Short reads that wait for the disk have up to 32 times as
         /// many, at most 256.
         read_threads: u32 = 2,
@@ -182,7 +182,7 @@ skerry_base::section! {
         heal_corruption: bool = true,
         /// Seconds between background checks, which read all data of the store at 16 MiB/s and compare it with the
         /// other replicas. The first begins at most an hour after the start; 0 turns them off.
-        scrub_interval_s: u32 = 7 * 86_400,
+        scrub_interval_seconds: u32 = 7 * 86_400,
     }
 }
 
@@ -196,7 +196,7 @@ impl StorageConfig {
     pub fn raw_limits(&self) -> RawLimits {
         RawLimits {
             key_bytes_max: self.key_size_max.length(),
-            reply_bytes_max: self.reply_size_max.length(),
+            reply_bytes_max: self.response_size_max.length(),
             read_threads: self.read_threads as usize,
             pending_reads_max: self.pending_reads_max as usize,
         }
@@ -206,7 +206,7 @@ impl StorageConfig {
     pub fn txn_limits(&self) -> TxnLimits {
         TxnLimits {
             key_bytes_max: self.key_size_max.length(),
-            reply_bytes_max: self.reply_size_max.length(),
+            reply_bytes_max: self.response_size_max.length(),
             lock_wait: Duration::from_millis(self.lock_wait_ms.into()),
         }
     }
@@ -230,7 +230,7 @@ impl StorageConfig {
         let entry = ByteSize::mib(1)..=ByteSize::mib(512);
         check.within("entry-size-max", self.entry_size_max, entry);
         let reply = ByteSize::mib(1)..=ByteSize::gib(1);
-        check.within("reply-size-max", self.reply_size_max, reply);
+        check.within("response-size-max", self.response_size_max, reply);
         check.within("read-threads", self.read_threads, 1..=256);
         check.within("pending-reads-max", self.pending_reads_max, 1..=1_000_000);
         check.within("pending-writes-max", self.pending_writes_max, 1..=1_000_000);
@@ -238,7 +238,7 @@ impl StorageConfig {
         let reason = "the value of entry-size-max";
         check.at_least("pending-writes-size-max", self.pending_writes_size_max, pending, reason);
         check.within("lock-wait-ms", self.lock_wait_ms, 1..=60_000);
-        check.within("scrub-interval-s", self.scrub_interval_s, 0..=365 * 86_400);
+        check.within("scrub-interval-seconds", self.scrub_interval_seconds, 0..=365 * 86_400);
         check.within("resolved-ts-interval-ms", self.resolved_ts_interval_ms, 0..=600_000);
         let part = ByteSize(0)..=ByteSize::gib(1_024);
         check.within("disk-free-min", self.disk_free_min, part.clone());

@@ -59,7 +59,7 @@ impl Sizing<'_> {
             &mut rocksdb.open_files_max,
             (budget / MIB * 4).min(1_000_000),
         );
-        self.size("gc.io-rate", &mut gc.io_rate, 32 * MIB * cores.min(8));
+        self.size("gc.io-bytes-per-second", &mut gc.io_bytes_per_second, 32 * MIB * cores.min(8));
     }
 
     fn engine(&self, Config { rocksdb, .. }: &mut Config) {
@@ -102,8 +102,8 @@ impl Sizing<'_> {
             in_flight.max(request),
         );
         self.size(
-            "storage.reply-size-max",
-            &mut storage.reply_size_max,
+            "storage.response-size-max",
+            &mut storage.response_size_max,
             (in_flight / 2).min(64 * MIB),
         );
         self.size(

@@ -9,7 +9,7 @@ skerry_base::section! {
         /// How often the store asks the scheduler for GC work, in milliseconds.
         poll_interval_ms: u64 = 10_000,
         /// Bytes that GC may read and write per second. `"0B"` is no limit.
-        io_rate: ByteSize = ByteSize::mib(16),
+        io_bytes_per_second: ByteSize = ByteSize::mib(16),
     }
 }
 

@@ -390,7 +390,7 @@ impl Node {
             inconsistent: self.replicas.sources.inconsistent.clone(),
             store: self.replicas.handle(),
             scheduler: self.scheduler(),
-            interval: Duration::from_secs(config.storage.scrub_interval_s.into()),
+            interval: Duration::from_secs(config.storage.scrub_interval_seconds.into()),
             logger: self.logger.clone(),
         };
         let meter = usage::Meter::new(self.engine.clone(), self.identity.api_version, scopes);

@@ -11,7 +11,7 @@ use tokio::task::block_in_place;
 
 use crate::storage::account::Account;
 
-/// A request may build twice `storage.reply-size-max`, because pairs take more in memory than on the wire. A lower
+/// A request may build twice `storage.response-size-max`, because pairs take more in memory than on the wire. A lower
 /// setting than this is not meant for writes, which build their locks.
 const REPLY_BYTES_MIN: usize = 64 << 20;
 /// A request that decodes to more than this has thousands of keys, and computes for tens of milliseconds or more.

@@ -67,8 +67,8 @@ fn http2(config: &ServerConfig) -> Builder<TokioExecutor> {
     builder
         .timer(TokioTimer::new())
         .max_concurrent_streams(config.streams_per_connection_max)
-        .keep_alive_interval(seconds(config.keepalive_interval_s))
-        .keep_alive_timeout(seconds(config.keepalive_timeout_s))
+        .keep_alive_interval(seconds(config.keepalive_interval_seconds))
+        .keep_alive_timeout(seconds(config.keepalive_timeout_seconds))
         // The count never falls, so a limit would in the end break every long-lived connection.
         .max_local_error_reset_streams(None)
         // No gRPC client reads it.

@@ -32,7 +32,7 @@ use tower::util::BoxCloneSyncService;
 use super::attempts;
 use super::encoding::Encoding;
 use super::kv_service::{KvService, batch};
-use crate::config::AnswerCompression;
+use crate::config::ResponseCompression;
 use crate::metrics::Metrics;
 
 const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
@@ -92,7 +92,7 @@ pub(super) struct Dispatch {
     pub(super) service: KvService,
     /// All services, behind the guard.
     pub(super) router: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
-    pub(super) compression: AnswerCompression,
+    pub(super) compression: ResponseCompression,
     pub(super) metrics: Arc<Metrics>,
 }
 

@@ -17,7 +17,7 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 
-use crate::config::AnswerCompression;
+use crate::config::ResponseCompression;
 
 /// How the responses of one call are encoded.
 #[derive(Clone, Copy)]
@@ -26,10 +26,12 @@ pub(super) struct Encoding {
 }
 
 impl Encoding {
-    pub(super) fn of(wanted: AnswerCompression, request: &HeaderMap) -> Encoding {
+    pub(super) fn of(wanted: ResponseCompression, request: &HeaderMap) -> Encoding {
         let accepted = || request.get("grpc-accept-encoding")?.to_str().ok();
         let has_gzip = |names: &str| names.split(',').any(|name| name.trim() == "gzip");
-        Encoding { is_gzip: wanted == AnswerCompression::Gzip && accepted().is_some_and(has_gzip) }
+        Encoding {
+            is_gzip: wanted == ResponseCompression::Gzip && accepted().is_some_and(has_gzip),
+        }
     }
 
     /// Encodes a message with its gRPC header.
@@ -49,7 +51,7 @@ impl Encoding {
                 .expect("a vector has space");
         }
         let length = u32::try_from(bytes.len() - HEADER_BYTES)
-            .expect("storage.reply-size-max is at most 1 GiB");
+            .expect("storage.response-size-max is at most 1 GiB");
         bytes[1..HEADER_BYTES].copy_from_slice(&length.to_be_bytes());
         bytes.into()
     }

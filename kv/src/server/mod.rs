@@ -26,7 +26,7 @@ use tonic::service::Routes;
 use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
-use crate::config::{AnswerCompression, ServerConfig};
+use crate::config::{ResponseCompression, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::transport::receiver::divert_raft_connections;
@@ -112,8 +112,8 @@ pub async fn serve(
     let mut store = TikvServer::new(service.clone())
         .max_decoding_message_size(between_stores)
         .accept_compressed(CompressionEncoding::Gzip);
-    let compression = config.answer_compression;
-    if compression == AnswerCompression::Gzip {
+    let compression = config.response_compression;
+    if compression == ResponseCompression::Gzip {
         store = store.send_compressed(CompressionEncoding::Gzip);
     }
     let (stopping, stopped) = tokio::sync::watch::channel(false);

@@ -142,7 +142,7 @@ pub(crate) fn next_step() {
     with_state(|state| state.used = 0);
 }
 
-/// The size of a list of pairs, which `storage.reply-size-max` limits.
+/// The size of a list of pairs, which `storage.response-size-max` limits.
 #[derive(Clone, Debug)]
 pub(crate) struct ReplySize {
     bytes: usize,

@@ -96,7 +96,7 @@ impl Collector {
             scheduler,
             part: GcWorker::new(means),
             poll_interval: Duration::from_millis(config.poll_interval_ms),
-            rate: RateLimit::new(Arc::new(SystemClock), config.io_rate.0),
+            rate: RateLimit::new(Arc::new(SystemClock), config.io_bytes_per_second.0),
             news,
             orders: Notify::new(),
             dropped,

@@ -101,7 +101,7 @@ skerry_base::section! {
         /// Milliseconds from one round of garbage collection to the next.
         gc_interval_ms: u64 = 600_000,
         /// Milliseconds between messages that only keep a store's heartbeat stream open.
-        keep_alive_ms: u64 = 60_000,
+        keepalive_interval_ms: u64 = 60_000,
         /// Milliseconds between writes of changed regions. Later heartbeats restore any changes lost in a crash.
         region_save_ms: u64 = 1_000,
         /// Largest request that is read. The gRPC calls of clients may have at most 4 MiB.
@@ -155,7 +155,7 @@ impl SchedulerConfig {
         let settings =
             self.settings().problems().into_iter().filter(|problem| !is_checked(problem));
         check.problems.extend(settings.map(|problem| format!("scheduler.{problem}")));
-        check.within("keep-alive-ms", self.keep_alive_ms, 10..=3_600_000);
+        check.within("keepalive-interval-ms", self.keepalive_interval_ms, 10..=3_600_000);
         check.within("region-save-ms", self.region_save_ms, 10..=60_000);
         let size = ByteSize::mib(1)..=ByteSize::gib(2);
         check.within("request-size-max", self.request_size_max, size);

@@ -179,7 +179,7 @@ async fn read_heartbeats(
         outbound.clone(),
     ));
     let mut keep_alive =
-        tokio::time::interval(Duration::from_millis(leader_state.config.keep_alive_ms));
+        tokio::time::interval(Duration::from_millis(leader_state.config.keepalive_interval_ms));
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
     keep_alive.reset();
     loop {

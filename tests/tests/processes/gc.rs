@@ -301,7 +301,7 @@ async fn a_kill_in_the_middle_loses_nothing_and_what_was_begun_is_ended() {
     const KEYS: usize = 1_000;
     let ground = Ground::new();
     let config = "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n\
-                  [gc]\npoll-interval-ms = 100\nio-rate = \"80KiB\"\n";
+                  [gc]\npoll-interval-ms = 100\nio-bytes-per-second = \"80KiB\"\n";
     let launch = launch(&ground, config);
     let process = launch.start();
     let address = process.addresses().scheduler;

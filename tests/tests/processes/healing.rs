@@ -20,7 +20,7 @@ use skerry_tests::wait::{self, Stopwatch, until_async};
 
 const VICTIM: usize = 2;
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n\
-    [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\nscrub-interval-s = 1\n";
+    [storage]\ndisk-reserve-size = \"0B\"\ndisk-free-min = \"512MiB\"\nscrub-interval-seconds = 1\n";
 
 struct Scenario {
     cluster: Cluster,

@@ -147,7 +147,7 @@ fn a_key_is_explained_by_either_of_its_names() {
     assert!(explained.stdout.contains("config set max-store-down-time"), "{explained:?}");
     assert_eq!(config(&["explain", "max-store-down-time"]).stdout, explained.stdout);
     assert_eq!(config(&["explain", "scheduler.store-down-ms"]).stdout, explained.stdout);
-    assert!(config(&["explain", "gc"]).stdout.contains("gc.io-rate"));
+    assert!(config(&["explain", "gc"]).stdout.contains("gc.io-bytes-per-second"));
     assert!(config(&["explain"]).stdout.contains("server.addr"));
     config(&["explain", "server.adr"]).assert_refused(&["server.addr"]);
 }

@@ -46,7 +46,7 @@ impl Served {
     /// Starts a scheduler on an existing engine.
     pub(super) async fn open(engine: Arc<MemoryEngine>, clock: ManualClock) -> Served {
         // Short, so that a test sees a keep-alive message without waiting for a minute.
-        let config = SchedulerConfig { keep_alive_ms: 50, ..SchedulerConfig::default() };
+        let config = SchedulerConfig { keepalive_interval_ms: 50, ..SchedulerConfig::default() };
         Served::with(config, engine, clock).await
     }
 

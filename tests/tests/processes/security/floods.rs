@@ -38,7 +38,7 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     let ground = Ground::new();
     let certs = Certs::create(&ground, "certs");
     let config = format!(
-        "[server]\nkeepalive-interval-s = 600\n[security]\nhandshake-timeout-ms = 600000\n\
+        "[server]\nkeepalive-interval-seconds = 600\n[security]\nhandshake-timeout-ms = 600000\n\
          connections-max = {limit}\nconnections-per-address-max = {limit}\n"
     );
     let process = certs.secure(ground.playground(), &config).start();

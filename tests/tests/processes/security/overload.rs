@@ -122,11 +122,11 @@ async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a
         ..Default::default()
     };
     let errors = store.kv_pessimistic_lock(values).await.expect("a response").into_inner().errors;
-    assert!(errors[0].abort.contains("storage.reply-size-max"), "{errors:?}");
+    assert!(errors[0].abort.contains("storage.response-size-max"), "{errors:?}");
 
     let long = Bytes::from(vec![b'p'; 8_000]);
     for (keys, secondaries, words) in
-        [(50_000, 0, "storage.reply-size-max"), (1, 500, "without async commit")]
+        [(50_000, 0, "storage.response-size-max"), (1, 500, "without async commit")]
     {
         let prewrite = PrewriteRequest {
             context: site.context(),

@@ -35,7 +35,7 @@ impl TestStream {
 
     fn of(tenant: &str, service: &KvService, admission: &Arc<Admission>) -> TestStream {
         let (frames, inbound): (Frames, _) = mpsc::channel(100);
-        let encoding = Encoding::of(crate::config::AnswerCompression::Gzip, &Default::default());
+        let encoding = Encoding::of(crate::config::ResponseCompression::Gzip, &Default::default());
         let inbound =
             ReceiverStream::new(inbound).map(move |frame| frame.map(|it| encoding.encode(&it)));
         let body = tonic::body::Body::new(axum::body::Body::from_stream(inbound));

@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tonic::codec::CompressionEncoding;
 
 use super::*;
-use crate::config::{AnswerCompression, ServerConfig};
+use crate::config::{ResponseCompression, ServerConfig};
 use crate::fixtures::{
     CLUSTER, StoppedTime, empty_store, port, silence, unreachable_scheduler, until,
 };
@@ -169,7 +169,7 @@ async fn what_a_client_has_compressed_is_understood() {
 async fn responses_are_compressed_if_both_ends_want_it() {
     let world = World::new();
     let config =
-        ServerConfig { answer_compression: AnswerCompression::Gzip, ..ServerConfig::default() };
+        ServerConfig { response_compression: ResponseCompression::Gzip, ..ServerConfig::default() };
     let (packing, plain) = (
         serve(world.service.clone(), config).await,
         serve(world.service.clone(), ServerConfig::default()).await,
