@@ -66,16 +66,19 @@ impl Dialer {
 
     /// Returns how often the files have changed. A client that then reconnects at its leisure is not cut off when the
     /// servers stop trusting its old certificate.
+    #[doc(hidden)]
     pub fn generation(&self) -> u64 {
         self.0.as_ref().map_or(0, |it| it.counters.reloads.load(Ordering::Relaxed))
     }
 
     /// Returns a channel that connects on first use. The scheme of `endpoint` is `http` in either case.
+    #[doc(hidden)]
     pub fn lazy(&self, endpoint: &Endpoint) -> Channel {
         endpoint.connect_with_connector_lazy(self.connector())
     }
 
     /// Like [`Dialer::lazy`], but connects now.
+    #[doc(hidden)]
     pub async fn channel(&self, endpoint: &Endpoint) -> Result<Channel, tonic::transport::Error> {
         endpoint.connect_with_connector(self.connector()).await
     }
@@ -94,11 +97,13 @@ impl Dialer {
     }
 
     /// Connects to `HOST:PORT` for HTTP/1.
+    #[doc(hidden)]
     pub async fn http(&self, address: &str) -> io::Result<Connection> {
         self.open(address, Protocol::Http1).await
     }
 
     /// Connects to `HOST:PORT` for raft messages.
+    #[doc(hidden)]
     pub async fn raft(&self, address: &str) -> io::Result<Connection> {
         self.open(address, Protocol::Raft).await
     }
@@ -114,6 +119,7 @@ impl Dialer {
     }
 
     /// Returns when the certificate of the server at `address` expires.
+    #[doc(hidden)]
     pub async fn server_expiry_s(&self, address: &str) -> Option<u64> {
         let config = self.0.as_ref()?.current().dialing(Protocol::Http1);
         let stream = shake_hands(config, address).await.ok()?.0;

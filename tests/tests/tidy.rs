@@ -209,7 +209,7 @@ fn every_file_is_reached_by_a_mod() {
 }
 
 /// Folders that may speak to the network.
-const EDGE: [&str; 16] = [
+const EDGE: [&str; 17] = [
     "proto/src/grpc.rs",
     "security/",
     "kv/src/server/",
@@ -220,6 +220,7 @@ const EDGE: [&str; 16] = [
     "kv/cli/",
     "kv/client/src/grpc/",
     "kv/client/src/message.rs",
+    "kv/client/src/status.rs",
     "kv/client/src/blocking.rs",
     "scheduler/src/server",
     "scheduler/src/api",

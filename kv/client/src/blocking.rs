@@ -21,9 +21,13 @@ use futures_util::stream::{BoxStream, StreamExt};
 use skerry_proto::types::Ts;
 use tokio::runtime::{Builder, Handle, Runtime};
 
-use crate::{Error, Options, Pair, Result, Scan, Swapped};
+use crate::client::Options;
+use crate::error::{Error, Result};
+use crate::raw::Swapped;
+use crate::scan::{Pair, Scan};
 
 /// Returns the runtime of the background thread, starting it on first use.
+#[doc(hidden)]
 pub fn runtime() -> &'static Handle {
     static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
         let built = Builder::new_multi_thread()
@@ -37,6 +41,7 @@ pub fn runtime() -> &'static Handle {
 }
 
 /// Waits for a future on this thread. Unlike tokio's `block_on`, it does not panic inside another runtime.
+#[doc(hidden)]
 pub fn block_on<F: Future>(future: F) -> F::Output {
     let _entered = runtime().enter();
     // Inside a tokio task, a future that has used up the task's budget would never be polled again.

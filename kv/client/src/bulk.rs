@@ -31,6 +31,7 @@ impl Keyed for Expiring {
     }
 }
 
+#[doc(hidden)]
 impl Client {
     /// Reads a page of transactional keys, from the leader of the region at its start. Resolves the locks in its way.
     pub async fn export_versions(&self, mut request: ExportRequest) -> Result<ExportResponse> {

@@ -79,6 +79,7 @@ impl Default for Options {
 
 impl Client {
     /// Creates a client over any transport. A cluster of API V2 needs a keyspace; one of API V1 has none.
+    #[doc(hidden)]
     pub fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Client {
         let (regions, retries, replica_reads) = Default::default();
         let shared = Arc::new(Shared { transport, regions, retries, replica_reads });
@@ -117,16 +118,19 @@ impl Client {
     }
 
     /// Returns the form of raw keys.
+    #[doc(hidden)]
     pub fn raw_keys(&self) -> KeyForm {
         KeyForm::new(KeyMode::Raw, self.keyspace())
     }
 
     /// Returns the form of transactional keys.
+    #[doc(hidden)]
     pub fn txn_keys(&self) -> KeyForm {
         KeyForm::new(KeyMode::Transactional, self.keyspace())
     }
 
     /// Returns the region cache, to inspect it or to fill it in advance.
+    #[doc(hidden)]
     pub fn regions(&self) -> &RegionCache {
         &self.shared.regions
     }
@@ -142,6 +146,7 @@ impl Client {
     }
 
     /// Returns the transport, for its clock.
+    #[doc(hidden)]
     pub fn transport(&self) -> &dyn Transport {
         &*self.shared.transport
     }

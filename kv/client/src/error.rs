@@ -66,6 +66,7 @@ impl Error {
     }
 }
 
+#[doc(hidden)]
 impl From<KeyError> for Error {
     fn from(error: KeyError) -> Error {
         if let Some(deadlock) = error.deadlock {

@@ -15,24 +15,30 @@
 //!
 //! Raw pairs and transactional pairs do not see each other. `docs/client.md` is the guide.
 //!
-//! # How it is built
-//!
-//! The client has no socket, clock or thread of its own: a [`Transport`] provides them. So the same code runs over
-//! gRPC, inside the process of an embedded store, and in the simulator.
-//!
-//! | file | what it does |
-//! | --- | --- |
-//! | `raw`, `transaction`, `scan` | the operations that applications call |
-//! | `bulk` | the calls of backups and restores |
-//! | `commit` | Percolator's two phases, one-phase commit and async commit |
-//! | [`locks`] | resolves the locks of other transactions |
-//! | `call`, `batch`, `backoff` | send requests to the leaders of regions, and retry |
-//! | [`regions`], [`keys`] | the region cache; the three forms of a key |
-//! | [`transport`], [`message`] | the interface to the outside |
-//! | [`grpc`] | the transport for a cluster on the network |
-//!
 //! **Invariant.** Every error except [`Error::Unknown`] means that the write did not happen and never will. The
 //! exceptions are raw writes of many keys, which are not atomic.
+
+// The client has no socket, clock or thread of its own: a `Transport` provides them. So the same code runs over gRPC,
+// inside the process of an embedded store, and in the simulator. Hidden items are public only for Skerry's own crates.
+//
+// Layers, from the bottom:
+//
+// | module | purpose |
+// | --- | --- |
+// | `error`, `keys`, `regions` | the errors; the three forms of a key; the region cache |
+// | `status` | the status of a gRPC call as an error |
+// | `message` | the requests to stores, and their responses |
+// | `transport` | the interface to the outside |
+// | `client` | the client and its options |
+// | `backoff` | the pauses between retries |
+// | `call` | sends a request to the leader of a region, and retries |
+// | `batch`, `scan` | divide many keys, or a range, among regions |
+// | `locks` | resolves the locks of other transactions |
+// | `commit` | Percolator's two phases, one-phase commit and async commit |
+// | `raw`, `transaction` | the operations that applications call |
+// | `bulk` | the calls of backups and restores |
+// | `grpc` | the transport for a cluster on the network |
+// | `blocking` | the client for code that is not async |
 
 #![warn(missing_docs)]
 
@@ -44,25 +50,31 @@ mod call;
 mod client;
 mod commit;
 mod error;
+#[doc(hidden)]
 pub mod grpc;
+#[doc(hidden)]
 pub mod keys;
+#[doc(hidden)]
 pub mod locks;
+#[doc(hidden)]
 pub mod message;
 mod raw;
+#[doc(hidden)]
 pub mod regions;
 mod scan;
+mod status;
 #[cfg(test)]
 mod tests;
 mod transaction;
+#[doc(hidden)]
 pub mod transport;
 
 pub use client::{Client, CommitMode, Options};
 pub use error::{Error, Result};
 pub use raw::Swapped;
 pub use scan::{Pair, Scan};
+pub use skerry_proto::types::{KeyspaceId, Ts};
 pub use skerry_security::Dialer;
 pub use transaction::Transaction;
+#[doc(hidden)]
 pub use transport::Transport;
-
-/// Tells stores that a scan comes from this client, which needs none of their workarounds for other clients.
-pub const REQUEST_SOURCE: &str = "skerry-client";

@@ -13,6 +13,10 @@ use skerry_proto::tikvpb::tikv_server::Tikv;
 use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
+use crate::status::status_error;
+
+/// Tells stores that a scan comes from this client, which needs none of their workarounds for other clients.
+pub const REQUEST_SOURCE: &str = "skerry-client";
 
 /// A larger request gets a call of its own: if the store refused it for its size, the whole stream would break.
 const STREAMED_BYTES_MAX: usize = 1 << 20;
@@ -78,7 +82,7 @@ macro_rules! messages {
                 served.map_err(|status| match status.code() {
                     // With no network in between, only a store that is stopping says this.
                     Code::Unavailable => Error::Busy(status.message().to_string()),
-                    _ => crate::grpc::status_error(&status),
+                    _ => status_error(&status),
                 })
             }
 

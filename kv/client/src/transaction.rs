@@ -18,6 +18,7 @@ use crate::client::Client;
 use crate::commit::{Committer, Entry, LockOwner};
 use crate::error::{Error, Result};
 use crate::locks::locks_in;
+use crate::message::REQUEST_SOURCE;
 use crate::scan::{self, Cursor, Pages, Pair, Scan};
 
 /// A transaction with snapshot isolation. Dropping it rolls it back.
@@ -179,7 +180,7 @@ impl Transaction {
         let resolved_locks = self.pushed.lock().expect("no holder panics").clone();
         Some(Context {
             resolved_locks,
-            request_source: crate::REQUEST_SOURCE.into(),
+            request_source: REQUEST_SOURCE.into(),
             ..Default::default()
         })
     }

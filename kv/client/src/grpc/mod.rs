@@ -14,8 +14,7 @@ use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use skerry_security::Dialer;
 use tokio::runtime::Handle;
-use tonic::transport::Endpoint;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use self::commands::Commands;
 use self::stream::SharedStream;
@@ -23,19 +22,19 @@ use self::timestamps::Timestamps;
 use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Request, Response};
+use crate::status::status_error;
 use crate::transport::{BoxFuture, Transport};
 
 mod commands;
+mod endpoint;
 pub mod scheduler_client;
 mod stream;
 mod timestamps;
 
+pub use self::endpoint::endpoint;
 pub use self::scheduler_client::SchedulerClient;
+pub use crate::status::describe;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// A machine that loses power closes no connection, so a silent one is pinged. PD treats more frequent pings as abuse.
-const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the scheduler when there is an old address to fall back on.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -69,6 +68,7 @@ impl Client {
     }
 
     /// Connects to the cluster of `scheduler`. If it has API V2, the client works in the keyspace `DEFAULT`.
+    #[doc(hidden)]
     pub async fn over_grpc(
         scheduler: Arc<SchedulerClient>,
         options: GrpcOptions,
@@ -246,46 +246,4 @@ impl Transport for Grpc {
     fn spawn(&self, task: BoxFuture<'static, ()>) {
         self.runtime.spawn(task);
     }
-}
-
-/// Returns the settings of a connection to `address`.
-pub fn endpoint(address: &str) -> Result<Endpoint> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))
-        .map_err(|error| Error::Open(format!("address {address:?} cannot be used: {error}")))?;
-    Ok(endpoint
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
-        .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
-        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT))
-}
-
-/// Converts the status of a failed call. In doubt, the request may have been executed.
-pub(crate) fn status_error(status: &Status) -> Error {
-    let reason = describe(status);
-    match status.code() {
-        _ if causes(status).any(|cause| cause.is::<tonic::ConnectError>()) => Error::Busy(reason),
-        Code::InvalidArgument | Code::OutOfRange | Code::Unimplemented | Code::PermissionDenied => {
-            Error::Invalid(reason)
-        }
-        Code::ResourceExhausted
-            if status.metadata().contains_key(skerry_proto::grpc::RETRY_HEADER) =>
-        {
-            Error::Busy(reason)
-        }
-        Code::DataLoss => Error::Corrupted(reason),
-        _ => Error::Unknown(reason),
-    }
-}
-
-/// Describes a status with its causes: *transport error* alone says nothing.
-pub fn describe(status: &Status) -> String {
-    let reasons = causes(status).map(ToString::to_string);
-    reasons.fold(status.message().to_string(), |text, reason| match text.contains(&reason) {
-        true => text,
-        false => format!("{text}: {reason}"),
-    })
-}
-
-fn causes(status: &Status) -> impl Iterator<Item = &(dyn std::error::Error + 'static)> {
-    std::iter::successors(std::error::Error::source(status), |error| error.source())
 }

@@ -22,8 +22,9 @@ use skerry_security::Dialer;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{describe, endpoint};
+use super::endpoint::endpoint;
 use crate::error::{Error, Result};
+use crate::status::describe;
 
 mod etcd;
 mod leader;

@@ -10,6 +10,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Response, Status, Streaming};
 
+use crate::status::describe;
 use crate::transport::BoxFuture;
 
 /// Requests that wait for the task. Further callers wait for capacity.
@@ -82,7 +83,7 @@ impl<P: Protocol> Task<P> {
             let Err(mut status) = self.serve_stream().await else { return };
             // Such a status would promise that nothing was executed, but it is about one message among many.
             if status.code() != Code::Unavailable {
-                status = Status::unknown(super::describe(&status));
+                status = Status::unknown(describe(&status));
             }
             let held = self.held.take().map(|(_, caller)| caller);
             for caller in std::mem::take(&mut self.callers).into_values().chain(held) {

@@ -8,9 +8,8 @@ use skerry_proto::types::Ts;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-use super::SchedulerClient;
+use super::scheduler_client::{SchedulerClient, largest_timestamp};
 use super::stream::{Caller, Opening, Protocol};
-use crate::grpc::scheduler_client::largest_timestamp;
 
 pub(super) struct Timestamps(pub(super) Arc<SchedulerClient>);
 

@@ -9,7 +9,8 @@ use skerry_proto::pdpb::{GetMembersRequest, Member};
 use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 
-use super::{RESPONSE_TIMEOUT, SchedulerClient, addresses, endpoint};
+use super::{RESPONSE_TIMEOUT, SchedulerClient, addresses};
+use crate::grpc::endpoint::endpoint;
 
 /// A member that is silent for this long may be frozen or cut off, which closes no connection.
 const DOUBT: Duration = Duration::from_millis(300);
