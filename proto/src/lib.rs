@@ -3,13 +3,27 @@
 //! Everything here is data and pure functions, with no I/O. All other Skerry crates depend on this one, and it depends
 //! on none of them.
 //!
-//! * The modules named `...pb` (and [`deadlock`]) are generated from `proto/*.proto` by
-//!   `build.rs`. They are the messages on the wire and, for some, on disk. Each file there begins
-//!   by naming the senders and receivers of its messages.
-//! * [`types`]: newtypes for ids, terms, indexes and timestamps.
-//! * [`region`]: queries on a region's key range, epoch and peers.
-//! * [`codec`]: the order-preserving encoding of keys.
-//! * [`shape`]: the memory that a request will take, before it is decoded.
+//! The modules named `...pb`, [`deadlock`] and [`health`] are generated from `proto/*.proto` by `build.rs`. They are
+//! the messages on the wire and, for some, on disk. Each file there begins by naming their senders and receivers.
+//!
+//! Layers, from the bottom:
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `metapb`, `eraftpb`, `deadlock`, `nodepb`, `activitypb` | the messages that others are made of |
+//! | `etcdserverpb`, `meta_storagepb`, `health` | small services that clients expect |
+//! | `errorpb`, `mergepb` | region errors; the steps of a merge |
+//! | `kvrpcpb`, `pdpb` | requests to stores; the scheduler's service |
+//! | `raft_cmdpb`, `raft_serverpb` | log entries; the messages and states of replicas |
+//! | `backuppb`, `gcpb`, `keyspacepb`, `memberpb`, `repairpb` | backups, GC, keyspaces, scheduler groups, repairs |
+//! | `tikvpb` | the store's service |
+//! | `error`, `redaction` | decoding errors; keys of users in logs |
+//! | `split_limits`, `sum`, `tenant` | limits on splits; checksums of pairs; the names of tenants |
+//! | `types` | newtypes for ids, terms, indexes and timestamps |
+//! | `codec` | the order-preserving encoding of keys |
+//! | `region` | queries on a region's key range, epoch and peers |
+//! | `shape` | the memory that a request will take, before it is decoded |
+//! | `grpc` | the codec and helpers of the generated clients and servers |
 //!
 //! gRPC clients and servers are compiled only with the feature `services`, which the edge of the
 //! system (`kv`, `scheduler`, tests, benches) turns on: the core must not know sockets.

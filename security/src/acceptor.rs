@@ -3,12 +3,12 @@
 //! 1. Each new socket gets a task with a time limit, so that a silent one holds up no other. If there are too many, the
 //!    oldest of the address that has the most is dropped: a flood displaces itself.
 //! 2. The first byte tells TLS from plain HTTP. The mode decides whether plain is allowed.
-//! 3. The connection takes a [`Place`]. Certified nodes always get one, so that clients cannot lock replication out.
+//! 3. The connection must fit the `limits`. Certified nodes are exempt, so that clients cannot lock replication out.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::Stream;
@@ -19,13 +19,15 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 
+use crate::Security;
 use crate::admission::Client;
-use crate::config::{Mode, SecurityConfig};
-use crate::connection::{Accepted, Connection, Io, Protocol};
+use crate::config::Mode;
+use crate::connection::{Accepted, Connection, Io};
+use crate::counters::Reason;
 use crate::credentials::{Credentials, Standing};
+use crate::protocol::Protocol;
 use crate::roles::{Peer, PeerFacts, Roles};
 use crate::trust::{Shown, explained};
-use crate::{Reason, Security, locked};
 
 /// Handshakes that one port has under way.
 const HANDSHAKES_MAX: usize = 1_024;
@@ -212,72 +214,5 @@ fn needs_tls(protocol: Protocol) -> Vec<u8> {
             [&settings[..], &go_away, &why, NEEDS_TLS.as_bytes()].concat()
         }
         Protocol::Raft => format!("refused: {NEEDS_TLS}\n").into_bytes(),
-    }
-}
-
-/// The open connections of all ports of a process.
-pub(crate) struct Places {
-    in_all_max: u32,
-    per_address_max: u32,
-    taken: Mutex<Taken>,
-}
-
-#[derive(Default)]
-struct Taken {
-    /// Plain connections, and those with TLS.
-    by_kind: [u64; 2],
-    by_address: BTreeMap<IpAddr, u32>,
-}
-
-/// Counts one connection until it is dropped.
-pub(crate) struct Place {
-    places: Arc<Places>,
-    address: IpAddr,
-    is_tls: bool,
-}
-
-impl Places {
-    pub(crate) fn new(config: &SecurityConfig) -> Arc<Places> {
-        Arc::new(Places {
-            in_all_max: config.connections_max,
-            per_address_max: config.connections_per_address_max,
-            taken: Mutex::default(),
-        })
-    }
-
-    pub(crate) fn open(&self) -> [u64; 2] {
-        locked(&self.taken).by_kind
-    }
-
-    /// Fails with the limit that is reached.
-    fn take(
-        self: &Arc<Self>,
-        address: IpAddr,
-        is_tls: bool,
-        is_exempt: bool,
-    ) -> Result<Place, &'static str> {
-        let mut taken = locked(&self.taken);
-        if !is_exempt && taken.by_kind.iter().sum::<u64>() >= self.in_all_max.into() {
-            return Err("security.connections-max is reached");
-        }
-        let of_address = taken.by_address.entry(address).or_default();
-        if !is_exempt && *of_address >= self.per_address_max {
-            return Err("security.connections-per-address-max is reached");
-        }
-        *of_address += 1;
-        taken.by_kind[usize::from(is_tls)] += 1;
-        Ok(Place { places: self.clone(), address, is_tls })
-    }
-}
-
-impl Drop for Place {
-    fn drop(&mut self) {
-        let mut taken = locked(&self.places.taken);
-        taken.by_kind[usize::from(self.is_tls)] -= 1;
-        let of_address = taken.by_address.get_mut(&self.address).expect("this place is counted");
-        *of_address -= 1;
-        if *of_address == 0 {
-            taken.by_address.remove(&self.address);
-        }
     }
 }

@@ -19,7 +19,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::extensions::GeneralName;
 
-use crate::trust::{all_in, parsed};
+use crate::certificates::{all_in, parsed};
 use crate::{Error, Result, now_s};
 
 pub const DAY_S: u64 = 24 * 60 * 60;

@@ -14,50 +14,15 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tonic::transport::server::Connected;
 
-use crate::acceptor::Place;
 use crate::admission::Backlog;
 use crate::config::SecurityConfig;
 use crate::counters::Reason;
 use crate::credentials::Standing;
 use crate::gathering::Gathering;
+use crate::limits::Place;
+use crate::protocol::{PREFACE_BYTES, Protocol};
 use crate::roles::Peer;
 use crate::table::Access;
-
-/// The length of HTTP/2's preface. The server waits for it without a time limit.
-pub(crate) const PREFACE_BYTES: usize = 24;
-
-/// The names of protocols in a TLS handshake.
-pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
-pub(crate) const ALPN_RAFT: &[u8] = b"skerry-raft";
-
-/// What a connection carries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
-    /// Or anything unknown. The HTTP server deals with it.
-    Http1,
-    Http2,
-    /// Raft messages between nodes.
-    Raft,
-}
-
-impl Protocol {
-    /// Recognises a plain connection by its first bytes. The methods of HTTP are in upper case.
-    pub(crate) fn of_plain(first: [u8; 2]) -> Protocol {
-        match &first {
-            b"PR" => Protocol::Http2,
-            [b's', _] => Protocol::Raft,
-            _ => Protocol::Http1,
-        }
-    }
-
-    pub(crate) fn of_tls(alpn: Option<&[u8]>) -> Protocol {
-        match alpn {
-            Some(ALPN_HTTP2) => Protocol::Http2,
-            Some(ALPN_RAFT) => Protocol::Raft,
-            _ => Protocol::Http1,
-        }
-    }
-}
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use slog::{Logger, warn};
 
 use crate::now_s;
-use crate::trust::Trust;
 
 /// Each reason is logged at most once in this time, so that strangers cannot fill the log.
 const QUIET_S: u64 = 10;
@@ -75,8 +74,9 @@ impl Counters {
         }
     }
 
-    /// `open` has the numbers of plain connections and of those with TLS.
-    pub(crate) fn readings(&self, open: [u64; 2], trust: Option<&Trust>) -> Vec<Reading> {
+    /// `open` has the numbers of plain connections and of those with TLS. `expiries_s` has the ends of the own
+    /// certificate and of the authority's.
+    pub(crate) fn readings(&self, open: [u64; 2], expiries_s: Option<(u64, u64)>) -> Vec<Reading> {
         let mut readings = Vec::new();
         let mut add = |name, help, label, values: &[(&'static str, u64)]| {
             let reading = |&(of, value)| Reading { name, help, label: (label, of), value };
@@ -88,9 +88,9 @@ impl Counters {
         let refusals: Vec<_> = LABELS.into_iter().zip(counts).collect();
         let help = "Connections and requests that this process has refused or cut off.";
         add("skerry_refusals_total", help, "reason", &refusals);
-        if let Some(trust) = trust {
+        if let Some((own, authority)) = expiries_s {
             let help = "When the certificate in use expires, in seconds since 1970.";
-            let ends = [("own", trust.own_expiry_s), ("authority", trust.authority_expiry_s)];
+            let ends = [("own", own), ("authority", authority)];
             add("skerry_certificate_expiry_seconds", help, "of", &ends);
             let help = "Changes of the TLS files. After a failed one the old files stay in use.";
             let (ok, failed) = (self.reloads.load(Relaxed), self.failed_reloads.load(Relaxed));

@@ -19,11 +19,13 @@ use tonic::transport::{Channel, Endpoint, Uri};
 use tower::Service;
 
 use crate::authority::{ADMIN, CLIENT, Folder, METRICS};
+use crate::certificates::earliest_expiry_s;
 use crate::config::SecurityConfig;
-use crate::connection::{Connection, Protocol};
+use crate::connection::Connection;
 use crate::counters::Counters;
 use crate::credentials::Credentials;
-use crate::trust::{Shown, earliest_expiry_s, explained};
+use crate::protocol::Protocol;
+use crate::trust::{Shown, explained};
 use crate::{Error, Result};
 
 /// How long one of several addresses may take, so that a dead one leaves time for the others.

@@ -10,7 +10,22 @@
 //! 4. [`admission`] bounds the memory of requests and responses, and shares it between tenants.
 //! 5. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`gathering`).
 //!
-//! [`authority`] issues and revokes certificates.
+//! Layers, from the bottom:
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `protocol`, `gathering` | the protocols of a port; many small writes as one |
+//! | `certificates`, `table`, `counters` | parse certificates; the role that each path needs; count refusals |
+//! | `authority` | issues and revokes certificates |
+//! | `config` | the section `[security]` |
+//! | `admission`, `limits` | bound the memory of messages, and the number of connections |
+//! | `roles` | what a peer may do |
+//! | `trust` | the TLS settings of both ends |
+//! | `credentials` | reloads them when their files change |
+//! | `connection` | one connection, plain or with TLS |
+//! | `acceptor`, `dial` | the two ends that make connections |
+//! | `guard` | checks each request, and keeps the audit log |
+//! | `admission_layer` | admission in front of a router |
 //!
 //! **Invariant.** In the mode `require`, no request reaches a handler unless the table has its path and the peer has a
 //! role that the table names. A connection for raft messages needs the role `node`. *Checked by*
@@ -23,7 +38,9 @@
 
 mod acceptor;
 pub mod admission;
+mod admission_layer;
 pub mod authority;
+mod certificates;
 mod config;
 mod connection;
 mod counters;
@@ -31,6 +48,8 @@ mod credentials;
 mod dial;
 mod gathering;
 mod guard;
+mod limits;
+mod protocol;
 mod roles;
 pub mod table;
 #[cfg(test)]
@@ -41,13 +60,15 @@ use std::sync::Arc;
 
 use slog::{Discard, Logger, o};
 
-use self::acceptor::Places;
+pub use self::admission_layer::Admitting;
 pub use self::config::{LimitedClient, Mode, SecurityConfig};
-pub use self::connection::{Connection, Protocol};
-use self::counters::{Counters, Reading, Reason};
+pub use self::connection::Connection;
+use self::counters::{Counters, Reading};
 use self::credentials::Credentials;
 pub use self::dial::Dialer;
 pub use self::guard::Guard;
+use self::limits::Places;
+pub use self::protocol::Protocol;
 pub use self::roles::{Peer, Scope, Scopes};
 
 /// A file that cannot be used. The sentence names the file and says what to do.
@@ -116,7 +137,8 @@ impl Security {
 
     fn readings(&self) -> Vec<Reading> {
         let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
-        self.0.counters.readings(self.0.places.open(), trust.as_deref())
+        let expiries_s = trust.map(|trust| (trust.own_expiry_s, trust.authority_expiry_s));
+        self.0.counters.readings(self.0.places.open(), expiries_s)
     }
 
     /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.

@@ -5,25 +5,22 @@
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
-use rustls::client::verify_server_name;
-use rustls::client::{Resumption, WebPkiServerVerifier};
+use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{
     CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
 };
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError,
     RootCertStore, ServerConfig, SignatureScheme,
 };
-use x509_parser::certificate::X509Certificate;
 
+use crate::certificates::{all_in, earliest_expiry_s, parsed};
 use crate::config::SecurityConfig;
-use crate::connection::{ALPN_HTTP2, ALPN_RAFT, Protocol};
 use crate::counters::Reason;
+use crate::protocol::{ALPN_HTTP2, ALPN_RAFT, Protocol};
 use crate::roles::{Names, Roles};
 use crate::{Error, Result};
 
@@ -209,23 +206,6 @@ fn verifiers(
         .build()
         .map_err(unusable)?;
     Ok((Arc::new(NamedClients { chains, config: config.clone() }), of_servers))
-}
-
-/// Returns all objects of one kind in a PEM file: at least one.
-pub(crate) fn all_in<T: PemObject>(pem: &[u8], path: &str, kind: &str) -> Result<Vec<T>> {
-    // The parser's errors quote the file, which may hold a key.
-    let all = T::pem_slice_iter(pem).collect::<Result<Vec<T>, _>>().ok();
-    all.filter(|all| !all.is_empty())
-        .ok_or_else(|| Error(format!("{path} has no {kind} in PEM format, or is cut short")))
-}
-
-pub(crate) fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
-    x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
-}
-
-pub(crate) fn earliest_expiry_s(certificates: &[CertificateDer<'_>]) -> u64 {
-    let ends = certificates.iter().filter_map(parsed).map(|it| it.validity().not_after.timestamp());
-    ends.min().map_or(0, |end| end.try_into().unwrap_or(0))
 }
 
 /// Returns the reason to count a failed handshake under, and a sentence.

@@ -8,7 +8,7 @@ use prost::Message as _;
 use skerry_backup::import::Source as _;
 use skerry_backup::manifest::{FORMAT, File, Gap, Piece};
 use skerry_backup::plain::PlainFile;
-use skerry_backup::target::Keys;
+use skerry_backup::range::Keys;
 use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Meter, Moment, Repository};
 use skerry_proto::backuppb::{Record, Records, Space};

@@ -15,25 +15,25 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, LocalBoxFuture, select};
+use futures_util::future::{Either, select};
 use futures_util::stream::{self, StreamExt as _};
-use skerry_client::Client;
 use skerry_proto::backuppb::Space;
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::gcpb::RangeDeletion;
-use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 
+pub use crate::cluster::Cluster;
 use crate::cut::Cut;
 use crate::draft::Draft;
+use crate::encryption::sha256;
 use crate::error::{Error, Result};
 use crate::export::{Exporter, Task};
 use crate::jobs::{Workers, in_turns};
-use crate::manifest::{About, File, Manifest, is_raw, spaces};
+use crate::manifest::{File, Manifest, is_raw, spaces};
 use crate::meter::Meter;
 use crate::moment::Moment;
 use crate::range::describe;
-use crate::repository::{Repository, sha256};
+use crate::repository::Repository;
 
 /// How often a backup takes a new cut before it gives up.
 const ATTEMPTS_MAX: usize = 5;
@@ -46,31 +46,6 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const SCHEDULED_HISTORY_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// How often the progress is saved for a later run to resume.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
-
-/// What a backup needs from its cluster.
-pub trait Cluster {
-    fn client(&self) -> &Client;
-
-    fn id(&self) -> u64;
-
-    /// Keeps all versions from `ts` on for `time`, or removes the barrier if that is zero. Returns `false` if some of
-    /// them may have been collected already.
-    fn set_barrier(
-        &self,
-        name: String,
-        ts: u64,
-        time: Duration,
-    ) -> LocalBoxFuture<'_, Result<bool>>;
-
-    /// Returns the parts of `range` that may have been deleted with all their versions after `ts`.
-    fn range_deletions<'a>(
-        &'a self,
-        range: KeyBounds<'a>,
-        ts: u64,
-    ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>>;
-
-    fn about(&self) -> LocalBoxFuture<'_, Result<About>>;
-}
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {

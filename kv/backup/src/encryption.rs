@@ -1,5 +1,5 @@
 //! The key of encrypted backups. Keys and files have the format of [age](https://age-encryption.org), so its tools
-//! can make the one and open the other.
+//! can make the one and open the other. Also the digest that identifies keys and files.
 
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -9,7 +9,6 @@ use age::secrecy::ExposeSecret as _;
 use age::{Decryptor, Encryptor, IdentityFile};
 
 use crate::error::{Error, Result};
-use crate::repository::sha256;
 
 pub struct Key {
     /// The content of its file.
@@ -65,4 +64,10 @@ impl Key {
         reader.read_to_end(&mut plain)?;
         Ok(plain)
     }
+}
+
+/// Returns the digest in hexadecimal.
+pub fn sha256(content: &[u8]) -> String {
+    let digest = ring::digest::digest(&ring::digest::SHA256, content);
+    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -7,7 +7,7 @@ use skerry_proto::region::{KeyBounds, is_before_end};
 
 use skerry_proto::backuppb::{ExportRequest, Space, Sum};
 
-use crate::create::Cluster;
+use crate::cluster::Cluster;
 use crate::cut::Cut;
 use crate::error::{Error, Result};
 use crate::jobs::{Job, Workers};

@@ -15,9 +15,8 @@ use skerry_proto::backuppb::Space;
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
 use crate::meter::Meter;
-use crate::target::{
-    Checkpoint, Keys, Pair, REGION_BYTES, Scheduler, Target, WallClock, batch_bytes,
-};
+use crate::range::Keys;
+use crate::target::{Checkpoint, Pair, REGION_BYTES, Scheduler, Target, WallClock, batch_bytes};
 
 /// Batches in flight.
 const PARALLEL: usize = 4;

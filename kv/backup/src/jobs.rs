@@ -2,7 +2,7 @@
 //!
 //! 1. The tool divides its work into *jobs*: write one file, check one piece, or restore one piece.
 //! 2. It sends each to the store that leads its keys, with the [`access`] to the repository.
-//! 3. The store runs the code that the tool would ([`serve`]), as a client of its own cluster. So leaders may move
+//! 3. The store runs the code that the tool would (`serve`), as a client of its own cluster. So leaders may move
 //!    meanwhile, and quotas hold.
 //! 4. If that fails for any reason, the tool runs the job itself. It then spares that store for a while.
 //!
@@ -18,7 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use prost::Message as _;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use skerry_client::Client;
@@ -27,13 +26,10 @@ use skerry_proto::kvrpcpb::Context;
 use skerry_proto::types::StoreId;
 
 use crate::access;
-use crate::error::{Error, Result};
-use crate::manifest::{FORMAT, File};
+use crate::manifest::{FORMAT, File, Manifest, Piece};
 use crate::meter::Meter;
-use crate::pages::Pages;
-use crate::range::keyspace_of;
+use crate::range::Keys;
 use crate::repository::{Repository, folder_of};
-use crate::restore::PieceJob;
 
 /// The jobs that one store runs at once. Each holds a few files in memory.
 pub const STORE_JOBS_MAX: usize = 4;
@@ -48,7 +44,7 @@ const PARALLEL_MIN: usize = 6;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Job {
-    /// See [`Pages::next_file`].
+    /// See [`crate::pages::Pages::next_file`].
     WriteFile {
         pages: Vec<u8>,
         keyspace: Option<u32>,
@@ -56,6 +52,26 @@ pub(crate) enum Job {
         holders: Vec<(Vec<u8>, u64)>,
     },
     ReadPiece(Box<PieceJob>),
+}
+
+/// Has a store check one piece or, if there are targets, write it.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PieceJob {
+    /// Has only what reading the piece needs.
+    pub(crate) manifest: Manifest,
+    pub(crate) piece: Piece,
+    pub(crate) ts: u64,
+    pub(crate) keyspaces: Option<Vec<Option<u32>>>,
+    pub(crate) keys: Keys,
+    pub(crate) targets: Vec<JobTarget>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct JobTarget {
+    pub(crate) from: Option<u32>,
+    pub(crate) into: Option<u32>,
+    pub(crate) now_seconds: u64,
+    pub(crate) batch_bytes_max: usize,
 }
 
 /// The stores that take the jobs of one command. By default there are none.
@@ -201,33 +217,4 @@ pub(crate) fn in_turns<T, G: Ord>(work: Vec<T>, group_of: impl Fn(&T) -> G) -> V
     let mut work = Vec::from_iter(work.into_iter().map(with_turn));
     work.sort_by_key(|(turn, _)| *turn);
     work.into_iter().map(|(_, it)| it).collect()
-}
-
-/// Step 3: runs a job that has `arrived` at a store, by the clock of `client`. Returns its output.
-pub async fn serve(
-    job: &[u8],
-    arrived: Duration,
-    client: &Client,
-    repository: &Repository,
-) -> Result<Bytes> {
-    let unknown = || Error::Refused("the job is of another release".to_string());
-    let Ok((FORMAT, job)) = serde_json::from_slice(job) else { return Err(unknown()) };
-    let meter = Meter::silent();
-    let output = match job {
-        Job::WriteFile { pages, keyspace, ts, holders } => {
-            let mut pages = Pages::decode(&pages[..]).map_err(|_| unknown())?;
-            let file = pages
-                .next_file(
-                    &client.in_keyspace(keyspace_of(keyspace)),
-                    repository,
-                    ts,
-                    &holders,
-                    &meter,
-                )
-                .await?;
-            serde_json::json!((pages.encode_to_vec(), file))
-        }
-        Job::ReadPiece(job) => job.run(arrived, client, repository, &meter).await?,
-    };
-    Ok(serde_json::json!((output, meter.spent())).to_string().into())
 }

@@ -31,15 +31,22 @@
 //!
 //! # The files of this crate
 //!
-//! | file | what it does |
+//! Layers, from the bottom:
+//!
+//! | module | purpose |
 //! | --- | --- |
-//! | [`create`], `draft`, `export`, `cut` | make a backup: in general, its manifest, one piece, the raw pairs' moment |
-//! | `pages` | read one file of a piece, and skip what has not changed |
-//! | [`moment`], [`restore`] | read the pairs of one moment; write them to a cluster |
-//! | [`jobs`], [`access`] | have stores write and read the files in an object store |
-//! | [`verify`], [`expire`] | check and delete backups, without a cluster |
-//! | [`import`], [`plain`] | copy from another cluster; from and to lines of JSON |
-//! | [`manifest`], [`repository`], [`encryption`], [`range`], [`target`], [`meter`] | what these share |
+//! | `error`, `planted`, `meter` | the errors; the bugs that a test plants; progress and its rate |
+//! | `manifest`, `encryption` | the contents of a backup; its key |
+//! | `repository`, `range`, `cluster` | the folder or bucket; ranges of keys; the interface to the cluster |
+//! | `cut`, `pages` | the raw pairs' moment; read one file of a piece, and skip what has not changed |
+//! | `moment`, `target` | read the pairs of one moment; write pairs to a cluster |
+//! | `verify`, `expire` | check and delete backups, without a cluster |
+//! | `access` | what a store needs to open a repository |
+//! | `jobs` | has stores write and read the files in an object store |
+//! | `export` | backs up one piece |
+//! | `draft` | the manifest of a backup under way |
+//! | `create`, `restore`, `import` | make a backup; restore one; copy from another cluster |
+//! | `serve`, `plain` | run a job on a store; copy from and to lines of JSON |
 //!
 //! # Invariants
 //!
@@ -53,6 +60,7 @@
 //! read the formats of TiKV's `br`.
 
 pub mod access;
+mod cluster;
 pub mod create;
 mod cut;
 mod draft;
@@ -71,6 +79,7 @@ pub mod planted;
 pub mod range;
 pub mod repository;
 pub mod restore;
+pub mod serve;
 pub mod target;
 #[cfg(test)]
 mod tests;

@@ -7,8 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skerry_proto::backuppb::{Space, Span, Sum};
 use skerry_proto::region::KeyBounds;
-
-use crate::range::Keyspace;
+use skerry_proto::types::KeyspaceId;
 
 /// The number of this format. A manifest with a higher one is refused.
 pub const FORMAT: u32 = 3;
@@ -134,7 +133,7 @@ impl Manifest {
 
 impl About {
     /// Returns the keyspaces with their names, or the one without id and name of API V1.
-    pub fn all_keyspaces(&self) -> Vec<(Keyspace, Option<&str>)> {
+    pub fn all_keyspaces(&self) -> Vec<(Option<KeyspaceId>, Option<&str>)> {
         let named =
             self.keyspaces.iter().map(|(name, id)| ((*id).try_into().ok(), Some(&name[..])));
         named.chain(self.keyspaces.is_empty().then_some((None, None))).collect()

@@ -19,7 +19,8 @@ use crate::error::{Error, Result};
 use crate::import::Source;
 use crate::manifest::is_raw;
 use crate::meter::Meter;
-use crate::target::{Keys, Pair};
+use crate::range::Keys;
+use crate::target::Pair;
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

@@ -1,16 +1,52 @@
-//! Converts between the keys of applications and the region boundaries that manifests have.
+//! Selects keys of applications, and converts between them and the region boundaries that manifests have.
 
+use serde::{Deserialize, Serialize};
+use skerry_client::Scan;
 use skerry_client::keys::KeyForm;
 use skerry_proto::backuppb::Space;
-use skerry_proto::codec::KeyMode;
+use skerry_proto::codec::{KeyMode, next_prefix};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
 
 use crate::manifest::{About, is_raw};
-use crate::target::Keys;
 
 /// `None` with API V1.
 pub type Keyspace = Option<KeyspaceId>;
+
+/// Which keys are taken, and what they are called afterwards. The default is all, unchanged.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keys {
+    pub start: Vec<u8>,
+    /// Empty for no end.
+    pub end: Vec<u8>,
+    /// A prefix of all keys in the range, and the one that replaces it.
+    pub old_prefix: Vec<u8>,
+    pub new_prefix: Vec<u8>,
+}
+
+impl Keys {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        KeyBounds::new(&self.start, &self.end).contains(key)
+    }
+
+    pub(crate) fn scan(&self) -> Scan {
+        Scan::range(&self.start, &self.end)
+    }
+
+    pub(crate) fn renamed(&self, key: &[u8]) -> Vec<u8> {
+        let rest = key.strip_prefix(&self.old_prefix[..]).expect("all keys in the range have it");
+        [&self.new_prefix[..], rest].concat()
+    }
+
+    /// Returns the range in which the renamed keys lie.
+    pub(crate) fn renamed_range(&self) -> Scan {
+        let end = match !self.end.is_empty() && self.end.starts_with(&self.old_prefix) {
+            true => self.renamed(&self.end),
+            false => next_prefix(&self.new_prefix),
+        };
+        Scan::range(self.renamed(&self.start), end)
+    }
+}
 
 pub(crate) fn keyspace_of(id: Option<u32>) -> Keyspace {
     id?.try_into().ok()

@@ -21,7 +21,7 @@ use prost::Message as _;
 use skerry_proto::backuppb::{Record, Records};
 use url::Url;
 
-use crate::encryption::Key;
+use crate::encryption::{Key, sha256};
 use crate::error::{Error, Result};
 use crate::manifest::{FORMAT, File, Manifest};
 
@@ -546,9 +546,4 @@ fn unfinished_path(increment: u64) -> Path {
 
 fn data_path(name: &str) -> Path {
     format!("{DATA}/{name}").into()
-}
-
-pub fn sha256(content: &[u8]) -> String {
-    let digest = ring::digest::digest(&ring::digest::SHA256, content);
-    digest.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }

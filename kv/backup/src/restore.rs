@@ -20,14 +20,14 @@ use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
 
 use crate::error::{Error, Result};
-use crate::jobs::{Job, Workers, in_turns};
+use crate::jobs::{Job, JobTarget, PieceJob, Workers, in_turns};
 use crate::manifest::{About, Gap, Manifest, Piece};
 use crate::meter::Meter;
 use crate::moment::Moment;
 use crate::pages::RECORD_BYTES;
-use crate::range::{Keyspace, boundaries, id_of, keyspace_of};
+use crate::range::{Keys, Keyspace, boundaries, id_of, keyspace_of};
 use crate::repository::Repository;
-use crate::target::{Checkpoint, Keys, Pair, REGION_BYTES, Scheduler, Target, batch_bytes};
+use crate::target::{Checkpoint, Pair, REGION_BYTES, Scheduler, Target, batch_bytes};
 
 /// The regions of steps 2 and 3. Empty ones would be merged again if all were split off at the start.
 const REGIONS_TOGETHER: usize = 32;
@@ -67,26 +67,6 @@ struct Found {
 }
 
 type Targets<'a> = BTreeMap<Keyspace, Target<'a>>;
-
-/// Has a store check one piece or, if there are targets, write it.
-#[derive(Serialize, Deserialize)]
-pub(crate) struct PieceJob {
-    /// Has only what reading the piece needs.
-    manifest: Manifest,
-    piece: Piece,
-    ts: u64,
-    keyspaces: Option<Vec<Option<u32>>>,
-    keys: Keys,
-    targets: Vec<JobTarget>,
-}
-
-#[derive(Serialize, Deserialize)]
-struct JobTarget {
-    from: Option<u32>,
-    into: Option<u32>,
-    now_seconds: u64,
-    batch_bytes_max: usize,
-}
 
 /// What a restore would write to one keyspace.
 #[derive(Debug, Default)]

@@ -14,13 +14,11 @@ use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use skerry_client::{Client, Options, Scan};
 use skerry_proto::backuppb::Space;
-use skerry_proto::codec::next_prefix;
-use skerry_proto::region::KeyBounds;
 
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
 use crate::meter::Meter;
-use crate::range::form;
+use crate::range::{Keys, form};
 
 /// The most that one write adds to a log entry, within the default `storage.entry-size-max`. Within a region, a
 /// transaction of this size commits with a single request.
@@ -74,41 +72,6 @@ pub trait Scheduler {
 
     /// Called after every step.
     fn save(&self, checkpoint: Checkpoint) -> LocalBoxFuture<'_, ()>;
-}
-
-/// Which keys are taken, and what they are called afterwards. The default is all, unchanged.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Keys {
-    pub start: Vec<u8>,
-    /// Empty for no end.
-    pub end: Vec<u8>,
-    /// A prefix of all keys in the range, and the one that replaces it.
-    pub old_prefix: Vec<u8>,
-    pub new_prefix: Vec<u8>,
-}
-
-impl Keys {
-    pub fn contains(&self, key: &[u8]) -> bool {
-        KeyBounds::new(&self.start, &self.end).contains(key)
-    }
-
-    pub(crate) fn scan(&self) -> Scan {
-        Scan::range(&self.start, &self.end)
-    }
-
-    pub(crate) fn renamed(&self, key: &[u8]) -> Vec<u8> {
-        let rest = key.strip_prefix(&self.old_prefix[..]).expect("all keys in the range have it");
-        [&self.new_prefix[..], rest].concat()
-    }
-
-    /// Returns the range in which the renamed keys lie.
-    fn renamed_range(&self) -> Scan {
-        let end = match !self.end.is_empty() && self.end.starts_with(&self.old_prefix) {
-            true => self.renamed(&self.end),
-            false => next_prefix(&self.new_prefix),
-        };
-        Scan::range(self.renamed(&self.start), end)
-    }
 }
 
 /// Returns the seconds since 1970. Expiry follows the cluster's time, which timestamps may be far ahead of.

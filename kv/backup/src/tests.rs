@@ -293,7 +293,7 @@ fn a_data_file_cannot_claim_more_than_it_could_hold() {
     assert!(block_on(repository.read(&densest)).unwrap() == zeros);
 
     let content = vec![0xff, 0xff, 0xff, 0xff, 0];
-    let name = format!("1-{}", crate::repository::sha256(&content));
+    let name = format!("1-{}", crate::encryption::sha256(&content));
     block_on(repository.store.put(&format!("data/{name}").into(), content.into())).unwrap();
     let refusal = block_on(repository.read(&File { name, ..densest })).unwrap_err().to_string();
     assert!(refusal.contains("too short for the 4294967295 bytes"), "{refusal}");

@@ -25,8 +25,8 @@ use tonic::Status;
 use tonic::body::Body;
 
 use super::{Client, Reservation};
-use crate::connection::PREFACE_BYTES;
 use crate::locked;
+use crate::protocol::PREFACE_BYTES;
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// A smaller backlog is part of the cost of a connection.

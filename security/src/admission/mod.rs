@@ -15,7 +15,7 @@
 //! A fourth budget of half the size is for what HTTP/2 buffers while a message waits (`backlog`). Processor time is
 //! shared in [`TimeSlices`].
 //!
-//! A scheduler has all of this in one layer ([`Admitting`]). A store drives it itself.
+//! A scheduler has all of this in one layer ([`crate::Admitting`]). A store drives it itself.
 //!
 //! **Invariant.** No tenant can take all of a budget.
 //!
@@ -23,8 +23,8 @@
 //! they are replicated.
 
 mod backlog;
+mod body;
 mod budget;
-mod layer;
 mod requests;
 mod responses;
 mod slices;
@@ -43,8 +43,8 @@ use tonic::Status;
 
 pub(crate) use self::backlog::Backlog;
 use self::backlog::Readers;
+pub(crate) use self::body::{admit, take_body};
 pub use self::budget::{Budget, Reservation};
-pub use self::layer::Admitting;
 pub use self::requests::{HEADER_BYTES, Received, Requests};
 pub use self::slices::TimeSlices;
 use crate::locked;

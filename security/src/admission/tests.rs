@@ -169,7 +169,7 @@ async fn the_layer_passes_large_messages_one_by_one_and_counts_the_buffers_of_st
     let admitted = async |method, path| {
         let mut request =
             Request::builder().method(method).uri(path).body(body(&bytes, MIB, true)).unwrap();
-        layer::admit(layer::take_body(&call, &mut request), &mut request).await.unwrap();
+        admit(take_body(&call, &mut request), &mut request).await.unwrap();
         request.into_body()
     };
     assert!(admitted("GET", "/metrics").await.is_end_stream());

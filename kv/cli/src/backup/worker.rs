@@ -4,7 +4,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX, serve};
+use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX};
+use skerry_backup::serve::serve;
 use skerry_backup::{Repository, access};
 use skerry_client::grpc::{Grpc, GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};

@@ -1,7 +1,7 @@
 //! The flags by which `ctl backup restore`, `ctl import` and `ctl export` select keys, and say where they go.
 
 use clap::Args;
-use skerry_backup::target::Keys;
+use skerry_backup::range::Keys;
 use skerry_proto::codec::next_prefix;
 
 use super::gauge::MIB;

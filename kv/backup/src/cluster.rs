@@ -1,0 +1,36 @@
+//! The interface of a backup to its cluster. The command line and the simulator implement it.
+
+use std::time::Duration;
+
+use futures_util::future::LocalBoxFuture;
+use skerry_client::Client;
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::region::KeyBounds;
+
+use crate::error::Result;
+use crate::manifest::About;
+
+/// What a backup needs from its cluster.
+pub trait Cluster {
+    fn client(&self) -> &Client;
+
+    fn id(&self) -> u64;
+
+    /// Keeps all versions from `ts` on for `time`, or removes the barrier if that is zero. Returns `false` if some of
+    /// them may have been collected already.
+    fn set_barrier(
+        &self,
+        name: String,
+        ts: u64,
+        time: Duration,
+    ) -> LocalBoxFuture<'_, Result<bool>>;
+
+    /// Returns the parts of `range` that may have been deleted with all their versions after `ts`.
+    fn range_deletions<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        ts: u64,
+    ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>>;
+
+    fn about(&self) -> LocalBoxFuture<'_, Result<About>>;
+}

@@ -1,0 +1,37 @@
+//! The protocols that share a port, and how a new connection shows which one it speaks.
+
+/// The length of HTTP/2's preface. The server waits for it without a time limit.
+pub(crate) const PREFACE_BYTES: usize = 24;
+
+/// The names of protocols in a TLS handshake.
+pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
+pub(crate) const ALPN_RAFT: &[u8] = b"skerry-raft";
+
+/// What a connection carries.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Protocol {
+    /// Or anything unknown. The HTTP server deals with it.
+    Http1,
+    Http2,
+    /// Raft messages between nodes.
+    Raft,
+}
+
+impl Protocol {
+    /// Recognises a plain connection by its first bytes. The methods of HTTP are in upper case.
+    pub(crate) fn of_plain(first: [u8; 2]) -> Protocol {
+        match &first {
+            b"PR" => Protocol::Http2,
+            [b's', _] => Protocol::Raft,
+            _ => Protocol::Http1,
+        }
+    }
+
+    pub(crate) fn of_tls(alpn: Option<&[u8]>) -> Protocol {
+        match alpn {
+            Some(ALPN_HTTP2) => Protocol::Http2,
+            Some(ALPN_RAFT) => Protocol::Raft,
+            _ => Protocol::Http1,
+        }
+    }
+}
