@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `time` | the only access to clocks, randomness and threads |
+//! | `rate` | a limit on bytes per second |
 //! | `hex` | keys as hexadecimal text |
 //! | `planted` | the mechanism of the bugs that a test plants |
 //! | `config` | what all sections of the configuration are made of |
@@ -14,4 +15,5 @@ pub mod config;
 pub mod hex;
 pub mod metrics;
 pub mod planted;
+pub mod rate;
 pub mod time;

@@ -1,8 +1,8 @@
 //! Counts the work of a long command, reports it, and limits its rate.
 
 use std::cell::Cell;
-use std::time::Duration;
 
+use skerry_base::rate::RateLimit;
 use skerry_client::Transport;
 
 /// How far a command has come in its current stage.
@@ -20,23 +20,15 @@ pub struct Progress {
 pub struct Meter<'a> {
     report: &'a dyn Fn(Progress),
     progress: Cell<Progress>,
-    /// The clock, and the bytes per second.
-    limit: Option<(&'a dyn Transport, u64)>,
-    /// When the bytes so far will have been paid for.
-    paid_at: Cell<Duration>,
+    /// With the clock that it goes by.
+    limit: Option<(&'a dyn Transport, RateLimit)>,
     spent: Cell<u64>,
 }
 
 impl<'a> Meter<'a> {
     /// Calls `report` at every change.
     pub fn new(report: &'a dyn Fn(Progress)) -> Meter<'a> {
-        Meter {
-            report,
-            progress: Cell::default(),
-            limit: None,
-            paid_at: Cell::default(),
-            spent: Cell::default(),
-        }
+        Meter { report, progress: Cell::default(), limit: None, spent: Cell::default() }
     }
 
     pub fn silent() -> Meter<'static> {
@@ -45,7 +37,10 @@ impl<'a> Meter<'a> {
 
     /// 0 bytes per second is no limit.
     pub fn limited(self, clock: &'a dyn Transport, bytes_per_second: u64) -> Meter<'a> {
-        Meter { limit: (bytes_per_second > 0).then_some((clock, bytes_per_second)), ..self }
+        Meter {
+            limit: (bytes_per_second > 0).then(|| (clock, RateLimit::new(bytes_per_second))),
+            ..self
+        }
     }
 
     pub(crate) fn begin(&self, stage: &'static str, steps: usize) {
@@ -60,7 +55,8 @@ impl<'a> Meter<'a> {
     }
 
     pub(crate) fn bytes_per_second(&self) -> usize {
-        self.limit.and_then(|(_, rate)| rate.try_into().ok()).unwrap_or(usize::MAX)
+        let rate = self.limit.as_ref().map(|(_, limit)| limit.bytes_per_second());
+        rate.and_then(|rate| rate.try_into().ok()).unwrap_or(usize::MAX)
     }
 
     pub(crate) fn step(&self) {
@@ -76,13 +72,10 @@ impl<'a> Meter<'a> {
     pub(crate) async fn spend(&self, bytes: u64) {
         self.count(bytes);
         self.spent.update(|spent| spent + bytes);
-        let Some((clock, bytes_per_second)) = self.limit else { return };
-        // Only waiting for earlier bytes, and not for these, lets the work itself count as paying.
-        let (now, cost) = (clock.now(), bytes as f64 / bytes_per_second as f64);
-        let turn = self.paid_at.get().max(now);
-        self.paid_at.set(turn + Duration::from_secs_f64(cost));
-        if turn > now {
-            clock.sleep(turn - now).await;
+        let Some((clock, limit)) = &self.limit else { return };
+        let wait = limit.take_on_credit(clock.now(), bytes);
+        if !wait.is_zero() {
+            clock.sleep(wait).await;
         }
     }
 

@@ -14,11 +14,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus::IntCounter;
+use skerry_base::rate::RateLimit;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::types::{RegionId, StoreId};
-use skerry_raftstore::snapshot::RateLimit;
 use slog::{Logger, debug, info};
 use tokio::sync::Notify;
 
@@ -96,7 +96,7 @@ impl Collector {
             scheduler,
             part: GcWorker::new(means),
             poll_interval: Duration::from_millis(config.poll_interval_ms),
-            rate: RateLimit::new(Arc::new(SystemClock), config.io_bytes_per_second.0),
+            rate: RateLimit::new(config.io_bytes_per_second.0),
             news,
             orders: Notify::new(),
             dropped,
@@ -147,7 +147,7 @@ impl Collector {
     async fn work(&self) {
         loop {
             let pace = |bytes| {
-                let pause = self.rate.take(bytes);
+                let pause = self.rate.take(SystemClock.monotonic(), bytes);
                 // Even a sleep of no time lasts until the timer's next millisecond.
                 async move {
                     if !pause.is_zero() {

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use skerry_base::rate::RateLimit;
 use skerry_base::time::{Clock, fatal};
 use skerry_client::grpc::endpoint;
 use skerry_proto::metapb::Region;
@@ -33,7 +34,7 @@ pub mod hash;
 
 /// A store that is restarted more often than the interval must still be checked.
 const FIRST_PAUSE_MAX: Duration = Duration::from_secs(3_600);
-const BYTES_PER_SECOND: u64 = 16 << 20;
+static RATE: RateLimit = RateLimit::new(16 << 20);
 const PIECE_BYTES: u64 = 1 << 20;
 /// Long enough for a follower to learn of the latest commit.
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
@@ -195,6 +196,6 @@ impl Scrubber {
     async fn pace(&self, pass: &mut Pass, bytes: u64) {
         pass.bytes += bytes;
         let slowdown = if self.store.snapshot_rates().is_overloaded() { SLOWDOWN } else { 1 };
-        sleep(slowdown * Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND as f64)).await;
+        sleep(slowdown * RATE.time_for(bytes)).await;
     }
 }

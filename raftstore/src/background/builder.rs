@@ -53,7 +53,7 @@ impl SnapshotBuilder {
         let generating = snapshots.begin(*id, Activity::Generating);
         let generating = generating.map_err(|busy| busy.to_string())?;
         let mut limit = |bytes| {
-            let wait = snapshot_rates.building.take(bytes);
+            let wait = snapshot_rates.take(&snapshot_rates.building, bytes);
             if wait > Duration::ZERO {
                 pause(wait);
             }

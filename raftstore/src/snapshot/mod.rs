@@ -9,7 +9,7 @@
 //!    then does raft get the message. [`copy`] does both within one process.
 //! 3. [`install`] verifies again, clears the parts that have no table, and loads one family at a time. Every table
 //!    starts with a deletion of its own range, so the engine clears and loads atomically.
-//! 4. [`SnapManager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimit`]
+//! 4. [`SnapManager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimits`]
 //!    throttles disk and network use.
 //!
 //! ```text
@@ -34,7 +34,7 @@ pub use self::build::build;
 pub use self::format::VERSION;
 pub use self::install::install;
 pub use self::message::{carry, is_snapshot, of_message};
-pub use self::rate::{RateLimit, RateLimits, SLOWDOWN};
+pub use self::rate::{RateLimits, SLOWDOWN};
 pub use self::snap_manager::{Activity, Busy, Counts, Limits, Registration, SnapManager};
 pub use self::transfer::{CHUNK_BYTES_MAX, Incoming, Outgoing, copy};
 

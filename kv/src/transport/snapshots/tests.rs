@@ -122,7 +122,7 @@ fn sending_and_receiving_are_charged_to_separate_rate_limits() {
     // Taking the burst now has to wait for the bytes charged earlier.
     let owed = |store: &RunningStore| {
         let rates = store.handle().snapshot_rates();
-        [&rates.building, &rates.sending, &rates.receiving].map(|limit| limit.take(BURST))
+        [&rates.building, &rates.sending, &rates.receiving].map(|limit| rates.take(limit, BURST))
     };
     let (nothing, all) = (Duration::ZERO, Duration::from_micros(size));
     assert_eq!(owed(&sender), [nothing, all, nothing]);

@@ -121,13 +121,13 @@ fn a_snapshot_is_built_at_the_pace_of_building_whatever_is_sent_and_received_mea
     }
     let rates = cluster.machine(1).store.environment().snapshot_rates.clone();
     // Overdraw the sending and receiving limits by months.
-    let owed = rates.sending.take(1 << 34);
-    assert_eq!(rates.receiving.take(1 << 34), owed);
+    let owed = rates.take(&rates.sending, 1 << 34);
+    assert_eq!(rates.take(&rates.receiving, 1 << 34), owed);
     let began = cluster.clock.monotonic();
     let paused = build(&mut cluster);
     assert!((19..30).contains(&paused.as_secs()), "20 KB at 1 KB/s took {paused:?}");
     let passed = cluster.clock.monotonic() - began;
-    let (sending, receiving) = (rates.sending.take(0), rates.receiving.take(0));
+    let (sending, receiving) = (rates.take(&rates.sending, 0), rates.take(&rates.receiving, 0));
     assert_eq!(
         (sending + passed, receiving + passed),
         (owed, owed),

@@ -1,0 +1,122 @@
+//! A limit on bytes per second, for snapshots, garbage collection, scrubbing and backups.
+//!
+//! It has no clock and never sleeps: a caller passes the time, and waits for as long as the result says.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+/// What [`RateLimit::take`] allows at once after an idle period, as time at the full rate.
+pub const BURST: Duration = Duration::from_millis(100);
+
+/// A shared limit that serves callers in arrival order.
+#[derive(Debug)]
+pub struct RateLimit {
+    bytes_per_second: u64,
+    /// When everything taken so far is paid for.
+    paid_at: Mutex<Duration>,
+}
+
+impl RateLimit {
+    /// A rate of 0 means unlimited.
+    pub const fn new(bytes_per_second: u64) -> RateLimit {
+        RateLimit { bytes_per_second, paid_at: Mutex::new(Duration::ZERO) }
+    }
+
+    pub fn bytes_per_second(&self) -> u64 {
+        self.bytes_per_second
+    }
+
+    /// Returns the time that `bytes` take at this rate, to the nearest nanosecond.
+    pub fn time_for(&self, bytes: u64) -> Duration {
+        match self.bytes_per_second {
+            0 => Duration::ZERO,
+            rate => Duration::from_secs_f64(bytes as f64 / rate as f64),
+        }
+    }
+
+    /// Reserves `bytes` unconditionally, and returns how long the caller must wait before using them.
+    pub fn take(&self, now: Duration, bytes: u64) -> Duration {
+        if self.bytes_per_second == 0 {
+            return Duration::ZERO;
+        }
+        // Rounded down, unlike `time_for`. The simulator's seeds depend on these times.
+        let nanoseconds = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
+        let time = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX));
+        self.reserve(now, time).saturating_add(time).saturating_sub(BURST)
+    }
+
+    /// Like [`RateLimit::take`], but the caller waits only for earlier bytes. So its own work counts as paying.
+    pub fn take_on_credit(&self, now: Duration, bytes: u64) -> Duration {
+        self.reserve(now, self.time_for(bytes))
+    }
+
+    /// Appends `time` to the reservations, and returns the wait until it begins.
+    fn reserve(&self, now: Duration, time: Duration) -> Duration {
+        let mut paid_at = self.paid_at.lock().expect("no holder panics");
+        let start = (*paid_at).max(now);
+        *paid_at = start.saturating_add(time);
+        start - now
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time::{Clock, ManualClock};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn limit(bytes_per_second: u64) -> (ManualClock, RateLimit) {
+        (ManualClock::at(0), RateLimit::new(bytes_per_second))
+    }
+
+    #[test]
+    fn a_caller_that_takes_more_than_the_burst_waits_for_the_rest() {
+        let (clock, limit) = limit(1_000);
+        assert_eq!(limit.take(clock.monotonic(), 60), Duration::ZERO);
+        assert_eq!(limit.take(clock.monotonic(), 40), Duration::ZERO, "100 ms are free");
+        assert_eq!(limit.take(clock.monotonic(), 1), Duration::from_millis(1));
+        assert_eq!(limit.take(clock.monotonic(), 999), SECOND);
+    }
+
+    #[test]
+    fn waiting_pays_and_rest_earns_no_more_than_the_burst() {
+        let (clock, limit) = limit(1_000);
+        assert_eq!(limit.take(clock.monotonic(), 1_100), SECOND);
+        clock.advance_ms(500);
+        assert_eq!(limit.take(clock.monotonic(), 0), SECOND / 2);
+        clock.advance_ms(3_600_000);
+        assert_eq!(limit.take(clock.monotonic(), 1_100), SECOND);
+    }
+
+    #[test]
+    fn over_any_time_no_more_goes_than_rate_and_burst_allow() {
+        let (clock, limit) = limit(1_000_000);
+        let (mut waited_ms, mut taken) = (0, 0);
+        for step in 1..200_u64 {
+            let bytes = step * 7_919 % 50_000;
+            let wait_ms =
+                u64::try_from(limit.take(clock.monotonic(), bytes).as_micros().div_ceil(1_000))
+                    .expect("short");
+            clock.advance_ms(wait_ms);
+            waited_ms += wait_ms;
+            taken += bytes;
+            assert!(taken <= 1_000 * (waited_ms + 100), "{taken} bytes in {waited_ms} ms");
+        }
+        // And it does not hold back more than it must: one millisecond of rounding for each wait.
+        assert!(taken + 1_000 * 200 >= 1_000 * waited_ms, "{taken} bytes in {waited_ms} ms");
+    }
+
+    #[test]
+    fn no_limit_never_waits() {
+        let (clock, limit) = limit(0);
+        assert_eq!(limit.take(clock.monotonic(), u64::MAX), Duration::ZERO);
+    }
+
+    #[test]
+    fn on_credit_a_caller_waits_only_for_earlier_bytes() {
+        let limit = RateLimit::new(1_000);
+        assert_eq!(limit.take_on_credit(SECOND, 3_000), Duration::ZERO);
+        assert_eq!(limit.take_on_credit(2 * SECOND, 1), 2 * SECOND);
+    }
+}
