@@ -5,6 +5,7 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `time` | the only access to clocks, randomness and threads |
+//! | `random` | the seeded random number generator |
 //! | `rate` | a limit on bytes per second |
 //! | `hex` | keys as hexadecimal text |
 //! | `planted` | the mechanism of the bugs that a test plants |
@@ -15,5 +16,6 @@ pub mod config;
 pub mod hex;
 pub mod metrics;
 pub mod planted;
+pub mod random;
 pub mod rate;
 pub mod time;

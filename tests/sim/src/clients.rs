@@ -12,12 +12,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
 use skerry_raftstore::message::reply::Refusal;
 
-use super::chance::Chance;
 use super::lasting;
 use super::trace::{MILLISECOND, Moment};
 use crate::checker::{Action, Ending, History, OperationId};
@@ -109,10 +109,10 @@ pub struct Profile {
 impl Profile {
     /// Few or many keys, short values.
     pub fn of_seed(seed: u64) -> Profile {
-        let mut chance = Chance::new(seed, "clients");
-        let keys = chance.pick(&[3, 8, KEYS, KEYS]).expect("there are several");
+        let mut rng = Rng::for_purpose(seed, "clients");
+        let keys = rng.pick(&[3, 8, KEYS, KEYS]).expect("there are several");
         let pauses = [20 * MILLISECOND, 100 * MILLISECOND, 150 * MILLISECOND];
-        Profile { keys, pause_max: chance.pick(&pauses).expect("there are several"), value_max: 0 }
+        Profile { keys, pause_max: rng.pick(&pauses).expect("there are several"), value_max: 0 }
     }
 
     /// All keys, and values of any length, with the pauses that these need.
@@ -124,7 +124,7 @@ impl Profile {
 pub struct Client {
     number: usize,
     profile: Profile,
-    chance: Chance,
+    rng: Rng,
     /// A key that was just read and is read again next, to check that its value does not go back in time.
     again: Option<Bytes>,
     routes: BTreeMap<RegionId, Route>,
@@ -148,7 +148,7 @@ impl Client {
         Client {
             number,
             profile,
-            chance: Chance::new(splitmix64(seed) ^ number as u64, "client"),
+            rng: Rng::for_purpose(splitmix64(seed) ^ number as u64, "client"),
             again: None,
             routes: BTreeMap::new(),
             current: None,
@@ -184,7 +184,7 @@ impl Client {
         let (key, action, way) = (current.key.clone(), current.action.clone(), current.way);
         let route = self.route(&key, look_up)?;
         let peer = match (way, route.leader) {
-            (Way::Replica, _) | (_, None) => self.chance.pick(&route.region.peers)?,
+            (Way::Replica, _) | (_, None) => self.rng.pick(&route.region.peers)?,
             (_, Some(leader)) => leader,
         };
         Some(Request {
@@ -230,17 +230,17 @@ impl Client {
 
     fn begin(&mut self, history: &mut History, stamp: u64, only_reads: bool) {
         let again = self.again.take();
-        let number = self.chance.below(self.profile.keys) * (KEYS / self.profile.keys);
+        let number = self.rng.below(self.profile.keys) * (KEYS / self.profile.keys);
         let luck = match again.is_some() || only_reads {
-            true => self.chance.between(50, 99),
-            false => self.chance.below(100),
+            true => self.rng.between(50, 99),
+            false => self.rng.below(100),
         };
         let key = again.unwrap_or_else(|| key(number));
         let (action, way) = match luck {
             0..45 => {
                 self.values += 1;
                 let mut value = format!("c{}-{}", self.number, self.values).into_bytes();
-                let length = self.chance.below(self.profile.value_max + 1) as usize;
+                let length = self.rng.below(self.profile.value_max + 1) as usize;
                 value.resize(value.len().max(length), b'.');
                 (Action::Put(Bytes::from(value)), Way::Write)
             }
@@ -260,11 +260,11 @@ impl Client {
             history.end(current.id, ending, stamp);
             self.acknowledged += 1;
         }
-        if current.action == Action::Get && self.chance.percent(30) {
+        if current.action == Action::Get && self.rng.percent(30) {
             self.again = Some(current.key);
-            return Next::After(self.chance.between(1, MILLISECOND));
+            return Next::After(self.rng.between(1, MILLISECOND));
         }
-        Next::After(self.chance.between(MILLISECOND, self.profile.pause_max))
+        Next::After(self.rng.between(MILLISECOND, self.profile.pause_max))
     }
 
     /// Returns the newest cached route for a key, or else the scheduler's.
@@ -303,13 +303,13 @@ impl Client {
             _ => drop(self.routes.remove(&region_id)),
         }
         // The hint may itself be stale, so occasionally go back to the scheduler.
-        if self.chance.percent(10) {
+        if self.rng.percent(10) {
             self.routes.clear();
         }
     }
 
     fn pause_before_retry(&mut self) -> Moment {
         self.attempts += 1;
-        self.chance.between(5 * MILLISECOND, 100 * MILLISECOND)
+        self.rng.between(5 * MILLISECOND, 100 * MILLISECOND)
     }
 }

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::time::Duration;
 
+use skerry_base::random::Rng;
 use skerry_base::time::Clock;
 use skerry_proto::types::Ts;
 
-use crate::chance::Chance;
 use crate::invariants::{Broken, TIME_IS_SANE, hold};
 use crate::trace::{MILLISECOND, Moment};
 
@@ -34,10 +34,10 @@ impl WallClock {
     }
 
     /// Sets the clock wrong, or mostly right if it was wrong. Returns the name of the event.
-    pub(crate) fn leap(&self, chance: &mut Chance) -> &'static str {
-        let hours = chance.pick(&[1, 3 * 24, 365 * 24, 20 * 365 * 24]).expect("there are several");
-        let (sign, event) = match chance.percent(50) {
-            _ if self.is_wrong() && chance.percent(70) => (0, "clock: set right"),
+    pub(crate) fn leap(&self, rng: &mut Rng) -> &'static str {
+        let hours = rng.pick(&[1, 3 * 24, 365 * 24, 20 * 365 * 24]).expect("there are several");
+        let (sign, event) = match rng.percent(50) {
+            _ if self.is_wrong() && rng.percent(70) => (0, "clock: set right"),
             true => (1, "clock: far ahead"),
             false => (-1, "clock: far behind"),
         };

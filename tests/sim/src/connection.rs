@@ -4,7 +4,8 @@
 //! 2. A message that would wait too long is dropped, as by a full queue.
 //! 3. The connection breaks now and then. Messages in flight are lost, and reconnecting takes a moment.
 
-use super::chance::Chance;
+use skerry_base::random::Rng;
+
 use super::trace::{MILLISECOND, Moment, SECOND};
 
 /// The range of bandwidths, in bytes per second. A lightly loaded store sends a few kilobytes per second.
@@ -24,17 +25,17 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub(super) fn new(now: Moment, chance: &mut Chance) -> Connection {
-        let bytes_per_second = chance.between(WIDTHS.0, WIDTHS.1);
-        let breaks_at = now + chance.between(CONNECTED.0, CONNECTED.1);
+    pub(super) fn new(now: Moment, rng: &mut Rng) -> Connection {
+        let bytes_per_second = rng.between(WIDTHS.0, WIDTHS.1);
+        let breaks_at = now + rng.between(CONNECTED.0, CONNECTED.1);
         Connection { bytes_per_second, free_at: now, breaks_at }
     }
 
     /// Returns the delay of a message of this size, or `None` if it is lost.
-    pub(super) fn carry(&mut self, bytes: u64, now: Moment, chance: &mut Chance) -> Option<Moment> {
+    pub(super) fn carry(&mut self, bytes: u64, now: Moment, rng: &mut Rng) -> Option<Moment> {
         if now >= self.breaks_at {
-            self.free_at = now + chance.between(RECONNECTING.0, RECONNECTING.1);
-            self.breaks_at = self.free_at + chance.between(CONNECTED.0, CONNECTED.1);
+            self.free_at = now + rng.between(RECONNECTING.0, RECONNECTING.1);
+            self.breaks_at = self.free_at + rng.between(CONNECTED.0, CONNECTED.1);
         }
         let begins = self.free_at.max(now);
         if begins - now > WAIT_MAX {
@@ -51,22 +52,22 @@ mod tests {
 
     #[test]
     fn a_short_message_waits_for_a_long_one_and_a_full_queue_takes_nothing() {
-        let chance = &mut Chance::new(1, "connection");
+        let rng = &mut Rng::for_purpose(1, "connection");
         let mut connection =
             Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: 10 * SECOND };
-        assert_eq!(connection.carry(500, 0, chance), Some(SECOND / 2));
-        assert_eq!(connection.carry(1, SECOND / 4, chance), Some(SECOND / 4 + MILLISECOND));
-        assert_eq!(connection.carry(2_000, SECOND / 2, chance), Some(2 * SECOND + MILLISECOND));
-        assert_eq!(connection.carry(1, SECOND, chance), None, "the queue is full");
-        assert!(connection.carry(1, 2 * SECOND, chance).is_some());
+        assert_eq!(connection.carry(500, 0, rng), Some(SECOND / 2));
+        assert_eq!(connection.carry(1, SECOND / 4, rng), Some(SECOND / 4 + MILLISECOND));
+        assert_eq!(connection.carry(2_000, SECOND / 2, rng), Some(2 * SECOND + MILLISECOND));
+        assert_eq!(connection.carry(1, SECOND, rng), None, "the queue is full");
+        assert!(connection.carry(1, 2 * SECOND, rng).is_some());
     }
 
     #[test]
     fn what_is_on_its_way_when_the_connection_breaks_is_lost_and_the_next_one_carries_again() {
-        let chance = &mut Chance::new(1, "connection");
+        let rng = &mut Rng::for_purpose(1, "connection");
         let mut connection = Connection { bytes_per_second: 1_000, free_at: 0, breaks_at: SECOND };
-        assert_eq!(connection.carry(1_000, 0, chance), None);
-        let way = connection.carry(1, 2 * SECOND, chance).expect("there is a new connection");
+        assert_eq!(connection.carry(1_000, 0, rng), None);
+        let way = connection.carry(1, 2 * SECOND, rng).expect("there is a new connection");
         assert!((RECONNECTING.0..=RECONNECTING.1 + MILLISECOND).contains(&way));
     }
 }

@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use raft::eraftpb::Entry;
+use skerry_base::random::Rng;
 use skerry_proto::raft_serverpb::RaftLocalState;
 use skerry_raftstore::apply::ingest::TABLE_PREFIX;
 use skerry_raftstore::engine::log::memory::MemoryLog;
@@ -29,7 +30,6 @@ use skerry_raftstore::engine::{
 };
 use skerry_raftstore::{Error, Result};
 
-use super::chance::Chance;
 use super::trace::Digest;
 
 /// No power loss is scheduled.
@@ -149,17 +149,17 @@ impl Disk {
     }
 
     /// Returns the disk as a restart finds it after power loss. The store must have been dropped.
-    pub fn lose_power(self, chance: &mut Chance) -> Disk {
-        let survive = |chance: &mut Chance, unsynced: usize| match chance.below(4) {
+    pub fn lose_power(self, rng: &mut Rng) -> Disk {
+        let survive = |rng: &mut Rng, unsynced: usize| match rng.below(4) {
             0 => 0,
             1 => unsynced,
-            _ => chance.place(unsynced + 1),
+            _ => rng.index(unsynced + 1),
         };
-        let engine = self.engine.inner.crash(survive(chance, self.engine.inner.unsynced_batches()));
+        let engine = self.engine.inner.crash(survive(rng, self.engine.inner.unsynced_batches()));
         let unsynced = self.log.inner.unsynced_batches();
-        let surviving = survive(chance, unsynced);
+        let surviving = survive(rng, unsynced);
         self.log.inner.crash(surviving);
-        self.tear_files(chance);
+        self.tear_files(rng);
         let ingested = self.take_ingested();
         let Ok(log) = Arc::try_unwrap(self.log) else {
             panic!("the log of a store that is gone is still in use");
@@ -180,11 +180,11 @@ impl Disk {
     }
 
     /// Truncates each unfinished file to a random length.
-    fn tear_files(&self, chance: &mut Chance) {
+    fn tear_files(&self, rng: &mut Rng) {
         for path in self.unfinished_files() {
             let length = std::fs::metadata(&path).expect("it is there").len();
             let file = std::fs::OpenOptions::new().write(true).open(&path).expect("it is there");
-            file.set_len(chance.below(length + 1)).expect("it gets shorter");
+            file.set_len(rng.below(length + 1)).expect("it gets shorter");
         }
     }
 
@@ -514,7 +514,7 @@ mod tests {
             append(&disk, 2, Durability::Buffered);
             assert_eq!(disk.kept(4).last, Some(1));
 
-            let disk = disk.lose_power(&mut Chance::new(seed, "disk"));
+            let disk = disk.lose_power(&mut Rng::for_purpose(seed, "disk"));
             let has = |key: &str| disk.engine().get(ColumnFamily::Raw, key.as_bytes());
             assert!(has("a").expect("memory is read").is_some());
             let last = disk.log().bounds(4).expect("memory is read").expect("one was synced").last;

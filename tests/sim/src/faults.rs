@@ -4,7 +4,8 @@
 //! Faults may come together (a partition and a crash and a slow disk), but never so that a majority of
 //! stores is down for good: every store comes back. Everything is over when the safety phase ends.
 
-use super::chance::Chance;
+use skerry_base::random::Rng;
+
 use super::network::Shape;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
@@ -124,32 +125,32 @@ const PARTS: [Part; 6] =
 /// Draws faults.
 #[derive(Debug)]
 pub struct Plan {
-    chance: Chance,
+    rng: Rng,
     stores: usize,
 }
 
 impl Plan {
     /// The plan of a seed.
     pub fn new(stores: usize, seed: u64) -> Plan {
-        Plan { chance: Chance::new(seed, "faults"), stores }
+        Plan { rng: Rng::for_purpose(seed, "faults"), stores }
     }
 
     /// How long until the next fault begins.
     pub fn pause(&mut self) -> Moment {
-        self.chance.between(300 * MILLISECOND, 5 * SECOND / 2)
+        self.rng.between(300 * MILLISECOND, 5 * SECOND / 2)
     }
 
     /// The next fault, and how long it lasts.
     pub fn next_fault(&mut self) -> (Fault, Moment) {
-        let store = self.chance.place(self.stores);
-        let fault = match self.chance.below(134) {
+        let store = self.rng.index(self.stores);
+        let fault = match self.rng.below(134) {
             0..12 => Fault::PowerLoss(store),
-            12..28 => Fault::PowerLossAtWrite(store, self.chance.between(0, 30)),
+            12..28 => Fault::PowerLossAtWrite(store, self.rng.between(0, 30)),
             28..31 => Fault::Blackout,
             31..42 => Fault::Kill(store),
             42..53 => Fault::Pause(store),
             53..70 => {
-                Fault::Partition(self.chance.pick(&Shape::ALL).expect("there are several shapes"))
+                Fault::Partition(self.rng.pick(&Shape::ALL).expect("there are several shapes"))
             }
             70..77 => Fault::Spoil,
             77..83 => Fault::Drift,
@@ -160,32 +161,32 @@ impl Plan {
             108..112 => Fault::Rival,
             112..116 => Fault::DeafLeader,
             116..120 => Fault::Echo,
-            120..125 => Fault::FailingDisk(store, self.chance.between(0, 30)),
+            120..125 => Fault::FailingDisk(store, self.rng.between(0, 30)),
             125..128 => Fault::ClockLeap(store),
             128.. => Fault::Congestion,
-            _ => Fault::Stall(store, self.chance.pick(&PARTS).expect("there are several parts")),
+            _ => Fault::Stall(store, self.rng.pick(&PARTS).expect("there are several parts")),
         };
         let lasts = match fault {
             // Sometimes shorter than the others take to notice, sometimes longer.
-            Fault::Pause(_) => self.chance.between(300 * MILLISECOND, 4 * SECOND),
-            Fault::Kill(_) | Fault::PowerLoss(_) if self.chance.percent(40) => {
+            Fault::Pause(_) => self.rng.between(300 * MILLISECOND, 4 * SECOND),
+            Fault::Kill(_) | Fault::PowerLoss(_) if self.rng.percent(40) => {
                 // Back before the other stores notice.
-                self.chance.between(MILLISECOND, 300 * MILLISECOND)
+                self.rng.between(MILLISECOND, 300 * MILLISECOND)
             }
-            Fault::Blackout => self.chance.between(200 * MILLISECOND, 2 * SECOND),
-            Fault::Doze => self.chance.between(SECOND, 17 * SECOND / 10),
-            Fault::DeafLeader => self.chance.between(SECOND, 5 * SECOND / 2),
-            Fault::Echo => self.chance.between(7 * SECOND / 2, 5 * SECOND),
-            Fault::Rival => self.chance.between(3 * SECOND / 2, 3 * SECOND),
-            Fault::HangingDisk(_) => self.chance.between(15 * SECOND, 25 * SECOND),
-            _ => self.chance.between(200 * MILLISECOND, 6 * SECOND),
+            Fault::Blackout => self.rng.between(200 * MILLISECOND, 2 * SECOND),
+            Fault::Doze => self.rng.between(SECOND, 17 * SECOND / 10),
+            Fault::DeafLeader => self.rng.between(SECOND, 5 * SECOND / 2),
+            Fault::Echo => self.rng.between(7 * SECOND / 2, 5 * SECOND),
+            Fault::Rival => self.rng.between(3 * SECOND / 2, 3 * SECOND),
+            Fault::HangingDisk(_) => self.rng.between(15 * SECOND, 25 * SECOND),
+            _ => self.rng.between(200 * MILLISECOND, 6 * SECOND),
         };
         (fault, lasts)
     }
 
     /// How much later than the others a store comes back after a blackout.
     pub fn stagger(&mut self) -> Moment {
-        self.chance.below(SECOND)
+        self.rng.below(SECOND)
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use protobuf::ProtobufEnum as _;
 use raft::eraftpb::MessageType;
+use skerry_base::random::Rng;
 use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId};
@@ -19,7 +20,6 @@ use skerry_raftstore::message::{
     Command, CommandKind, Consistency, RegionView, RequestContext, Written,
 };
 
-use super::chance::Chance;
 use super::clients::{Answer, Request, Way};
 use super::faults::Part;
 use super::invariants::{Broken, hold_store_alive};
@@ -47,7 +47,7 @@ impl World {
         let length = self.nodes[node].tick_length(self.config.tick_ms);
         if let Some(until) = self.sleeps(node) {
             // After a pause, threads may wake in any order.
-            let wakes = until + self.chance.below(length);
+            let wakes = until + self.rng.below(length);
             self.queue.plan(wakes, Event::Tick { node, life });
             return Ok(());
         }
@@ -120,7 +120,7 @@ impl World {
                 self.nodes[node].disk(),
                 &message,
                 is_restless,
-                &mut self.chance,
+                &mut self.rng,
             ),
             false => Transfer::Failed,
         };
@@ -256,7 +256,7 @@ impl World {
         for actor in 0..store.actors() {
             if store.has_work(actor) && !node.scheduled[actor] {
                 node.scheduled[actor] = true;
-                let pause = turn_pause(&mut self.chance, &self.config, actor, node.disk_slowness);
+                let pause = turn_pause(&mut self.rng, &self.config, actor, node.disk_slowness);
                 let turn = Event::Turn { node: number, life: node.life, actor };
                 self.queue.plan(self.now + pause, turn);
             }
@@ -272,14 +272,14 @@ impl World {
         self.answer_orphans(number);
         for report in reports {
             self.invariants.reported(&report)?;
-            if !self.chance.percent(5) && self.network.reaches_scheduler(number) {
-                let arrives = self.now + self.chance.between(200, 20 * MILLISECOND);
+            if !self.rng.percent(5) && self.network.reaches_scheduler(number) {
+                let arrives = self.now + self.rng.between(200, 20 * MILLISECOND);
                 let arrives = arrives + self.report_delay();
                 self.queue.plan(arrives, Event::Report(Box::new(report)));
             }
         }
         for ask in split_asks.into_iter().filter(|_| self.network.reaches_scheduler(number)) {
-            let arrives = self.now + self.chance.between(200, 20 * MILLISECOND);
+            let arrives = self.now + self.rng.between(200, 20 * MILLISECOND);
             self.queue.plan(arrives, Event::SplitAsk(Box::new(ask)));
         }
         self.post_letters(number)
@@ -288,7 +288,7 @@ impl World {
     fn send(&mut self, from: usize, mut message: RaftMessage) {
         let Some(to) = self.node_of(message.to_peer.unwrap_or_default().store_id) else { return };
         if kind_of(&message.message) == Some(MessageType::MsgSnapshot) {
-            let arrives = self.now + self.chance.between(2 * MILLISECOND, 400 * MILLISECOND);
+            let arrives = self.now + self.rng.between(2 * MILLISECOND, 400 * MILLISECOND);
             let (life, message) = (self.nodes[from].life, Box::new(message));
             let event = Event::DeliverSnapshot { from, life, node: to, message };
             return self.queue.plan(arrives, event);
@@ -302,7 +302,7 @@ impl World {
         let bytes = message.message.len() as u64 + ENVELOPE_BYTES;
         match self.network.send(from, to, bytes, self.now) {
             [None, None] => {
-                if self.chance.percent(20)
+                if self.rng.percent(20)
                     && let Some(store) = &mut self.nodes[from].store
                 {
                     let to_peer = PeerId::new(message.to_peer.unwrap_or_default().id);
@@ -336,10 +336,10 @@ impl World {
                     if is_replica_read && !leads && matches!(answer, Answer::Found(_)) {
                         self.trace.count("follower read");
                     }
-                    if self.lasting.is_none() && self.chance.below(1_000) < ANSWERS_LOST {
+                    if self.lasting.is_none() && self.rng.below(1_000) < ANSWERS_LOST {
                         continue;
                     }
-                    let arrives = self.now + self.chance.between(100, MILLISECOND);
+                    let arrives = self.now + self.rng.between(100, MILLISECOND);
                     let answer = Box::new(answer);
                     self.queue.plan(arrives, Event::Answer { client, attempt, region, answer });
                 }
@@ -350,23 +350,18 @@ impl World {
 }
 
 /// How long an actor waits for its thread, or for its disk.
-fn turn_pause(
-    chance: &mut Chance,
-    config: &RaftConfig,
-    actor: usize,
-    disk_slowness: u64,
-) -> Moment {
-    let hiccup = match chance.below(HICCUPS) {
-        0 => chance.between(10 * MILLISECOND, 400 * MILLISECOND),
+fn turn_pause(rng: &mut Rng, config: &RaftConfig, actor: usize, disk_slowness: u64) -> Moment {
+    let hiccup = match rng.below(HICCUPS) {
+        0 => rng.between(10 * MILLISECOND, 400 * MILLISECOND),
         _ => 0,
     };
     hiccup
         + match part_of(config, actor) {
-            Part::Workers => chance.between(10, 300),
-            Part::LogWriter => disk_slowness * chance.between(200, 2 * MILLISECOND),
-            Part::Appliers => disk_slowness * chance.between(20, 500),
-            Part::Store => chance.between(50, 500),
-            Part::Background => disk_slowness * chance.between(MILLISECOND, 30 * MILLISECOND),
+            Part::Workers => rng.between(10, 300),
+            Part::LogWriter => disk_slowness * rng.between(200, 2 * MILLISECOND),
+            Part::Appliers => disk_slowness * rng.between(20, 500),
+            Part::Store => rng.between(50, 500),
+            Part::Background => disk_slowness * rng.between(MILLISECOND, 30 * MILLISECOND),
         }
 }
 

@@ -13,10 +13,10 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 
 use skerry_base::config::ByteSize;
+use skerry_base::random::Rng;
 use skerry_proto::metapb::Peer;
 use skerry_raftstore::config::RaftConfig;
 
-use super::chance::Chance;
 use super::clients::{Request, Way};
 use super::faults::Part;
 use super::invariants::{Broken, CACHES_BOUNDED, LOGS_BOUNDED, SERVED_SOON, hold};
@@ -66,8 +66,8 @@ enum LastingFault {
 
 impl LastingFault {
     fn of_seed(seed: u64, stores: usize) -> LastingFault {
-        let mut chance = Chance::new(seed, "lasting");
-        let store = chance.place(stores);
+        let mut rng = Rng::for_purpose(seed, "lasting");
+        let store = rng.index(stores);
         match seed % 4 {
             0 => LastingFault::StoreAway(store),
             1 => LastingFault::DiskHangs(store),
@@ -236,7 +236,7 @@ impl World {
 
     /// Kills a store and restarts it soon.
     fn restart_one(&mut self, node: usize) {
-        let back = self.now + self.chance.between(100 * MILLISECOND, SECOND);
+        let back = self.now + self.rng.between(100 * MILLISECOND, SECOND);
         self.kill_until(node, back);
         let lasting = self.lasting.as_mut().expect("the caller has looked");
         lasting.noticed_at = back + NOTICED_RESTART;

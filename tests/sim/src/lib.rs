@@ -55,7 +55,6 @@ use self::checker::{Checked, isolation};
 use self::trace::{Moment, SECOND};
 use self::world::World;
 
-pub mod chance;
 pub mod checker;
 pub mod clients;
 mod clocks;

@@ -20,14 +20,14 @@ impl World {
             return;
         }
         let is_new = self.ambushed.insert((node, message.region_id, message.merge_version));
-        if !is_new || !self.chance.percent(AMBUSHES) {
+        if !is_new || !self.rng.percent(AMBUSHES) {
             return;
         }
         self.trace.count("fault: ambush of a merge");
         self.troubled_at = self.now + 6 * SECOND;
-        let end = self.now + self.chance.between(SECOND, 6 * SECOND);
+        let end = self.now + self.rng.between(SECOND, 6 * SECOND);
         let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
-        let silence = match self.chance.below(4) {
+        let silence = match self.rng.below(4) {
             0 => {
                 self.stall(node, Part::Appliers, end);
                 return;
@@ -37,7 +37,7 @@ impl World {
             // ...or what it says is lost.
             _ => Event::Silence { speakers: vec![node], listeners: others },
         };
-        self.queue.plan(self.now + self.chance.below(MILLISECOND), silence);
+        self.queue.plan(self.now + self.rng.below(MILLISECOND), silence);
         self.queue.plan(end, Event::Reunite);
     }
 

@@ -63,7 +63,7 @@ impl World {
                 self.nodes[node].fails_until = end;
                 return true;
             }
-            Fault::ClockLeap(node) => self.nodes[node].leap(self.now, &mut self.chance),
+            Fault::ClockLeap(node) => self.nodes[node].leap(self.now, &mut self.rng),
             Fault::Congestion => {
                 self.network.narrow(self.now);
                 self.queue.plan(end, Event::Over(fault));
@@ -86,7 +86,7 @@ impl World {
             }
             Fault::Drift => {
                 for node in &mut self.nodes {
-                    node.drift(self.now, &mut self.chance);
+                    node.drift(self.now, &mut self.rng);
                 }
             }
             Fault::Stall(node, part) => return self.stall(node, part, end),
@@ -206,7 +206,7 @@ impl World {
 
     /// Cuts a store's power for a random time.
     pub(super) fn lose_power(&mut self, node: usize) {
-        let end = self.now + self.chance.between(100 * MILLISECOND, 3_000 * MILLISECOND);
+        let end = self.now + self.rng.between(100 * MILLISECOND, 3_000 * MILLISECOND);
         self.lose_power_until(node, end);
     }
 
@@ -220,7 +220,7 @@ impl World {
         let id = self.nodes[node].id;
         self.trace.tell(self.now, id, || "loses power".to_string());
         self.trace.count("power loss");
-        self.nodes[node].lose_power(&mut self.chance);
+        self.nodes[node].lose_power(&mut self.rng);
         self.letters.lock().expect("no holder panics").clear();
         self.invariants.stopped(node);
     }
@@ -231,11 +231,11 @@ impl World {
             return Ok(());
         }
         let seed = self.settings.seed;
-        if self.is_restless() && self.chance.percent(STARTS_CUT) {
-            let writes = self.chance.below(4);
+        if self.is_restless() && self.rng.percent(STARTS_CUT) {
+            let writes = self.rng.below(4);
             self.nodes[node].disk().pull_plug_after(writes);
         }
-        if !self.nodes[node].start(&self.config, seed, self.now, &mut self.chance) {
+        if !self.nodes[node].start(&self.config, seed, self.now, &mut self.rng) {
             self.trace.count("power loss at start");
             self.lose_power(node);
             return Ok(());
@@ -246,7 +246,7 @@ impl World {
         if life > 1 {
             self.trace.count("restart");
         }
-        let first = self.chance.between(0, self.config.tick_ms * MILLISECOND);
+        let first = self.rng.between(0, self.config.tick_ms * MILLISECOND);
         self.queue.plan(self.now + first, Event::Tick { node, life });
         self.after(node)
     }

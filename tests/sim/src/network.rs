@@ -8,7 +8,8 @@
 
 use std::collections::BTreeMap;
 
-use super::chance::Chance;
+use skerry_base::random::Rng;
+
 use super::connection::Connection;
 use super::trace::{MILLISECOND, Moment, SECOND};
 
@@ -78,7 +79,7 @@ impl Shape {
 #[derive(Debug)]
 pub struct Network {
     stores: usize,
-    chance: Chance,
+    rng: Rng,
     closed: Vec<bool>,
     quality: Vec<LinkQuality>,
     /// The low-bandwidth links.
@@ -93,7 +94,7 @@ impl Network {
         let links = stores * stores;
         Network {
             stores,
-            chance: Chance::new(seed, "network"),
+            rng: Rng::for_purpose(seed, "network"),
             closed: vec![false; links],
             quality: vec![CALM; links],
             narrow: BTreeMap::new(),
@@ -121,14 +122,14 @@ impl Network {
     pub fn send(&mut self, from: usize, to: usize, bytes: u64, now: Moment) -> [Option<Moment>; 2] {
         let link = self.link(from, to);
         let quality = self.quality[link];
-        if self.closed[link] || self.chance.percent(quality.lost) {
+        if self.closed[link] || self.rng.percent(quality.lost) {
             return [None, None];
         }
         if let Some(connection) = self.narrow.get_mut(&link) {
-            return [connection.carry(bytes, now, &mut self.chance), None];
+            return [connection.carry(bytes, now, &mut self.rng), None];
         }
         let first = self.way(quality);
-        let second = self.chance.percent(quality.doubled).then(|| self.way(quality));
+        let second = self.rng.percent(quality.doubled).then(|| self.way(quality));
         [Some(first), second]
     }
 
@@ -145,13 +146,13 @@ impl Network {
 
     /// Partitions the network, usually including the scheduler. Replaces the previous partition.
     pub fn cut(&mut self, shape: Shape) {
-        let beside = self.chance.place(self.stores);
-        self.scheduler_beside = self.chance.percent(SCHEDULER_CUT).then_some(beside);
+        let beside = self.rng.index(self.stores);
+        self.scheduler_beside = self.rng.percent(SCHEDULER_CUT).then_some(beside);
         let mut order: Vec<usize> = (0..self.stores).collect();
-        self.chance.shuffle(&mut order);
+        self.rng.shuffle(&mut order);
         let rank: BTreeMap<usize, usize> =
             order.iter().enumerate().map(|(rank, store)| (*store, rank)).collect();
-        let left = self.chance.between(1, self.stores as u64 / 2) as usize;
+        let left = self.rng.between(1, self.stores as u64 / 2) as usize;
         for from in 0..self.stores {
             for to in 0..self.stores {
                 let (a, b) = (rank[&from], rank[&to]);
@@ -165,7 +166,7 @@ impl Network {
                     Shape::Mute => a == 0,
                     Shape::Deaf => b == 0,
                     Shape::Ring => ![1, self.stores - 1].contains(&a.abs_diff(b)),
-                    Shape::Random => self.chance.percent(40),
+                    Shape::Random => self.rng.percent(40),
                 };
                 let link = self.link(from, to);
                 self.closed[link] = is_closed && from != to;
@@ -209,7 +210,7 @@ impl Network {
     /// Degrades random links.
     pub fn spoil(&mut self) {
         for link in 0..self.quality.len() {
-            self.quality[link] = match self.chance.below(4) {
+            self.quality[link] = match self.rng.below(4) {
                 0 => DREADFUL,
                 1 | 2 => ROUGH,
                 _ => CALM,
@@ -220,8 +221,8 @@ impl Network {
     /// Limits the bandwidth of about half of the links.
     pub fn narrow(&mut self, now: Moment) {
         for link in 0..self.quality.len() {
-            if self.chance.percent(50) {
-                self.narrow.insert(link, Connection::new(now, &mut self.chance));
+            if self.rng.percent(50) {
+                self.narrow.insert(link, Connection::new(now, &mut self.rng));
             }
         }
     }
@@ -242,9 +243,9 @@ impl Network {
     }
 
     fn way(&mut self, quality: LinkQuality) -> Moment {
-        match self.chance.percent(quality.wandering) {
-            true => self.chance.between(quality.delay.1, WANDERING_MAX),
-            false => self.chance.between(quality.delay.0, quality.delay.1),
+        match self.rng.percent(quality.wandering) {
+            true => self.rng.between(quality.delay.1, WANDERING_MAX),
+            false => self.rng.between(quality.delay.0, quality.delay.1),
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use skerry_base::random::Rng;
 use skerry_base::time::Clock;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
@@ -15,7 +16,6 @@ use skerry_raftstore::message::reply::Replies;
 use skerry_raftstore::store::{Store, StoreParts};
 
 use super::Settings;
-use super::chance::Chance;
 use super::disk::Disk;
 use super::trace::Moment;
 use super::transactions::server::Server;
@@ -53,8 +53,8 @@ struct Pace(u64);
 impl Pace {
     const TRUE: Pace = Pace(1_000);
 
-    fn any(chance: &mut Chance) -> Pace {
-        Pace(chance.between(1_000 - DRIFT_MAX, 1_000 + DRIFT_MAX))
+    fn any(rng: &mut Rng) -> Pace {
+        Pace(rng.between(1_000 - DRIFT_MAX, 1_000 + DRIFT_MAX))
     }
 }
 
@@ -140,18 +140,12 @@ impl Node {
     }
 
     /// Starts the store with a random clock reading. Returns false if it lost power while starting.
-    pub fn start(
-        &mut self,
-        config: &RaftConfig,
-        seed: u64,
-        now: Moment,
-        chance: &mut Chance,
-    ) -> bool {
+    pub fn start(&mut self, config: &RaftConfig, seed: u64, now: Moment, rng: &mut Rng) -> bool {
         assert!(self.store.is_none(), "{} runs already", self.id);
         self.life += 1;
         self.paused_until = 0;
         self.replies = Replies::new();
-        self.moved = (now, chance.below(AN_HOUR));
+        self.moved = (now, rng.below(AN_HOUR));
         self.move_clock(now);
         let store = Store::open(StoreParts {
             store_id: self.id,
@@ -183,10 +177,10 @@ impl Node {
     }
 
     /// Stops the store and loses some of its unsynced writes.
-    pub fn lose_power(&mut self, chance: &mut Chance) {
+    pub fn lose_power(&mut self, rng: &mut Rng) {
         self.kill();
         let disk = self.disk.take().expect("a disk is taken only here");
-        self.disk = Some(disk.lose_power(chance));
+        self.disk = Some(disk.lose_power(rng));
         if self.transactional.is_some() {
             self.disk().note();
         }
@@ -194,21 +188,21 @@ impl Node {
     }
 
     /// Picks new rates for the clock and the ticks.
-    pub fn drift(&mut self, now: Moment, chance: &mut Chance) {
+    pub fn drift(&mut self, now: Moment, rng: &mut Rng) {
         self.move_clock(now);
-        self.clock_pace = Pace::any(chance);
-        self.tick_pace = Pace::any(chance);
+        self.clock_pace = Pace::any(rng);
+        self.tick_pace = Pace::any(rng);
     }
 
     /// Makes the wall clock jump either way and the monotonic clock forward. No machine should do the latter, but raft
     /// leases must survive it. Runs with transactions skip it: they use the monotonic clock to bound the timestamps
     /// that the scheduler may have issued.
-    pub fn leap(&mut self, now: Moment, chance: &mut Chance) {
+    pub fn leap(&mut self, now: Moment, rng: &mut Rng) {
         self.move_clock(now);
         if self.transactional.is_none() {
-            self.moved.1 += chance.below(AN_HOUR);
+            self.moved.1 += rng.below(AN_HOUR);
         }
-        self.clock.skew_ms.store(chance.below(AN_HOUR / 1_000_000), Ordering::Relaxed);
+        self.clock.skew_ms.store(rng.below(AN_HOUR / 1_000_000), Ordering::Relaxed);
         self.move_clock(now);
     }
 

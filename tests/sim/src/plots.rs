@@ -71,8 +71,8 @@ impl World {
         if troikas.iter().any(|(has_lease, ..)| *has_lease) {
             troikas.retain(|(has_lease, ..)| *has_lease);
         }
-        let (_, leader, mut followers) = self.chance.pick(&troikas)?;
-        self.chance.shuffle(&mut followers);
+        let (_, leader, mut followers) = self.rng.pick(&troikas)?;
+        self.rng.shuffle(&mut followers);
         Some(Troika { leader, followers })
     }
 
@@ -96,7 +96,7 @@ impl World {
             let silence = Event::Silence { speakers: vec![speaker], listeners: vec![listener] };
             self.queue.plan(self.now + QUIET_BEFORE, silence);
         }
-        let back = end + self.chance.between(MILLISECOND, 100 * MILLISECOND);
+        let back = end + self.rng.between(MILLISECOND, 100 * MILLISECOND);
         self.held = Some(Held { from: rival, to: voter, until: back + MILLISECOND });
         self.queue.plan(end, Event::Betray { leader, voter, back });
         true
@@ -153,13 +153,13 @@ impl World {
             change.change_type() == ConfChangeType::AddNode && request.changes.len() > 1
         });
         let new = new.and_then(|change| self.node_of(change.peer.unwrap_or_default().store_id));
-        let Some(new) = new.filter(|_| self.is_restless() && self.chance.percent(SCHISMS)) else {
+        let Some(new) = new.filter(|_| self.is_restless() && self.rng.percent(SCHISMS)) else {
             return;
         };
         let speakers = vec![leader, new];
         let listeners = (0..self.nodes.len()).filter(|node| !speakers.contains(node)).collect();
         // By then the others usually have the change, but do not know yet that it is committed.
-        let begins = self.now + self.chance.between(MILLISECOND, 5 * MILLISECOND);
+        let begins = self.now + self.rng.between(MILLISECOND, 5 * MILLISECOND);
         self.queue.plan(begins, Event::Silence { speakers, listeners });
         self.trace.count("fault: schism");
         self.reunite_later();
@@ -173,8 +173,8 @@ impl World {
             change.change_type() == ConfChangeType::AddLearnerNode
                 && step.region.peer_on_store(store).is_none()
         });
-        if is_new && self.is_restless() && self.chance.percent(NEWCOMERS) {
-            let cut = self.now + self.chance.between(5 * MILLISECOND, 200 * MILLISECOND);
+        if is_new && self.is_restless() && self.rng.percent(NEWCOMERS) {
+            let cut = self.now + self.rng.between(5 * MILLISECOND, 200 * MILLISECOND);
             self.queue.plan(cut, Event::Cut { region: step.region.id });
         }
     }
@@ -207,7 +207,7 @@ impl World {
     }
 
     fn reunite_later(&mut self) {
-        let end = self.now + self.chance.between(3 * SECOND / 2, 3 * SECOND);
+        let end = self.now + self.rng.between(3 * SECOND / 2, 3 * SECOND);
         self.queue.plan(end, Event::Reunite);
     }
 }

@@ -52,11 +52,11 @@ impl World {
     /// Step 1.
     fn lose_stores(&mut self) -> Vec<StoreId> {
         let regions = self.scheduler.regions();
-        let record = self.chance.pick(&regions).expect("there is a region");
+        let record = self.rng.pick(&regions).expect("there is a region");
         let mut stores: Vec<StoreId> =
             record.region.peers.iter().map(|peer| peer.store()).collect();
-        self.chance.shuffle(&mut stores);
-        stores.truncate(if self.chance.percent(25) { 3 } else { 2 });
+        self.rng.shuffle(&mut stores);
+        stores.truncate(if self.rng.percent(25) { 3 } else { 2 });
         for store in &stores {
             let node = self.node_of(store.get()).expect("all stores are known");
             self.trace.tell(self.now, store, || "is lost for good".to_string());
@@ -111,9 +111,8 @@ impl World {
             self.after(node)?;
             nodes.push(node);
         }
-        if let Some(node) = self.chance.pick(&nodes).filter(|_| self.chance.percent(INTERRUPTIONS))
-        {
-            let until = self.now + self.chance.below(3 * MILLISECOND);
+        if let Some(node) = self.rng.pick(&nodes).filter(|_| self.rng.percent(INTERRUPTIONS)) {
+            let until = self.now + self.rng.below(3 * MILLISECOND);
             self.run_until(until)?;
             self.trace.count("recovery: interrupted");
             self.lose_power(node);

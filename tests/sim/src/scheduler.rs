@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::random::Rng;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::mergepb;
 use skerry_proto::metapb::{self, Peer, PeerRole, Region};
@@ -38,7 +39,6 @@ use skerry_scheduler::state::region_tree::RegionRecord;
 use skerry_scheduler::tso::{Allocation, Oracle};
 
 use super::Settings;
-use super::chance::Chance;
 use super::clients::{KEYS, cut};
 use super::invariants::scheduler::SchedulerInvariants;
 use super::trace::Moment;
@@ -78,7 +78,7 @@ pub struct Step {
 
 pub struct Scheduler {
     cluster: Cluster,
-    chance: Chance,
+    rng: Rng,
     stores: Vec<StoreId>,
     /// Whether it decides where replicas are all the time, and not only at the end.
     is_governing: bool,
@@ -108,7 +108,7 @@ impl Scheduler {
         let began = Reading::default();
         let mut scheduler = Scheduler {
             cluster: Cluster::restore(ClusterId::new(1), &config, Vec::new(), began),
-            chance: Chance::new(seed, "operator"),
+            rng: Rng::for_purpose(seed, "operator"),
             stores: Vec::new(),
             is_governing,
             merges,
@@ -230,19 +230,19 @@ impl Scheduler {
         }
         if is_restless
             && self.merges
-            && self.chance.percent(MERGES)
+            && self.rng.percent(MERGES)
             && let Some(step) = self.merge_some(&regions)
         {
             return Some(step);
         }
-        let record = self.chance.pick(&regions)?;
+        let record = self.rng.pick(&regions)?;
         if !is_restless {
             return self.rule(record.id(), now);
         }
         let leader = record.leader?;
         let region = record.region.clone();
         let command = self.change_of_peers(&region, leader).map(Command::ChangePeerV2);
-        let command = match (command, self.chance.below(100)) {
+        let command = match (command, self.rng.below(100)) {
             (Some(command), _) => command,
             (None, 0..30) if regions.len() < REGIONS_MAX => self.split(&region)?,
             (None, 30..65) if regions.len() < REGIONS_MAX && self.merges => self.split(&region)?,
@@ -258,7 +258,7 @@ impl Scheduler {
             regions.windows(2).flat_map(|pair| [(&pair[0], &pair[1]), (&pair[1], &pair[0])]);
         let pairs = both_ways
             .filter(|(source, target)| check_merge(&source.region, &target.region).is_ok());
-        let (source, target) = self.chance.pick(&pairs.collect::<Vec<_>>())?;
+        let (source, target) = self.rng.pick(&pairs.collect::<Vec<_>>())?;
         Some(Step {
             region: source.region.clone(),
             leader: source.leader?,
@@ -315,8 +315,8 @@ impl Scheduler {
             region.peers.iter().filter(|peer| peer.is_learner()).copied().collect();
         let voters: Vec<Peer> =
             region.peers.iter().filter(|peer| !peer.is_learner()).copied().collect();
-        if let Some(learner) = self.chance.pick(&learners) {
-            return Some(match self.chance.below(100) {
+        if let Some(learner) = self.rng.pick(&learners) {
+            return Some(match self.rng.below(100) {
                 // Swap one voter for another: the old and new majorities need not overlap.
                 0..35 if voters.len() >= REPLICAS => {
                     let leaving = self.pick_but(&voters, leader)?;
@@ -337,7 +337,7 @@ impl Scheduler {
     }
 
     fn move_replica(&mut self, region: &Region, leader: Peer) -> Option<ChangePeerV2Request> {
-        match self.chance.below(10) {
+        match self.rng.below(10) {
             0..7 => self.add_learner(region),
             7..9 => {
                 // Demote a voter and add a learner in one joint change.
@@ -357,7 +357,7 @@ impl Scheduler {
             .copied()
             .filter(|store| region.peer_on_store(*store).is_none())
             .collect();
-        let store = self.chance.pick(&without)?;
+        let store = self.rng.pick(&without)?;
         Some(one(ConfChangeType::AddLearnerNode, self.new_learner(store)))
     }
 
@@ -370,8 +370,8 @@ impl Scheduler {
     fn split(&mut self, region: &Region) -> Option<Command> {
         let inside = |key: &Bytes| *key > region.start_key && region.contains_key(key);
         let mut cuts: Vec<Bytes> = (0..KEYS).map(cut).filter(inside).collect();
-        self.chance.shuffle(&mut cuts);
-        cuts.truncate(self.chance.between(1, 2) as usize);
+        self.rng.shuffle(&mut cuts);
+        cuts.truncate(self.rng.between(1, 2) as usize);
         cuts.sort();
         self.split_at(region, cuts)
     }
@@ -412,7 +412,7 @@ impl Scheduler {
             new_peer_ids: ids.new_peer_ids,
         };
         let requests = cuts.into_iter().zip(answer).map(request).collect();
-        Some(Command::Splits(BatchSplitRequest { requests, right_derive: self.chance.percent(50) }))
+        Some(Command::Splits(BatchSplitRequest { requests, right_derive: self.rng.percent(50) }))
     }
 
     /// Makes a decision as the server does: persists its changes, then installs them.
@@ -441,7 +441,7 @@ impl Scheduler {
 
     fn pick_but(&mut self, peers: &[Peer], but: Peer) -> Option<Peer> {
         let others: Vec<Peer> = peers.iter().filter(|peer| peer.id != but.id).copied().collect();
-        self.chance.pick(&others)
+        self.rng.pick(&others)
     }
 }
 

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use skerry_base::random::Rng;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::raft_cmdpb::admin_request;
 use skerry_proto::types::StoreId;
@@ -25,7 +26,6 @@ use skerry_raftstore::message::{
 };
 use skerry_raftstore::peer::PeerStatus;
 
-use super::chance::Chance;
 use super::handling::ANSWERS_LOST;
 use super::invariants::Broken;
 use super::network::Network;
@@ -102,7 +102,7 @@ impl World {
     pub fn ask_store(&mut self, scripted: ScriptRequest) -> Ticket {
         self.desk.sent += 1;
         let ticket = Ticket(self.desk.sent);
-        let arrives = self.now + self.chance.between(100, MILLISECOND);
+        let arrives = self.now + self.rng.between(100, MILLISECOND);
         self.queue.plan(arrives, Event::ScriptRequest(Box::new(scripted), ticket));
         ticket
     }
@@ -116,7 +116,7 @@ impl World {
     pub fn set_busy(&mut self, is_busy: bool) {
         if is_busy && !self.is_busy {
             for client in 0..self.clients.len() {
-                let at = self.now + self.chance.below(50 * MILLISECOND);
+                let at = self.now + self.rng.below(50 * MILLISECOND);
                 self.queue.plan(at, Event::Ask { client });
             }
         }
@@ -145,8 +145,8 @@ impl World {
     }
 
     /// Seeded randomness for the script.
-    pub fn chance(&mut self) -> &mut Chance {
-        &mut self.chance
+    pub fn rng(&mut self) -> &mut Rng {
+        &mut self.rng
     }
 
     /// Counts something that the script did.
@@ -275,7 +275,7 @@ impl World {
             self.trace.mix(self.now, 5, *index);
             self.invariants.answered(region, *index, term.get())?;
         }
-        if self.chance.below(1_000) >= ANSWERS_LOST {
+        if self.rng.below(1_000) >= ANSWERS_LOST {
             self.desk.answers.insert(ticket, told);
         }
         Ok(())

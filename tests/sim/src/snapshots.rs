@@ -2,12 +2,12 @@
 //! notice. It may also lose power midway and find a torn file after the restart.
 
 use skerry_base::planted::plant;
+use skerry_base::random::Rng;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_raftstore::planted::SWITCH;
 use skerry_raftstore::snapshot::{Incoming, Outgoing, of_message};
 use skerry_raftstore::{Error, Result};
 
-use super::chance::Chance;
 use super::disk::Disk;
 
 /// The percentage of transfers that may be corrupted.
@@ -37,16 +37,16 @@ pub(super) fn carry(
     to: &Disk,
     message: &RaftMessage,
     is_dangerous: bool,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> Transfer {
     let (id, data) = of_message(message).expect("only snapshots are carried");
-    if is_dangerous && chance.percent(CUT) && begin(from, to, message, chance).is_ok() {
+    if is_dangerous && rng.percent(CUT) && begin(from, to, message, rng).is_ok() {
         return Transfer::Cut;
     }
-    let is_corrupted = chance.percent(CORRUPTED);
+    let is_corrupted = rng.percent(CORRUPTED);
     let outcome = Incoming::begin(to.snapshots(), id, &data).and_then(|incoming| {
         let outgoing = Outgoing::open(from.snapshots(), id)?;
-        stream(outgoing, incoming, to.is_full(), is_corrupted.then_some(chance))
+        stream(outgoing, incoming, to.is_full(), is_corrupted.then_some(rng))
     });
     match (outcome, is_corrupted) {
         (Ok(true), _) => Transfer::TakenCorrupted,
@@ -57,15 +57,15 @@ pub(super) fn carry(
 }
 
 /// Transfers some of the bytes and leaves the partial files behind, which `Incoming` normally removes when dropped.
-fn begin(from: &Disk, to: &Disk, message: &RaftMessage, chance: &mut Chance) -> Result<()> {
+fn begin(from: &Disk, to: &Disk, message: &RaftMessage, rng: &mut Rng) -> Result<()> {
     // `SnapshotUnchecked` applies only to transfers that can complete.
     let _suspended = plant(&SWITCH, None);
     let (id, data) = of_message(message).expect("only snapshots are carried");
     let mut incoming = Incoming::begin(to.snapshots(), id, &data)?;
     let mut outgoing = Outgoing::open(from.snapshots(), id)?;
-    for _ in 0..chance.between(1, 3) {
+    for _ in 0..rng.between(1, 3) {
         let Some(chunk) = outgoing.next_chunk()? else { break };
-        incoming.write(&chunk[..chance.place(chunk.len() + 1)])?;
+        incoming.write(&chunk[..rng.index(chunk.len() + 1)])?;
     }
     let remains = to.unfinished_files().into_iter().map(|path| (std::fs::read(&path), path));
     let remains: Vec<_> = remains.collect();
@@ -81,17 +81,17 @@ fn stream(
     mut outgoing: Outgoing,
     mut incoming: Incoming,
     is_full: bool,
-    mut corruption: Option<&mut Chance>,
+    mut corruption: Option<&mut Rng>,
 ) -> Result<bool> {
     let mut is_corrupted = false;
     while let Some(chunk) = outgoing.next_chunk()? {
         let mut bytes = chunk.to_vec();
-        if let Some(chance) = &mut corruption
+        if let Some(rng) = &mut corruption
             && !is_corrupted
-            && chance.percent(30)
+            && rng.percent(30)
         {
             is_corrupted = true;
-            corrupt_one(&mut bytes, chance);
+            corrupt_one(&mut bytes, rng);
         }
         if is_full && !incoming.is_complete() {
             let reason = "no space left on device".to_string();
@@ -104,14 +104,14 @@ fn stream(
 }
 
 /// Corrupts a chunk. A chunk is usually a whole table in the memory engine's format, which ends with a checksum.
-fn corrupt_one(bytes: &mut Vec<u8>, chance: &mut Chance) {
-    match chance.below(3) {
-        0 => bytes.truncate(chance.place(bytes.len())),
-        1 => flip(bytes, chance),
+fn corrupt_one(bytes: &mut Vec<u8>, rng: &mut Rng) {
+    match rng.below(3) {
+        0 => bytes.truncate(rng.index(bytes.len())),
+        1 => flip(bytes, rng),
         // Corruption that predates the engine's checksum: only the snapshot's own checksum can detect it.
         _ => {
             let end = bytes.len().saturating_sub(4).max(1);
-            flip(&mut bytes[..end], chance);
+            flip(&mut bytes[..end], rng);
             let checksum = crc32fast::hash(&bytes[..end]).to_be_bytes();
             let length = checksum.len().min(bytes.len() - end);
             bytes[end..end + length].copy_from_slice(&checksum[..length]);
@@ -119,7 +119,7 @@ fn corrupt_one(bytes: &mut Vec<u8>, chance: &mut Chance) {
     }
 }
 
-fn flip(bytes: &mut [u8], chance: &mut Chance) {
-    let place = chance.place(bytes.len());
-    bytes[place] ^= 1 << chance.below(8);
+fn flip(bytes: &mut [u8], rng: &mut Rng) {
+    let place = rng.index(bytes.len());
+    bytes[place] ^= 1 << rng.below(8);
 }

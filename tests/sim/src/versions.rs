@@ -42,7 +42,7 @@ impl World {
     ) -> Option<RaftMessage> {
         let seed = self.settings.seed;
         let is_new = !is_older(from, seed) && is_older(to, seed) && message.region_id > 0;
-        if !is_new || self.chance.below(NEWS) > 0 {
+        if !is_new || self.rng.below(NEWS) > 0 {
             return None;
         }
         self.trace.count("message of a newer version");

@@ -9,13 +9,13 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex};
 
 use skerry_base::config::ByteSize;
+use skerry_base::random::Rng;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
 use skerry_raftstore::store::bootstrap;
 
-use super::chance::Chance;
 use super::clients::{Answer, Client, Next, PATIENCE, Profile};
 use super::faults::Plan;
 use super::health::Health;
@@ -63,7 +63,7 @@ pub struct World {
     pub(super) health: Health,
     pub(super) trace: Trace,
     pub(super) plan: Plan,
-    pub(super) chance: Chance,
+    pub(super) rng: Rng,
     pub(super) letters: Letters,
     pub(super) desk: Desk,
     pub(super) config: RaftConfig,
@@ -146,7 +146,7 @@ impl World {
             health: Health::default(),
             trace: Trace::new(settings.tells),
             plan: Plan::new(settings.stores, seed),
-            chance: Chance::new(seed, "world"),
+            rng: Rng::for_purpose(seed, "world"),
             letters: Letters::default(),
             desk: Desk::default(),
             config,
@@ -174,7 +174,7 @@ impl World {
             self.queue.plan(0, Event::Start { node });
         }
         for client in 0..self.clients.len() {
-            let at = self.chance.between(SECOND, 2 * SECOND);
+            let at = self.rng.between(SECOND, 2 * SECOND);
             self.queue.plan(at, Event::Ask { client });
         }
         self.queue.plan(SECOND, Event::Operate);
@@ -327,7 +327,7 @@ impl World {
             Some(request) => {
                 self.client_asks(&request);
                 let attempt = request.attempt;
-                let arrives = self.now + self.chance.between(100, MILLISECOND);
+                let arrives = self.now + self.rng.between(100, MILLISECOND);
                 self.queue.plan(arrives, Event::Request(Box::new(request)));
                 self.queue.plan(self.now + PATIENCE, Event::GiveUp { client, attempt });
             }
@@ -376,7 +376,7 @@ impl World {
     // ---- The operator -------------------------------------------------------------------------------
 
     fn operate(&mut self) {
-        let pause = self.chance.between(100 * MILLISECOND, 700 * MILLISECOND);
+        let pause = self.rng.between(100 * MILLISECOND, 700 * MILLISECOND);
         self.queue.plan(self.now + pause, Event::Operate);
         if self.scheduler.is_away(self.now) {
             return;
@@ -414,7 +414,7 @@ impl World {
     }
 
     pub(super) fn plan_step(&mut self, step: Step) {
-        let arrives = self.now + self.chance.between(100, 2 * MILLISECOND);
+        let arrives = self.now + self.rng.between(100, 2 * MILLISECOND);
         self.queue.plan(arrives, Event::Step(Box::new(step)));
     }
 
@@ -435,9 +435,9 @@ impl World {
 
 /// Settings that make rare events frequent: short logs, short timeouts, small caches and batches.
 fn config(seed: u64) -> RaftConfig {
-    let mut chance = Chance::new(seed, "config");
-    let mut size = |small: u64, usual: ByteSize| match chance.percent(50) {
-        true => ByteSize(chance.between(1, small)),
+    let mut rng = Rng::for_purpose(seed, "config");
+    let mut size = |small: u64, usual: ByteSize| match rng.percent(50) {
+        true => ByteSize(rng.between(1, small)),
         false => usual,
     };
     let usual = RaftConfig::default();
@@ -446,26 +446,26 @@ fn config(seed: u64) -> RaftConfig {
     let entry_cache_size = size(1_000, usual.entry_cache_size);
     let split_check_size = size(4_000, usual.split_check_size);
     let config = RaftConfig {
-        workers: chance.between(1, 3) as usize,
-        apply_workers: chance.between(1, 2) as usize,
-        batch_messages_max: chance.between(1, 64) as usize,
+        workers: rng.between(1, 3) as usize,
+        apply_workers: rng.between(1, 2) as usize,
+        batch_messages_max: rng.between(1, 64) as usize,
         message_size_max,
-        inflight_messages_max: chance.between(1, 64) as usize,
+        inflight_messages_max: rng.between(1, 64) as usize,
         apply_size_max,
         entry_cache_size,
-        log_gc_ticks: chance.between(5, 20),
-        log_gc_threshold: chance.between(5, 40),
-        log_gc_count_max: chance.between(60, 200),
+        log_gc_ticks: rng.between(5, 20),
+        log_gc_threshold: rng.between(5, 40),
+        log_gc_count_max: rng.between(60, 200),
         split_check_size,
-        region_keys_max: chance.between(2, 12),
-        right_derive: chance.percent(50),
-        read_wait_ticks: chance.between(10, 40),
+        region_keys_max: rng.between(2, 12),
+        right_derive: rng.percent(50),
+        read_wait_ticks: rng.between(10, 40),
         stale_peer_ticks: 40,
         report_ticks: 20,
         // Clients seldom leave a region alone for longer.
-        hibernate_after_ticks: chance.between(1, 4),
-        snapshot_collect_ticks: chance.between(5, 30),
-        snapshot_keep_ticks: chance.between(10, 60),
+        hibernate_after_ticks: rng.between(1, 4),
+        snapshot_collect_ticks: rng.between(5, 30),
+        snapshot_keep_ticks: rng.between(10, 60),
         ..usual
     };
     // Scale the split sizes to the clients' tiny pairs.
@@ -474,8 +474,8 @@ fn config(seed: u64) -> RaftConfig {
         split_keys: keys.div_ceil(2),
         split_size: ByteSize(keys.div_ceil(2) * PAIR_BYTES),
         region_size_max: ByteSize(keys * PAIR_BYTES),
-        ingest_size_min: if chance.percent(25) {
-            ByteSize(chance.between(1, 60))
+        ingest_size_min: if rng.percent(25) {
+            ByteSize(rng.between(1, 60))
         } else {
             config.ingest_size_min
         },

@@ -5,7 +5,7 @@
 //! already, with zeros in the sectors that were not written. Bytes of other files never appear there: the
 //! file systems promise that unless they are told not to (ext4 with `data=writeback`).
 
-use super::Chance;
+use skerry_base::random::Rng;
 
 /// The unit in which an operating system writes back.
 const PAGE: usize = 4096;
@@ -13,20 +13,20 @@ const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 
 /// One possible content after the cut.
-pub(super) fn after_power_loss(live: &[u8], durable: &[u8], chance: &mut Chance) -> Vec<u8> {
-    match chance.below(4) {
+pub(super) fn after_power_loss(live: &[u8], durable: &[u8], rng: &mut Rng) -> Vec<u8> {
+    match rng.below(4) {
         0 => durable.to_vec(),
-        1 => any_pages(live, durable, chance),
-        _ => torn(live, durable, chance),
+        1 => any_pages(live, durable, rng),
+        _ => torn(live, durable, rng),
     }
 }
 
 /// The writes up to some byte happened, those after it did not. If the file has its new length, that byte is
 /// the first of a sector.
-fn torn(live: &[u8], durable: &[u8], chance: &mut Chance) -> Vec<u8> {
+fn torn(live: &[u8], durable: &[u8], rng: &mut Rng) -> Vec<u8> {
     let same = live.iter().zip(durable).take_while(|(live, durable)| live == durable).count();
-    let mut tear = same + chance.below((live.len() - same) as u64 + 1) as usize;
-    let has_new_length = chance.below(2) == 0;
+    let mut tear = same + rng.below((live.len() - same) as u64 + 1) as usize;
+    let has_new_length = rng.below(2) == 0;
     if has_new_length {
         tear = tear.next_multiple_of(SECTOR).min(live.len());
     }
@@ -39,11 +39,11 @@ fn torn(live: &[u8], durable: &[u8], chance: &mut Chance) -> Vec<u8> {
 }
 
 /// Each page is the new or the old one. Where there was none, it is zeros.
-fn any_pages(live: &[u8], durable: &[u8], chance: &mut Chance) -> Vec<u8> {
+fn any_pages(live: &[u8], durable: &[u8], rng: &mut Rng) -> Vec<u8> {
     let mut after = durable.to_vec();
     after.resize(live.len().max(durable.len()), 0);
     for (number, page) in live.chunks(PAGE).enumerate() {
-        if chance.below(2) == 0 {
+        if rng.below(2) == 0 {
             after[number * PAGE..number * PAGE + page.len()].copy_from_slice(page);
         }
     }
@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     fn outcomes(live: &[u8], durable: &[u8]) -> Vec<Vec<u8>> {
-        (0..500).map(|seed| after_power_loss(live, durable, &mut Chance::of(seed))).collect()
+        (0..500).map(|seed| after_power_loss(live, durable, &mut Rng::new(seed))).collect()
     }
 
     #[test]

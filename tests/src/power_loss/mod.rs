@@ -36,7 +36,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use skerry_base::time::splitmix64;
+use skerry_base::random::Rng;
 
 use crate::preload;
 use image::after_power_loss;
@@ -111,8 +111,8 @@ impl PowerCut {
     /// Replaces the directory with a state that a power cut might have left, chosen by `seed`. The process must be
     /// dead.
     pub fn cut(self, seed: u64) -> Loss {
-        let mut chance = Chance::of(seed);
-        self.replace(&mut Survival::AsChanceSays(&mut chance))
+        let mut rng = Rng::new(seed);
+        self.replace(&mut Survival::AtRandom(&mut rng))
     }
 
     /// Replaces the directory with its synced state only, the worst case of a power cut.
@@ -128,10 +128,10 @@ impl PowerCut {
         let pending = journal.pending();
         let survivors = match survival {
             Survival::Nothing => 0,
-            Survival::AsChanceSays(chance) => match chance.below(3) {
+            Survival::AtRandom(rng) => match rng.below(3) {
                 0 => 0,
                 1 => pending,
-                _ => chance.below(pending as u64 + 1) as usize,
+                _ => rng.below(pending as u64 + 1) as usize,
             },
         };
         let after = journal.replay(self.before.clone(), survivors);
@@ -168,7 +168,7 @@ impl PowerCut {
         }
         let after = match survival {
             Survival::Nothing => durable,
-            Survival::AsChanceSays(chance) => after_power_loss(&live, &durable, chance),
+            Survival::AtRandom(rng) => after_power_loss(&live, &durable, rng),
         };
         let kept = after.iter().zip(&live).filter(|(after, live)| after == live).count();
         if after != live {
@@ -197,7 +197,7 @@ impl PowerCut {
 /// How much unsynced data survives.
 enum Survival<'a> {
     Nothing,
-    AsChanceSays(&'a mut Chance),
+    AtRandom(&'a mut Rng),
 }
 
 /// The losses of a power cut.
@@ -215,24 +215,6 @@ impl fmt::Display for Loss {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Loss { files, bytes, names } = self;
         write!(formatter, "power cut: {bytes} bytes of {files} files and {names} names were lost")
-    }
-}
-
-/// A seeded stream of choices.
-pub struct Chance {
-    seed: u64,
-}
-
-impl Chance {
-    /// The stream of `seed`.
-    pub fn of(seed: u64) -> Chance {
-        Chance { seed }
-    }
-
-    /// A number below `limit`.
-    pub fn below(&mut self, limit: u64) -> u64 {
-        self.seed = splitmix64(self.seed);
-        self.seed % limit
     }
 }
 

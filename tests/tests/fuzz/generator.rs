@@ -7,10 +7,10 @@ use prost::Message as _;
 use prost::encoding::{bytes, fixed32, fixed64, uint64};
 use prost_types::FieldDescriptorProto as Field;
 use prost_types::field_descriptor_proto::{Label, Type};
+use skerry_base::random::Rng;
 use skerry_proto::codec::{KeyMode, encode_bytes};
 use skerry_proto::kvrpcpb::{Context, Op};
 use skerry_proto::pdpb::RequestHeader;
-use skerry_sim::chance::Chance;
 
 use crate::keys::{KEYSPACE, Keys};
 use crate::schema::{Call, Schema};
@@ -36,7 +36,7 @@ pub(crate) struct Wave {
 pub(crate) struct Generator<'a> {
     schema: &'a Schema,
     wave: &'a Wave,
-    chance: &'a mut Chance,
+    rng: &'a mut Rng,
     wild_percent: u64,
     /// The length of most lists: many must be as long as another.
     length: u64,
@@ -51,34 +51,34 @@ impl<'a> Generator<'a> {
     pub(crate) fn request(
         schema: &'a Schema,
         wave: &'a Wave,
-        chance: &'a mut Chance,
+        rng: &'a mut Rng,
         call: &'a Call,
     ) -> (u64, Vec<u8>) {
         let mut generator = Generator {
-            wild_percent: [0, 3, 10, 35][chance.place(4)],
-            length: [1, 1, 2, 3][chance.place(4)],
-            is_pessimistic: chance.percent(40),
+            wild_percent: [0, 3, 10, 35][rng.index(4)],
+            length: [1, 1, 2, 3][rng.index(4)],
+            is_pessimistic: rng.percent(40),
             inside: vec![&call.request],
             schema,
             wave,
-            chance,
+            rng,
         };
         let mut request = generator.fields(&call.request, 100);
         let (leader, any) =
             (generator.route().peer.unwrap_or_default(), generator.pick(&wave.stores));
-        if chance.percent(2) && !request.is_empty() {
-            let place = chance.place(request.len());
-            request[place] ^= 1 << chance.below(8);
+        if rng.percent(2) && !request.is_empty() {
+            let place = rng.index(request.len());
+            request[place] ^= 1 << rng.below(8);
         }
-        (if chance.percent(5) { any } else { leader.store_id }, request)
+        (if rng.percent(5) { any } else { leader.store_id }, request)
     }
 
     fn is_wild(&mut self) -> bool {
-        self.chance.percent(self.wild_percent)
+        self.rng.percent(self.wild_percent)
     }
 
     fn pick<T: Clone>(&mut self, all: &[T]) -> T {
-        self.chance.pick(all).expect("there is a choice")
+        self.rng.pick(all).expect("there is a choice")
     }
 
     fn is_inside(&self, part: &str) -> bool {
@@ -113,8 +113,8 @@ impl<'a> Generator<'a> {
         let (choices, mut fields): (Vec<&Field>, Vec<&Field>) = self.schema.messages[name]
             .iter()
             .partition(|field| field.oneof_index.is_some() && !field.proto3_optional());
-        fields.extend(self.chance.pick(&choices));
-        fields.retain(|_| self.chance.percent(percent));
+        fields.extend(self.rng.pick(&choices));
+        fields.retain(|_| self.rng.percent(percent));
         let mut encoded = Vec::new();
         for field in fields {
             (0..self.count(field)).for_each(|_| self.field(field, &mut encoded));
@@ -132,14 +132,14 @@ impl<'a> Generator<'a> {
                 !self.is_pessimistic
             }
             "for_update_ts_constraints" | "assertion" | "cf" | "sample_step" => {
-                self.chance.percent(80)
+                self.rng.percent(80)
             }
             "min_commit_ts" | "max_commit_ts" | "txn_infos" | "ttl" | "ttls" => {
-                self.chance.percent(60)
+                self.rng.percent(60)
             }
             // Without keys these search the region, and without a commit they roll back.
-            "keys" | "commit_version" if self.is_inside("ResolveLock") => self.chance.percent(50),
-            "keys" if self.is_inside("PessimisticRollback") => self.chance.percent(50),
+            "keys" | "commit_version" if self.is_inside("ResolveLock") => self.rng.percent(50),
+            "keys" if self.is_inside("PessimisticRollback") => self.rng.percent(50),
             _ => false,
         };
         u64::from(!is_left_out) * if is_list { self.length } else { 1 }
@@ -152,7 +152,7 @@ impl<'a> Generator<'a> {
             Type::String => bytes::encode(tag, &self.text(name).into_bytes(), out),
             Type::Bytes if name.contains("value") => bytes::encode(tag, &self.value(), out),
             Type::Bytes => bytes::encode(tag, &self.key(name), out),
-            Type::Bool => uint64::encode(tag, &self.chance.percent(30).into(), out),
+            Type::Bool => uint64::encode(tag, &self.rng.percent(30).into(), out),
             Type::Enum => uint64::encode(tag, &self.variant(field.type_name()), out),
             Type::Double | Type::Fixed64 | Type::Sfixed64 => {
                 fixed64::encode(tag, &self.extreme(), out)
@@ -185,15 +185,15 @@ impl<'a> Generator<'a> {
             key.push(self.pick(if name.contains("primary") { b"aaab" } else { b"abcd" }));
             return key;
         }
-        match self.chance.below(10) {
+        match self.rng.below(10) {
             0..=2 => return self.pick(&keys.targets(mode)),
             3 => return self.pick(&keys.prefixes(mode)),
             4 => return vec![self.pick(&[0, 0xff]); self.pick(&[0, 0, 1, 9])],
             5 => return encode_bytes(&key),
-            6 => key.truncate(self.chance.place(key.len())),
+            6 => key.truncate(self.rng.index(key.len())),
             7 => {
-                key = [keys.of_wave(mode, self.chance.below(self.wave.number + 1)), vec![b'a']]
-                    .concat()
+                key =
+                    [keys.of_wave(mode, self.rng.below(self.wave.number + 1)), vec![b'a']].concat()
             }
             // Around the length of a group of the encoding, and around the limit.
             _ => key.resize(self.pick(&[8, 9, 16, 17, 8_192, 8_193]), self.pick(&[0, 0xff])),
@@ -208,7 +208,7 @@ impl<'a> Generator<'a> {
             ".kvrpcpb.Op" if self.is_inside("PessimisticLock") => {
                 self.pick(&[Op::PessimisticLock, Op::SharedPessimisticLock]) as u64
             }
-            _ if self.chance.percent(40) => 0,
+            _ if self.rng.percent(40) => 0,
             _ => self.pick(all),
         }
     }
@@ -217,9 +217,7 @@ impl<'a> Generator<'a> {
         let Wave { timestamps, foreign_ts, stores, .. } = self.wave;
         let has = |parts: &[&str]| parts.iter().any(|part| name.contains(part));
         let plausible = match name {
-            "start_version" | "start_ts" | "lock_ts" | "txn" if self.chance.percent(10) => {
-                *foreign_ts
-            }
+            "start_version" | "start_ts" | "lock_ts" | "txn" if self.rng.percent(10) => *foreign_ts,
             "start_version" | "start_ts" | "lock_ts" | "txn" => self.pick(&timestamps[..3]),
             "ts" | "status" | "target" => self.pick(&timestamps[2..]),
             "keyspace_id" | "id" => self.pick(&[0, KEYSPACE.into(), u32::MAX.into()]),
@@ -228,10 +226,10 @@ impl<'a> Generator<'a> {
             _ if has(&["_ts", "version", "safe_point"]) => self.pick(&timestamps[2..]),
             _ if has(&["_locks"]) => self.pick(&timestamps[..3]),
             _ if has(&["ttl", "limit"]) => self.pick(&[0, 1, 100]),
-            _ => self.chance.below(4),
+            _ => self.rng.below(4),
         };
         match self.is_wild() {
-            true if self.chance.percent(30) => plausible.wrapping_add(self.pick(&[1, u64::MAX])),
+            true if self.rng.percent(30) => plausible.wrapping_add(self.pick(&[1, u64::MAX])),
             true => self.extreme(),
             false => plausible,
         }
@@ -240,6 +238,6 @@ impl<'a> Generator<'a> {
     /// Returns a number near one at which a type or a part of a timestamp overflows.
     fn extreme(&mut self) -> u64 {
         let edge: u64 = self.pick(&[0, 0, 0, 1 << 18, 1 << 24, 1 << 31, 1 << 32, 1 << 46, 1 << 63]);
-        edge.wrapping_sub(self.chance.below(3))
+        edge.wrapping_sub(self.rng.below(3))
     }
 }

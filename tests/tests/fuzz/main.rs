@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use skerry_sim::chance::Chance;
+use skerry_base::random::Rng;
 use skerry_tests::number_from_environment;
 use skerry_tests::wait::Stopwatch;
 
@@ -64,7 +64,7 @@ impl Tally {
 async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
     let collects = seed % 4 >= 2;
     println!("seed {seed}: {holder}, {keys:?}, garbage collection: {collects}");
-    let (schema, mut chance) = (Schema::read(), Chance::new(seed, holder));
+    let (schema, mut rng) = (Schema::read(), Rng::for_purpose(seed, holder));
     let mut cluster = Cluster::start(holder, keys, collects).await;
     let foreign_ts = cluster.write_foreign_data().await;
     let before = cluster.foreign_data().await;
@@ -73,8 +73,8 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
     for number in 0..REQUESTS_PER_SEED / REQUESTS_PER_WAVE {
         let wave = cluster.wave(number, foreign_ts).await;
         for _ in 0..REQUESTS_PER_WAVE {
-            let call = schema.pick(&mut chance);
-            let (store, request) = Generator::request(&schema, &wave, &mut chance, call);
+            let call = schema.pick(&mut rng);
+            let (store, request) = Generator::request(&schema, &wave, &mut rng, call);
             let channel = cluster.channel(call.is_for_store().then_some(store));
             let responses = tokio::spawn(wire::send(channel, call.path.clone(), request.clone()));
             in_flight.push(async move { (call, request, responses.await.expect("it only sends")) });

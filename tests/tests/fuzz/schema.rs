@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use prost::Message as _;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
+use skerry_base::random::Rng;
 use skerry_security::table::{self, Access};
-use skerry_sim::chance::Chance;
 
 pub(crate) struct Call {
     pub(crate) path: String,
@@ -99,7 +99,7 @@ impl Schema {
         }
     }
 
-    pub(crate) fn pick(&self, chance: &mut Chance) -> &Call {
-        &self.calls[self.lots[chance.place(self.lots.len())]]
+    pub(crate) fn pick(&self, rng: &mut Rng) -> &Call {
+        &self.calls[self.lots[rng.index(self.lots.len())]]
     }
 }

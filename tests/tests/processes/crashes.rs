@@ -9,9 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
 use skerry_tests::client::{ApiVersion, RawClient};
-use skerry_tests::power_loss::{Chance, PowerCut, points};
+use skerry_tests::power_loss::{PowerCut, points};
 use skerry_tests::process::{Ground, Launch, Process};
 use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait;
@@ -261,11 +262,11 @@ async fn cut_power(ground: &Ground, launch: &Launch, cuts: u64) {
     let data = ground.path("data");
     std::fs::create_dir(&data).expect("a directory below the temporary one can be made");
     let mut ledger = Ledger::default();
-    let mut chance = Chance::of(2026);
+    let mut rng = Rng::new(2026);
     for round in 0..cuts {
         let Some(cut) = PowerCut::over(&data) else { return };
-        let dies_itself = chance.below(3) == 0;
-        let operation = if dies_itself { chance.below(OPERATIONS_MAX) } else { u64::MAX >> 1 };
+        let dies_itself = rng.below(3) == 0;
+        let operation = if dies_itself { rng.below(OPERATIONS_MAX) } else { u64::MAX >> 1 };
         let recorded = launch.clone().environment(cut.dying_at(operation));
         match recorded.try_start() {
             Ok(process) if dies_itself => write_for_a_while(process, round, &mut ledger).await,
@@ -275,7 +276,7 @@ async fn cut_power(ground: &Ground, launch: &Launch, cuts: u64) {
             }
             Err(ended) => assert!(dies_itself && ended.was_killed(), "{ended:#?}"),
         }
-        println!("{round}: {}", cut.cut(chance.below(u64::MAX)));
+        println!("{round}: {}", cut.cut(rng.below(u64::MAX)));
     }
     let process = launch.start();
     ledger.assert_kept(&connect(&process).await, "at the end").await;

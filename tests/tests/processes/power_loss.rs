@@ -12,7 +12,8 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
-use skerry_tests::power_loss::{Chance, PowerCut, points};
+use skerry_base::random::Rng;
+use skerry_tests::power_loss::{PowerCut, points};
 
 /// Cuts in one directory, one after another.
 const CUTS_OF_A_STORE: u64 = 6;
@@ -110,15 +111,15 @@ fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), Strin
     let ground = tempfile::tempdir().expect("a directory");
     let directory = ground.path().join("store");
     fs::create_dir(&directory).expect("create");
-    let mut chance = Chance::of(seed);
+    let mut rng = Rng::new(seed);
     let mut acknowledged = Progress::new();
     for life in 0..cuts {
         let Some(cut) = PowerCut::over(&directory) else { return Ok(()) };
         // Either it kills itself at some operation, often while still opening, or the test kills it.
-        let (operation, writes) = match chance.below(4) {
-            0 => (chance.below(OPERATIONS_OF_OPENING), u64::MAX),
-            1 | 2 => (chance.below(OPERATIONS_OF_A_WRITE * WRITES_MAX), u64::MAX),
-            _ => (u64::MAX >> 1, chance.below(WRITES_MAX)),
+        let (operation, writes) = match rng.below(4) {
+            0 => (rng.below(OPERATIONS_OF_OPENING), u64::MAX),
+            1 | 2 => (rng.below(OPERATIONS_OF_A_WRITE * WRITES_MAX), u64::MAX),
+            _ => (u64::MAX >> 1, rng.below(WRITES_MAX)),
         };
         let environment = cut.dying_at(operation);
         let mut writer = Writer::start(&[engine], &directory, "1000000", environment);
@@ -127,7 +128,7 @@ fn lose_power_repeatedly(engine: &str, seed: u64, cuts: u64) -> Result<(), Strin
             acknowledged = found;
             writer.kill_after(writes, &mut acknowledged);
         }
-        let loss = cut.cut(chance.below(u64::MAX));
+        let loss = cut.cut(rng.below(u64::MAX));
         println!("{engine} {seed}, life {life}: {loss}, {acknowledged:?} acknowledged");
     }
     let mut writer = Writer::start(&[engine], &directory, "5", []);

@@ -73,10 +73,10 @@ impl Bank {
 
     /// Moves some money from one account to another.
     pub(super) async fn transfer(&self, cluster: &Cluster, rng: &mut Rng) -> Result<()> {
-        let from = rng.number() % self.accounts;
-        let to = (from + 1 + rng.number() % (self.accounts - 1)) % self.accounts;
+        let from = rng.draw() % self.accounts;
+        let to = (from + 1 + rng.draw() % (self.accounts - 1)) % self.accounts;
         let (from, to) = (self.key(from), self.key(to));
-        let wanted = 1 + rng.number() % AMOUNT_MAX;
+        let wanted = 1 + rng.draw() % AMOUNT_MAX;
         let client =
             cluster.with_options(Options { commit: CommitMode::TwoPhase, ..cluster.options() });
         let transfer = async move |txn: &mut Transaction| {

@@ -8,6 +8,7 @@
 //! Keys are numbered. Their bytes are a hash of the number, so consecutive keys are not adjacent in the store.
 
 use clap::ValueEnum;
+pub(crate) use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
 
 /// How skewed the choice is: YCSB's constant.
@@ -25,29 +26,6 @@ pub(super) enum Distribution {
     Zipfian,
     /// Like zipfian; the newest keys get most requests
     Latest,
-}
-
-/// A deterministic random number generator.
-#[derive(Clone, Debug)]
-pub(crate) struct Rng {
-    state: u64,
-}
-
-impl Rng {
-    pub(crate) fn new(seed: u64) -> Rng {
-        Rng { state: splitmix64(seed) }
-    }
-
-    pub(crate) fn number(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(1);
-        splitmix64(self.state)
-    }
-
-    /// Returns a number in `0.0..1.0`.
-    pub(super) fn share(&mut self) -> f64 {
-        // The upper 53 bits: as many as a float keeps.
-        (self.number() >> 11) as f64 / (1_u64 << 53) as f64
-    }
 }
 
 /// Chooses ranks from 1 to a count, the first most often.
@@ -70,7 +48,7 @@ impl Zipfian {
 
     /// Returns a zero-based rank.
     fn rank(&self, rng: &mut Rng) -> u64 {
-        let share = rng.share();
+        let share = rng.fraction();
         let weight = share * self.sum;
         if weight < 1.0 || self.count < 2 {
             return 0;
@@ -103,7 +81,7 @@ impl Chooser {
             (Distribution::Latest, Some(zipfian)) => keys - 1 - zipfian.rank(rng).min(keys - 1),
             // Use the initial count: otherwise every insert would map the ranks to different keys.
             (Distribution::Zipfian, Some(zipfian)) => splitmix64(zipfian.rank(rng)) % zipfian.count,
-            _ => rng.number() % keys,
+            _ => rng.draw() % keys,
         }
     }
 }
@@ -137,7 +115,7 @@ pub(super) fn is_key(key: &[u8]) -> bool {
 pub(crate) fn value_bytes(rng: &mut Rng, length: usize) -> Vec<u8> {
     let mut value = Vec::with_capacity(length + 7);
     while value.len() < length {
-        value.extend_from_slice(&rng.number().to_le_bytes());
+        value.extend_from_slice(&rng.draw().to_le_bytes());
     }
     value.truncate(length);
     value

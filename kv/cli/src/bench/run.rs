@@ -188,7 +188,7 @@ impl Run {
         let clock = SystemClock;
         let mut rng = Rng::new(self.params.seed.wrapping_mul(1_000_003) ^ number as u64);
         // Stagger the clients' starts.
-        let mut due = clock.monotonic() + self.pace.unwrap_or_default().mul_f64(rng.share());
+        let mut due = clock.monotonic() + self.pace.unwrap_or_default().mul_f64(rng.fraction());
         while self.may_begin() {
             if let Some(pace) = self.pace {
                 tokio::time::sleep(due.saturating_sub(clock.monotonic())).await;
@@ -294,7 +294,7 @@ impl Run {
     fn in_another_region(&self, key: &[u8], rng: &mut Rng) -> Result<Vec<u8>> {
         let cluster = self.target.own()?;
         for _ in 0..OTHER_REGION_TRIES {
-            let other = key_bytes(rng.number(), self.params.key_size);
+            let other = key_bytes(rng.draw(), self.params.key_size);
             if !cluster.are_together(key, &other) {
                 return Ok(other);
             }

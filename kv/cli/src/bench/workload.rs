@@ -159,7 +159,7 @@ impl Plan {
     /// Returns the next operation and its key number.
     pub(super) fn next(&self, rng: &mut Rng) -> (Operation, u64) {
         let [(part, often), (_, seldom)] = self.mix;
-        let operation = if rng.number() % 100 < part { often } else { seldom };
+        let operation = if rng.draw() % 100 < part { often } else { seldom };
         (operation, self.key(operation, rng))
     }
 

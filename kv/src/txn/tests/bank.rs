@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use proptest::prelude::*;
+use skerry_base::random::Rng;
 
 use super::*;
 use crate::mvcc::{Lock, Mvcc, Reader, State};
@@ -18,20 +19,6 @@ const ACCOUNTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 const BALANCE: u64 = 100;
 /// Each step takes one millisecond.
 const TTL_MS: u64 = 12;
-
-/// Random choices from one seed.
-struct Dice(u64);
-
-impl Dice {
-    /// A number below `sides`.
-    fn roll(&mut self, sides: u64) -> u64 {
-        // xorshift64: short, and the same on every machine.
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 16) % sides
-    }
-}
 
 /// How a client writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,7 +82,7 @@ struct Transfer {
 
 struct Bank {
     world: World,
-    dice: Dice,
+    rng: Rng,
     now_ms: u64,
     transfers: Vec<Transfer>,
     /// Requests that will arrive again.
@@ -114,9 +101,9 @@ impl Bank {
     fn new(seed: u64) -> Bank {
         let world = World::new();
         let (late, views) = (Vec::new(), BTreeMap::new());
-        let dice = Dice(seed | 1);
+        let rng = Rng::new(seed);
         let (transfers, slow, mistake) = (Vec::new(), None, None);
-        let mut bank = Bank { world, dice, now_ms: 1_000, transfers, late, slow, views, mistake };
+        let mut bank = Bank { world, rng, now_ms: 1_000, transfers, late, slow, views, mistake };
         let start_ts = bank.tick();
         let put = |user: &&str| Mutation::new(key(user), Change::Put(BALANCE.to_string().into()));
         let prewrite = Prewrite {
@@ -170,8 +157,8 @@ impl Bank {
 
     fn begin(&mut self) {
         let start_ts = self.tick();
-        let first = self.dice.roll(5) as usize;
-        let second = (first + 1 + self.dice.roll(4) as usize) % 5;
+        let first = self.rng.below(5) as usize;
+        let second = (first + 1 + self.rng.below(4) as usize) % 5;
         let styles = [
             Style::TwoPhases,
             Style::Async,
@@ -179,7 +166,7 @@ impl Bank {
             Style::Pessimistic,
             Style::PessimisticAsync,
         ];
-        let style = styles[self.dice.roll(5) as usize];
+        let style = styles[self.rng.below(5) as usize];
         self.transfers.push(Transfer {
             start_ts,
             for_update_ts: start_ts,
@@ -291,7 +278,7 @@ impl Bank {
                 true => transfer.for_update_ts,
                 false => Ts::ZERO,
             },
-            min_commit_ts: Ts::from(self.dice.roll(2) * transfer.start_ts.next().get()),
+            min_commit_ts: Ts::from(self.rng.below(2) * transfer.start_ts.next().get()),
             max_commit_ts: Ts::ZERO,
             assertion_level: AssertionLevel::Strict,
             way: match transfer.style {
@@ -308,10 +295,10 @@ impl Bank {
         let one_phase = transfer.style == Style::OnePhase;
         let which = if one_phase { 0..2 } else { number..number + 1 };
         let command = self.request(transfer, which.clone());
-        if self.dice.roll(4) == 0 {
+        if self.rng.below(4) == 0 {
             self.late.push(command.clone());
         }
-        let is_slow = self.slow.is_none() && self.dice.roll(3) == 0;
+        let is_slow = self.slow.is_none() && self.rng.below(3) == 0;
         if is_slow {
             // The client dies while its write is in flight. The write may or may not be applied.
             command.prepare(&self.world.concurrency);
@@ -456,23 +443,23 @@ impl Bank {
     }
 
     fn anything(&mut self) {
-        match self.dice.roll(12) {
+        match self.rng.below(12) {
             0 if self.transfers.len() < 60 => self.begin(),
             1 if !self.transfers.is_empty() => {
                 // A client dies silently.
-                let index = self.dice.roll(self.transfers.len() as u64) as usize;
+                let index = self.rng.below(self.transfers.len() as u64) as usize;
                 self.transfers[index].stage = Stage::Over;
             }
             2 => {
                 if let Some((_, batch, published)) = self.slow.take() {
-                    if self.dice.roll(4) > 0 {
+                    if self.rng.below(4) > 0 {
                         self.world.apply(batch);
                     }
                     drop(published);
                 }
             }
             3 if !self.late.is_empty() => {
-                let index = self.dice.roll(self.late.len() as u64) as usize;
+                let index = self.rng.below(self.late.len() as u64) as usize;
                 let command = self.late[index].clone();
                 let _ = self.write(&command);
             }
@@ -489,7 +476,7 @@ impl Bank {
                 match alive.len() as u64 {
                     0 => self.begin(),
                     count => {
-                        let chosen = alive[self.dice.roll(count) as usize];
+                        let chosen = alive[self.rng.below(count) as usize];
                         self.step(chosen);
                     }
                 }

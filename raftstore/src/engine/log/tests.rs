@@ -9,7 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft::eraftpb::Entry;
 use skerry_base::config::ByteSize;
-use skerry_base::time::splitmix64;
+use skerry_base::random::Rng;
 use skerry_proto::raft_serverpb::RaftLocalState;
 
 use super::memory::MemoryLog;
@@ -267,54 +267,41 @@ fn crash_scripts_on_memory() {
     run_scripts("src/engine/log/scripts/crash", Subject::memory);
 }
 
-/// A seeded stream of choices.
-struct Chance {
-    seed: u64,
-}
-
-impl Chance {
-    /// A number below `limit`.
-    fn below(&mut self, limit: u64) -> u64 {
-        self.seed = splitmix64(self.seed);
-        self.seed % limit
-    }
-}
-
 /// Random changes that respect the contract, given what the log holds.
-fn random_batch(chance: &mut Chance, log: &dyn LogEngine) -> Vec<LogOperation> {
+fn random_batch(rng: &mut Rng, log: &dyn LogEngine) -> Vec<LogOperation> {
     let mut batch = Vec::new();
     // One operation per region, so that the bounds read from `log` stay valid.
     for region in 1..=4 {
         let bounds = log.bounds(region).expect("bounds");
-        match chance.below(12) {
+        match rng.below(12) {
             0..=5 => {
                 let first = match bounds {
-                    Some(bounds) if chance.below(4) == 0 => {
-                        bounds.first + chance.below(bounds.last + 2 - bounds.first)
+                    Some(bounds) if rng.below(4) == 0 => {
+                        bounds.first + rng.below(bounds.last + 2 - bounds.first)
                     }
                     Some(bounds) => bounds.last + 1,
-                    None => 1 + chance.below(50),
+                    None => 1 + rng.below(50),
                 };
-                let count = 1 + chance.below(6);
-                let term = chance.below(1_000);
-                let size = chance.below(200) as usize;
+                let count = 1 + rng.below(6);
+                let term = rng.below(1_000);
+                let size = rng.below(200) as usize;
                 let data = Bytes::from(vec![b'a' + region as u8; size]);
                 let entries = (first..first + count).map(|index| entry(index, term, data.clone()));
                 batch.push(LogOperation::Append(region, entries.collect()));
             }
             6 | 7 => {
-                let hard_state = Bytes::from(chance.below(1_000_000).to_string());
-                let state = RaftLocalState { hard_state, last_index: chance.below(100) };
+                let hard_state = Bytes::from(rng.below(1_000_000).to_string());
+                let state = RaftLocalState { hard_state, last_index: rng.below(100) };
                 batch.push(LogOperation::State(region, state));
             }
             8 | 9 => {
                 if let Some(bounds) = bounds {
                     let beyond = bounds.last + 3 - bounds.first;
-                    let index = bounds.first + chance.below(beyond);
+                    let index = bounds.first + rng.below(beyond);
                     batch.push(LogOperation::CompactTo(region, index));
                 }
             }
-            10 if chance.below(6) == 0 => batch.push(LogOperation::Clean(region)),
+            10 if rng.below(6) == 0 => batch.push(LogOperation::Clean(region)),
             _ => {}
         }
     }
@@ -322,13 +309,13 @@ fn random_batch(chance: &mut Chance, log: &dyn LogEngine) -> Vec<LogOperation> {
 }
 
 /// Compares all reads of the two, the bounded ones at a random place.
-fn assert_same(chance: &mut Chance, reference: &Subject, other: &Subject, name: &str, step: u64) {
+fn assert_same(rng: &mut Rng, reference: &Subject, other: &Subject, name: &str, step: u64) {
     let expected = reference.show().expect("memory reads");
     assert_eq!(other.show().expect("reads"), expected, "{name} at step {step}");
     for region in 1..=4 {
         let Some(bounds) = reference.log().bounds(region).expect("bounds") else { continue };
-        let low = bounds.first + chance.below(bounds.last + 1 - bounds.first);
-        let bytes = chance.below(1_000) as usize;
+        let low = bounds.first + rng.below(bounds.last + 1 - bounds.first);
+        let bytes = rng.below(1_000) as usize;
         let expected = reference.log().entries(region, low, bounds.last + 1, bytes);
         let found = other.log().entries(region, low, bounds.last + 1, bytes);
         assert_eq!(
@@ -346,15 +333,15 @@ fn assert_same(chance: &mut Chance, reference: &Subject, other: &Subject, name: 
 fn all_three_logs_agree_under_random_operations_and_restarts() {
     for seed in 0..6 {
         println!("seed {seed}");
-        let mut chance = Chance { seed };
+        let mut rng = Rng::new(seed);
         let reference = Subject::memory();
         let mut others = [("raft-engine", Subject::raft_engine()), ("rocks", Subject::rocks())];
         for step in 0..150 {
-            let batch = random_batch(&mut chance, reference.log());
-            let synced = chance.below(20) == 0;
+            let batch = random_batch(&mut rng, reference.log());
+            let synced = rng.below(20) == 0;
             let durability = if synced { Durability::Synced } else { Durability::Buffered };
             reference.log().write(batch.clone(), durability).expect("memory writes");
-            let (purges, reopens) = (chance.below(8) == 0, chance.below(40) == 0);
+            let (purges, reopens) = (rng.below(8) == 0, rng.below(40) == 0);
             for (name, other) in &mut others {
                 other.log().write(batch.clone(), durability).expect("writes");
                 if purges {
@@ -364,7 +351,7 @@ fn all_three_logs_agree_under_random_operations_and_restarts() {
                     other.reopen();
                 }
                 if step % 5 == 0 || reopens {
-                    assert_same(&mut chance, &reference, other, name, step);
+                    assert_same(&mut rng, &reference, other, name, step);
                 }
             }
         }
@@ -375,8 +362,8 @@ fn all_three_logs_agree_under_random_operations_and_restarts() {
 fn bytes_written_are_those_of_the_entries_and_little_more() {
     for subject in [Subject::memory(), Subject::raft_engine(), Subject::rocks()] {
         // Random enough that nothing can be compressed away.
-        let mut chance = Chance { seed: 1 };
-        let data: Vec<u8> = (0..100_000).map(|_| chance.below(256) as u8).collect();
+        let mut rng = Rng::new(1);
+        let data: Vec<u8> = (0..100_000).map(|_| rng.below(256) as u8).collect();
         let batch = vec![LogOperation::Append(1, vec![entry(1, 1, data)])];
         let bytes = subject.log().write(batch, Durability::Synced).expect("writes");
         assert!((100_000..101_000).contains(&bytes), "{bytes}");

@@ -1,7 +1,7 @@
 //! Runs one random sequence of operations on two engines and compares the results. The memory engine is the model,
 //! being small enough to trust.
 
-use skerry_base::time::splitmix64;
+use skerry_base::random::Rng;
 
 use super::*;
 
@@ -9,12 +9,11 @@ use super::*;
 const KEYS: u64 = 300;
 
 /// A stream of choices from one seed.
-struct Choices(u64);
+struct Choices(Rng);
 
 impl Choices {
     fn below(&mut self, limit: u64) -> u64 {
-        self.0 = splitmix64(self.0);
-        self.0 % limit
+        self.0.below(limit)
     }
 
     fn family(&mut self) -> ColumnFamily {
@@ -233,7 +232,7 @@ fn rocks_does_what_the_model_does_whatever_is_asked() {
             // A failure names its thread, and so its seed.
             let thread = std::thread::Builder::new().name(format!("seed {seed}"));
             let run = move || {
-                let mut choices = Choices(seed);
+                let mut choices = Choices(Rng::new(seed));
                 let mut mirror = Mirror::new();
                 for _ in 0..2_000 {
                     mirror.step(&mut choices);

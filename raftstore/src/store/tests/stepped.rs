@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
-use skerry_base::time::splitmix64;
+use skerry_base::random::Rng;
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
 
 use super::*;
@@ -26,35 +26,13 @@ const SERVING: u64 = 2;
 const SEEDS: u64 = 200;
 const MESSAGES: u64 = 400;
 
-/// A seeded random number generator.
-struct Chance(u64);
-
-impl Chance {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(1);
-        splitmix64(self.0)
-    }
-
-    fn below(&mut self, limit: u64) -> u64 {
-        self.next() % limit
-    }
-
-    fn one_in(&mut self, count: u64) -> bool {
-        self.below(count) == 0
-    }
-
-    fn pick<'a, T>(&mut self, all: &'a [T]) -> &'a T {
-        &all[self.next() as usize % all.len()]
-    }
-
-    /// Returns a value near `number`, or an extreme one.
-    fn near(&mut self, number: u64) -> u64 {
-        match self.below(40) {
-            0 => 0,
-            1 => u64::MAX - self.below(3),
-            2 => self.next() >> self.below(64),
-            step => number.saturating_add(step % 8).saturating_sub(4),
-        }
+/// Returns a value near `number`, or an extreme one.
+fn near(rng: &mut Rng, number: u64) -> u64 {
+    match rng.below(40) {
+        0 => 0,
+        1 => u64::MAX - rng.below(3),
+        2 => rng.draw() >> rng.below(64),
+        step => number.saturating_add(step % 8).saturating_sub(4),
     }
 }
 
@@ -75,9 +53,9 @@ impl Heard {
     }
 
     /// The same message with entries that a leader could have made.
-    fn with_true_content(&self, chance: &mut Chance, mut message: Message) -> Message {
+    fn with_true_content(&self, rng: &mut Rng, mut message: Message) -> Message {
         for entry in &mut message.entries {
-            let known = chance.pick(&self.entries).clone();
+            let known = rng.pick(&self.entries).unwrap();
             let (index, term) = (entry.index, entry.term);
             // A read context is not entry content.
             let data = std::mem::take(&mut entry.data);
@@ -92,31 +70,31 @@ impl Heard {
 }
 
 /// A message of any kind, with numbers near the receiving replica's.
-fn invent(chance: &mut Chance, heard: &Heard, from: u64, replica: &PeerStatus) -> Message {
+fn invent(rng: &mut Rng, heard: &Heard, from: u64, replica: &PeerStatus) -> Message {
     let kind = (0..64).find_map(|_| {
-        let number = i32::try_from(chance.below(24)).expect("small");
+        let number = i32::try_from(rng.below(24)).expect("small");
         protobuf::ProtobufEnum::from_i32(number)
     });
     let mut message = Message { from, to: replica.peer.id, ..Default::default() };
     message.set_msg_type(kind.unwrap_or(MessageType::MsgAppend));
-    message.term = chance.near(replica.term);
-    message.index = chance.near(replica.last);
-    message.log_term = chance.near(replica.term);
-    message.commit = chance.near(replica.commit);
-    message.commit_term = chance.near(replica.term);
-    message.reject_hint = chance.near(replica.last);
-    message.reject = chance.one_in(2);
-    if chance.one_in(8) {
-        message.request_snapshot = chance.near(replica.last);
+    message.term = near(rng, replica.term);
+    message.index = near(rng, replica.last);
+    message.log_term = near(rng, replica.term);
+    message.commit = near(rng, replica.commit);
+    message.commit_term = near(rng, replica.term);
+    message.reject_hint = near(rng, replica.last);
+    message.reject = rng.one_in(2);
+    if rng.one_in(8) {
+        message.request_snapshot = near(rng, replica.last);
     }
-    let first = match chance.one_in(4) {
-        true => chance.near(replica.last),
+    let first = match rng.one_in(4) {
+        true => near(rng, replica.last),
         false => message.index.wrapping_add(1),
     };
-    for number in 0..chance.below(4) {
+    for number in 0..rng.below(4) {
         let index = first.wrapping_add(number);
-        let data = match chance.one_in(2) {
-            true => vec![7; usize::try_from(chance.below(40)).expect("small")],
+        let data = match rng.one_in(2) {
+            true => vec![7; usize::try_from(rng.below(40)).expect("small")],
             false => Vec::new(),
         };
         message.entries.push(Entry {
@@ -126,34 +104,34 @@ fn invent(chance: &mut Chance, heard: &Heard, from: u64, replica: &PeerStatus) -
             ..Entry::default()
         });
     }
-    if chance.one_in(3) {
+    if rng.one_in(3) {
         let snapshots = heard.messages.iter().filter_map(|it| {
             Message::parse_from_bytes(&it.message).ok().filter(Message::has_snapshot)
         });
         let mut snapshot = snapshots.last().map(|mut it| it.take_snapshot()).unwrap_or_default();
         let metadata = snapshot.mut_metadata();
-        (metadata.index, metadata.term) = (chance.near(replica.last), chance.near(replica.term));
+        (metadata.index, metadata.term) = (near(rng, replica.last), near(rng, replica.term));
         message.set_snapshot(snapshot);
     }
-    message.context = vec![3; usize::try_from(chance.below(40)).expect("small")].into();
-    heard.with_true_content(chance, message)
+    message.context = vec![3; usize::try_from(rng.below(40)).expect("small")].into();
+    heard.with_true_content(rng, message)
 }
 
 /// Corrupts an encoded real message. If it still decodes, its entries are ones a leader could have made.
-fn corruption(chance: &mut Chance, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
+fn corruption(rng: &mut Rng, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
     let mut bytes = encoded.to_vec();
-    if chance.one_in(2) && !bytes.is_empty() {
-        bytes.truncate(chance.below(bytes.len() as u64) as usize);
+    if rng.one_in(2) && !bytes.is_empty() {
+        bytes.truncate(rng.below(bytes.len() as u64) as usize);
     }
-    for _ in 0..chance.below(4) {
+    for _ in 0..rng.below(4) {
         if !bytes.is_empty() {
-            let place = chance.below(bytes.len() as u64) as usize;
-            bytes[place] ^= 1 << chance.below(8);
+            let place = rng.below(bytes.len() as u64) as usize;
+            bytes[place] ^= 1 << rng.below(8);
         }
     }
     match Message::parse_from_bytes(&bytes) {
         Ok(message) if !message.entries.is_empty() => {
-            let message = heard.with_true_content(chance, message);
+            let message = heard.with_true_content(rng, message);
             message.write_to_bytes().expect("no required fields")
         }
         _ => bytes,
@@ -161,28 +139,28 @@ fn corruption(chance: &mut Chance, heard: &Heard, encoded: &[u8]) -> Vec<u8> {
 }
 
 /// One message for a replica.
-fn make(chance: &mut Chance, heard: &Heard, replica: &PeerStatus) -> RaftMessage {
-    let mut envelope = chance.pick(&heard.messages).clone();
+fn make(rng: &mut Rng, heard: &Heard, replica: &PeerStatus) -> RaftMessage {
+    let mut envelope = rng.pick(&heard.messages).unwrap();
     envelope.to_peer = Some(replica.peer);
-    let from = *chance.pick(&replica.region.peers);
+    let from = rng.pick(&replica.region.peers).unwrap();
     envelope.from_peer = Some(from);
-    envelope.message = match chance.below(4) {
+    envelope.message = match rng.below(4) {
         0 => envelope.message,
-        1 => corruption(chance, heard, &envelope.message).into(),
+        1 => corruption(rng, heard, &envelope.message).into(),
         _ => {
-            let message = invent(chance, heard, from.id, replica);
+            let message = invent(rng, heard, from.id, replica);
             message.write_to_bytes().expect("no required fields").into()
         }
     };
-    match chance.below(24) {
-        0 => envelope.region_id = 90 + chance.below(9),
-        1 => envelope.to_peer = Some(peer(chance.below(replica.peer.id), replica.peer.store_id)),
-        2 => envelope.to_peer = Some(peer(replica.peer.id, chance.below(9))),
-        3 => envelope.from_peer = Some(peer(chance.below(200), chance.below(9))),
+    match rng.below(24) {
+        0 => envelope.region_id = 90 + rng.below(9),
+        1 => envelope.to_peer = Some(peer(rng.below(replica.peer.id), replica.peer.store_id)),
+        2 => envelope.to_peer = Some(peer(replica.peer.id, rng.below(9))),
+        3 => envelope.from_peer = Some(peer(rng.below(200), rng.below(9))),
         4 => envelope.from_peer = None,
         5 => envelope.to_peer = None,
         6 => {
-            let (conf_ver, version) = (chance.near(1), chance.near(1));
+            let (conf_ver, version) = (near(rng, 1), near(rng, 1));
             envelope.region_epoch = Some(metapb::RegionEpoch { conf_ver, version });
         }
         7 => envelope.region_epoch = None,
@@ -195,8 +173,8 @@ fn make(chance: &mut Chance, heard: &Heard, replica: &PeerStatus) -> RaftMessage
         _ => {}
     }
     // Both rightly destroy the replica, so the remaining messages go to a removed one.
-    envelope.is_tombstone = chance.one_in(600);
-    if chance.one_in(600) {
+    envelope.is_tombstone = rng.one_in(600);
+    if rng.one_in(600) {
         envelope.to_peer = Some(peer(replica.peer.id + 100, replica.peer.store_id));
     }
     envelope
@@ -229,13 +207,13 @@ fn stops(envelope: &RaftMessage, replica: &PeerStatus, log: &MemoryLog) -> bool 
 
 /// Fuzzes a store. Returns how many messages it refused and how many would have been fatal.
 fn run(seed: u64) -> (u64, u64) {
-    let mut chance = Chance(splitmix64(seed));
+    let mut rng = Rng::new(seed);
     let mut cluster = Cluster::led(3, 3);
     cluster.split(FUZZED, "m", SERVING);
     (0..20).for_each(|number| drop(cluster.put(FUZZED, &format!("x{number}"), "v")));
     cluster.run(20);
     let heard = Heard::of(&cluster);
-    let target = 1 + chance.below(3);
+    let target = 1 + rng.below(3);
     cluster.muted = Some(FUZZED);
     let (mut last_seen, mut stops_seen) = (None, 0);
     for number in 0..MESSAGES {
@@ -243,7 +221,7 @@ fn run(seed: u64) -> (u64, u64) {
         let all = machine.store.inspect();
         let present = all.iter().find(|it| it.region.id == FUZZED && it.last > 0).cloned();
         let replica = present.or(last_seen.take()).expect("it began with one");
-        let envelope = make(&mut chance, &heard, &replica);
+        let envelope = make(&mut rng, &heard, &replica);
         last_seen = Some(replica);
         if all
             .iter()

@@ -10,13 +10,12 @@
 
 use std::collections::BTreeSet;
 
+use skerry_base::random::Rng;
 use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::{
-    BUSY_RATE, Hysteresis, Report, SeededRng, TRIES, by_score, is_at_rest, mean, stores_up,
-};
+use super::{BUSY_RATE, Hysteresis, Report, TRIES, by_score, is_at_rest, mean, stores_up};
 use crate::schedule::checkers::replica::is_steady;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::leader_target;
@@ -33,7 +32,7 @@ pub(super) fn plan(
     view: &ClusterView<'_>,
     granted: &BTreeSet<StoreId>,
     hysteresis: &mut Hysteresis,
-    rng: &mut SeededRng,
+    rng: &mut Rng,
     report: &mut Report,
 ) -> Option<Plan> {
     let mut stores = stores_up(view);

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use skerry_base::time::splitmix64;
+use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::schedule::cluster_view::ClusterView;
@@ -144,24 +144,6 @@ impl Report {
     }
 }
 
-/// A deterministic random number generator.
-#[derive(Debug)]
-pub struct SeededRng {
-    seed: u64,
-    drawn: u64,
-}
-
-impl SeededRng {
-    pub fn new(seed: u64) -> SeededRng {
-        SeededRng { seed, drawn: 0 }
-    }
-
-    fn draw(&mut self) -> u64 {
-        self.drawn += 1;
-        splitmix64(self.seed ^ self.drawn.rotate_left(32))
-    }
-}
-
 /// Keeps a balancer from reacting to small differences: it starts when stores differ by the tolerance, and then
 /// continues until they are as even as moves can make them.
 #[derive(Clone, Copy, Debug, Default)]
@@ -206,7 +188,7 @@ pub struct BalancerStatus {
 #[derive(Debug)]
 pub struct Balancers {
     on: Vec<Balancer>,
-    rng: SeededRng,
+    rng: Rng,
     slow_store: slow::SlowStore,
     splits: hot::Splits,
     /// Stores whose leaders are being evicted.
@@ -225,7 +207,7 @@ impl Balancers {
         let specs = on.map(|name| Spec { name, stores: BTreeSet::new() });
         let mut balancers = Balancers {
             on: Vec::new(),
-            rng: SeededRng::new(seed),
+            rng: Rng::keyed(seed),
             slow_store: slow::SlowStore::default(),
             splits: hot::Splits::default(),
             no_leaders: BTreeSet::new(),

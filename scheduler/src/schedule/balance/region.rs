@@ -10,10 +10,11 @@
 //! **It never undoes the work of [`super::hot`].** In a region that stays hot it does not move the leader's replica,
 //! and moves another only if that does not widen the gap in write load.
 
+use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::hot::keeps_writes_even;
-use super::{Hysteresis, Report, SeededRng, TRIES, by_score, is_free, mean, stores_up};
+use super::{Hysteresis, Report, TRIES, by_score, is_free, mean, stores_up};
 use crate::schedule::checkers::replica::{heirs, is_whole};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{crowds, replica_source, replica_target, snapshot_sender};
@@ -29,7 +30,7 @@ const REST: f64 = 0.2;
 pub(super) fn plan(
     view: &ClusterView<'_>,
     hysteresis: &mut Hysteresis,
-    rng: &mut SeededRng,
+    rng: &mut Rng,
     report: &mut Report,
 ) -> Option<Plan> {
     let scored = by_score(&stores_up(view), |id| view.region_score(id, 0));
@@ -95,7 +96,7 @@ fn usual_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
 }
 
 /// Samples regions with a replica on `source`, cheapest to move first.
-fn candidates(view: &ClusterView<'_>, source: StoreId, rng: &mut SeededRng) -> Vec<RegionId> {
+fn candidates(view: &ClusterView<'_>, source: StoreId, rng: &mut Rng) -> Vec<RegionId> {
     let tally = view.regions.on(source);
     let pending = tally.pending.iter().copied().take(TRIES);
     let picks: Vec<RegionId> = (0..TRIES).filter_map(|_| tally.replicas.pick(rng.draw())).collect();

@@ -1,10 +1,11 @@
 //! `shuffle-leader` and `shuffle-region`: random but valid moves, for tests. The scheduler's seed determines them.
 
+use skerry_base::random::Rng;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;
 
 use super::leader::hand_over;
-use super::{Report, SeededRng, TRIES, is_free, stores_up};
+use super::{Report, TRIES, is_free, stores_up};
 use crate::schedule::checkers::replica::{heirs, is_whole};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{leader_target, replica_target, snapshot_sender};
@@ -14,11 +15,7 @@ use crate::state::region_tree::RegionRecord;
 /// More than a few at once only get into each other's way.
 const RUNNING_MAX: usize = 4;
 
-pub(super) fn leader(
-    view: &ClusterView<'_>,
-    rng: &mut SeededRng,
-    report: &mut Report,
-) -> Option<Plan> {
+pub(super) fn leader(view: &ClusterView<'_>, rng: &mut Rng, report: &mut Report) -> Option<Plan> {
     let record = pick(view, Kind::Leader, rng, report)?;
     let leader = record.leader?.id;
     let may_lead = |peer: &&Peer| peer.id != leader && leader_target(view, record, peer).is_ok();
@@ -28,11 +25,7 @@ pub(super) fn leader(
     Some(hand_over(record, heir, "shuffle-leader", Kind::Leader))
 }
 
-pub(super) fn region(
-    view: &ClusterView<'_>,
-    rng: &mut SeededRng,
-    report: &mut Report,
-) -> Option<Plan> {
+pub(super) fn region(view: &ClusterView<'_>, rng: &mut Rng, report: &mut Report) -> Option<Plan> {
     let record = pick(view, Kind::Region, rng, report)?;
     snapshot_sender(view, record, record.leader?.store()).ok()?;
     let source = draw(&record.region.peers, rng)?.store();
@@ -53,7 +46,7 @@ pub(super) fn region(
 fn pick<'a>(
     view: &ClusterView<'a>,
     kind: Kind,
-    rng: &mut SeededRng,
+    rng: &mut Rng,
     report: &mut Report,
 ) -> Option<&'a RegionRecord> {
     report.summary = "nothing was found to shuffle".to_string();
@@ -72,7 +65,7 @@ fn pick<'a>(
     None
 }
 
-fn draw<T: Copy>(items: &[T], rng: &mut SeededRng) -> Option<T> {
+fn draw<T: Copy>(items: &[T], rng: &mut Rng) -> Option<T> {
     let count = u64::try_from(items.len()).expect("a count fits");
     let place = rng.draw().checked_rem(count)?;
     items.get(usize::try_from(place).expect("below a count")).copied()

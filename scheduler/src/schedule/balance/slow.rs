@@ -13,9 +13,10 @@
 
 use std::time::Duration;
 
+use skerry_base::random::Rng;
 use skerry_proto::types::StoreId;
 
-use super::{Report, SeededRng, stores, stores_up};
+use super::{Report, stores, stores_up};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::Plan;
 use crate::state::moment::Moment;
@@ -72,7 +73,7 @@ fn slowest(view: &ClusterView<'_>) -> Option<StoreId> {
 pub(super) fn plan(
     view: &ClusterView<'_>,
     slow_store: &mut SlowStore,
-    rng: &mut SeededRng,
+    rng: &mut Rng,
     report: &mut Report,
 ) -> Option<Plan> {
     slow_store.look(view);

@@ -3,11 +3,12 @@
 //! Other balancers respect both: nothing is handed to a store that leaders are evicted from, and a store that is
 //! granted leaders takes no part in `balance-leader`.
 
+use skerry_base::random::Rng;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::StoreId;
 
 use super::leader::offer;
-use super::{Report, SeededRng, TRIES, is_free};
+use super::{Report, TRIES, is_free};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::Plan;
 use crate::state::region_tree::{Bag, RegionRecord};
@@ -16,7 +17,7 @@ pub(super) fn evict(
     view: &ClusterView<'_>,
     stores: &[StoreId],
     name: &'static str,
-    rng: &mut SeededRng,
+    rng: &mut Rng,
     report: &mut Report,
 ) -> Option<Plan> {
     for store in stores {
@@ -40,7 +41,7 @@ pub(super) fn evict(
 pub(super) fn grant(
     view: &ClusterView<'_>,
     stores: &[StoreId],
-    rng: &mut SeededRng,
+    rng: &mut Rng,
     report: &mut Report,
 ) -> Option<Plan> {
     // Do not take leaders from another granted store.
@@ -63,7 +64,7 @@ pub(super) fn grant(
 fn a_few<'a>(
     view: &'a ClusterView<'_>,
     bag: &'a Bag,
-    rng: &'a mut SeededRng,
+    rng: &'a mut Rng,
 ) -> impl Iterator<Item = &'a RegionRecord> {
     let picks = (0..TRIES).filter_map(move |_| bag.pick(rng.draw()));
     picks.filter(|id| is_free(view, *id)).filter_map(|id| Some(&**view.regions.get(id)?))

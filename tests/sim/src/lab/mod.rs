@@ -137,17 +137,17 @@ impl Lab {
 
     /// A number from `low` to `high`, both included, that the seed decides.
     pub fn between(&self, low: u64, high: u64) -> u64 {
-        self.world.borrow_mut().chance().between(low, high)
+        self.world.borrow_mut().rng().between(low, high)
     }
 
     /// True half of the time.
     pub fn coin(&self) -> bool {
-        self.world.borrow_mut().chance().percent(50)
+        self.world.borrow_mut().rng().percent(50)
     }
 
     /// Picks a random element.
     pub fn pick<T: Clone>(&self, things: &[T]) -> Option<T> {
-        self.world.borrow_mut().chance().pick(things)
+        self.world.borrow_mut().rng().pick(things)
     }
 
     /// A line of the trace.

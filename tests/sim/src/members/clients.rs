@@ -9,6 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use skerry_base::random::Rng;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{self, Peer, Region};
 use skerry_proto::pdpb::RegionHeartbeatRequest;
@@ -22,7 +23,6 @@ use skerry_scheduler::members::group::EPOCH;
 use skerry_scheduler::persist::Change;
 use skerry_scheduler::state::moment::Moment as Reading;
 
-use crate::chance::Chance;
 use crate::clocks::check_time;
 use crate::invariants::{BALANCE_KNOWS, Broken, ID_ONCE, STATE_KEPT, VOTES_HAVE_DATA, hold};
 use crate::trace::{Moment, Trace};
@@ -73,12 +73,12 @@ pub(super) fn first_rows() -> Vec<Change> {
 pub(super) fn request(
     leader_state: Arc<LeaderState>,
     ledger: Rc<Ledger>,
-    chance: &mut Chance,
+    rng: &mut Rng,
 ) -> impl Future<Output = ()> + use<> {
     let others = [Counter::Id, Counter::Setting, Counter::Barrier, Counter::SafePoint];
     let counter =
-        if chance.percent(70) { Counter::Timestamp } else { others[chance.place(others.len())] };
-    let is_read = matches!(counter, Counter::Setting | Counter::Barrier) && chance.percent(50);
+        if rng.percent(70) { Counter::Timestamp } else { others[rng.index(others.len())] };
+    let is_read = matches!(counter, Counter::Setting | Counter::Barrier) && rng.percent(50);
     let floor = ledger.highest.borrow().get(&counter).copied().unwrap_or(0);
     async move {
         let Ok(value) = serve(&leader_state, counter, is_read).await else { return };

@@ -19,13 +19,13 @@ impl Members {
             self.network.heal();
             self.network.repair();
         }
-        if self.chance.below(BETWEEN) >= STEP {
+        if self.rng.below(BETWEEN) >= STEP {
             return;
         }
-        let any = self.chance.place(MACHINES);
-        let victim = self.leader().filter(|_| self.chance.percent(70)).unwrap_or(any);
-        let until = self.now + self.chance.between(100 * MILLISECOND, 3 * SECOND);
-        let name = match self.chance.below(10) {
+        let any = self.rng.index(MACHINES);
+        let victim = self.leader().filter(|_| self.rng.percent(70)).unwrap_or(any);
+        let until = self.now + self.rng.between(100 * MILLISECOND, 3 * SECOND);
+        let name = match self.rng.below(10) {
             _ if !self.machines[victim].is_awake() => None,
             0..5 => self.hit_machine(victim, until),
             5..7 => Some(self.hit_network(victim, until)),
@@ -36,10 +36,10 @@ impl Members {
 
     fn hit_machine(&mut self, victim: usize, until: Moment) -> Option<&'static str> {
         let is_whole = self.is_whole();
-        let (machine, chance) = (&mut self.machines[victim], &mut self.chance);
-        Some(match chance.below(12) {
+        let (machine, rng) = (&mut self.machines[victim], &mut self.rng);
+        Some(match rng.below(12) {
             0..3 => {
-                machine.lose_power(until, chance);
+                machine.lose_power(until, rng);
                 "fault: power loss"
             }
             3..5 => {
@@ -47,26 +47,26 @@ impl Members {
                 "fault: pause"
             }
             5..7 if machine.group().is_some() => {
-                let actor = chance.place(machine.node.stalled.len());
+                let actor = rng.index(machine.node.stalled.len());
                 machine.node.stalled[actor] = until + SECOND;
                 "fault: stall"
             }
             7 => {
                 machine.tasks_stalled_until = until;
-                machine.node.drift(self.now, chance);
+                machine.node.drift(self.now, rng);
                 "fault: leader state stalls"
             }
             8 => {
                 let running = self.machines.iter_mut().filter(|machine| machine.is_awake());
-                running.for_each(|machine| machine.lose_power(until, chance));
+                running.for_each(|machine| machine.lose_power(until, rng));
                 "fault: blackout"
             }
             9 if is_whole => {
-                self.ledger.event(self.machines[BAD_CLOCK].wall.leap(chance), BAD_CLOCK);
+                self.ledger.event(self.machines[BAD_CLOCK].wall.leap(rng), BAD_CLOCK);
                 "fault: clock leap"
             }
             10.. if is_whole => {
-                machine.lose_power(until, chance);
+                machine.lose_power(until, rng);
                 machine.node = Node::new(victim, StoreId::default());
                 "fault: wipe"
             }
@@ -76,9 +76,9 @@ impl Members {
 
     fn hit_network(&mut self, victim: usize, until: Moment) -> &'static str {
         self.network_until = until;
-        match self.chance.below(4) {
+        match self.rng.below(4) {
             0 => self.network.spoil(),
-            1 => self.network.cut(Shape::ALL[self.chance.place(Shape::ALL.len())]),
+            1 => self.network.cut(Shape::ALL[self.rng.index(Shape::ALL.len())]),
             _ => self
                 .network
                 .separate(&std::array::from_fn::<_, MACHINES, _>(|number| number == victim)),
@@ -91,7 +91,7 @@ impl Members {
         let (leader_state, group) =
             (self.machines[leader].leader_state()?, self.machines[leader].group()?.clone());
         let (report, member_list) = (group.report()?, leader_state.cluster().member_list().clone());
-        if self.chance.percent(60) {
+        if self.rng.percent(60) {
             let transfer = member_list.transfer(&report, |_| true)?;
             self.machines[leader].spawn(async move { drop(group.change(&report, transfer).await) });
             return Some("operator: transfer");

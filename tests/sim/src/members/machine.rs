@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use skerry_base::random::Rng;
 use skerry_base::time::Clock;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::metapb::Region;
@@ -23,7 +24,6 @@ use skerry_scheduler::members::{Group, identity};
 use skerry_scheduler::persist::Storage;
 
 use super::clients::{Ledger, first_rows};
-use crate::chance::Chance;
 use crate::clocks::WallClock;
 use crate::invariants::{Broken, hold_store_alive};
 use crate::node::Node;
@@ -133,37 +133,37 @@ impl Machine {
     }
 
     /// Converts a single scheduler, and often loses power at one of the three writes.
-    pub(super) fn become_group(&mut self, chance: &mut Chance) {
+    pub(super) fn become_group(&mut self, rng: &mut Rng) {
         let disk = self.node.disk();
-        disk.pull_plug_after(chance.between(1, 5));
+        disk.pull_plug_after(rng.between(1, 5));
         if identity::become_group(&*disk.engine(), &*disk.log(), &self.hello()).is_err() {
             self.ledger.event("fault: power loss in the conversion", self.node.number);
         }
-        self.lose_power(self.ledger.time(), chance);
+        self.lose_power(self.ledger.time(), rng);
     }
 
-    pub(super) fn lose_power(&mut self, until: Moment, chance: &mut Chance) {
+    pub(super) fn lose_power(&mut self, until: Moment, rng: &mut Rng) {
         self.offer.is_open.set(false);
         (self.tasks, self.leader_state, self.offer) = Default::default();
         // Stopping answers the pending writes. They hold their leader state, which holds the store.
         self.node.store.take().into_iter().for_each(|store| store.stop());
         self.stage = Stage::Down { until };
-        self.node.lose_power(chance);
+        self.node.lose_power(rng);
     }
 
     /// Runs for one step, and returns the raft messages to send.
     pub(super) fn step(
         &mut self,
         config: &RaftConfig,
-        chance: &mut Chance,
+        rng: &mut Rng,
     ) -> Result<Vec<RaftMessage>, Broken> {
         let now = self.ledger.time();
         match (&self.stage, self.offer.identity.take()) {
-            (Stage::Down { until }, _) if *until <= now => self.start(config, chance),
+            (Stage::Down { until }, _) if *until <= now => self.start(config, rng),
             (Stage::Empty, Some(identity)) => {
                 self.ledger.joined(identity.member_id)?;
                 identity::save(&*self.node.disk().engine(), identity).expect("the disk works");
-                self.start(config, chance);
+                self.start(config, rng);
             }
             _ => {}
         }
@@ -180,7 +180,7 @@ impl Machine {
                 task.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending()
             });
         }
-        let turned = self.turn_actors(config, chance);
+        let turned = self.turn_actors(config, rng);
         hold_store_alive(&self.node, turned)?;
         let (Some(store), Stage::Member(_, last)) = (&mut self.node.store, &self.stage) else {
             unreachable!("it is awake")
@@ -191,11 +191,7 @@ impl Machine {
         Ok(store.take_sent())
     }
 
-    fn turn_actors(
-        &mut self,
-        config: &RaftConfig,
-        chance: &mut Chance,
-    ) -> skerry_raftstore::Result<()> {
+    fn turn_actors(&mut self, config: &RaftConfig, rng: &mut Rng) -> skerry_raftstore::Result<()> {
         let (now, tick) = (self.ledger.time(), self.node.tick_length(config.tick_ms));
         let store = self.node.store.as_mut().expect("it is awake");
         if self.next_tick <= now {
@@ -203,18 +199,16 @@ impl Machine {
             store.tick();
         }
         for actor in 0..store.actors() {
-            if store.has_work(actor) && self.node.stalled[actor] <= now && chance.percent(80) {
+            if store.has_work(actor) && self.node.stalled[actor] <= now && rng.percent(80) {
                 store.turn(actor)?;
             }
         }
         Ok(())
     }
 
-    fn start(&mut self, config: &RaftConfig, chance: &mut Chance) {
-        (self.process, self.clock) = (
-            chance.draw(),
-            MajorityClock::new(self.wall.clone(), &self.node.number.to_string(), 0),
-        );
+    fn start(&mut self, config: &RaftConfig, rng: &mut Rng) {
+        (self.process, self.clock) =
+            (rng.draw(), MajorityClock::new(self.wall.clone(), &self.node.number.to_string(), 0));
         if self.wall.is_wrong() {
             self.ledger.event("clock: wrong from the start", self.node.number);
         }
@@ -228,7 +222,7 @@ impl Machine {
             return;
         };
         self.node.id = StoreId::new(member_id);
-        assert!(self.node.start(config, chance.draw(), self.ledger.time(), chance));
+        assert!(self.node.start(config, rng.draw(), self.ledger.time(), rng));
         let (store, last) =
             (self.node.store.as_ref().expect("it has started"), LastReport::default());
         let group = Group::new(member_id, store.handle().clone(), last.clone());

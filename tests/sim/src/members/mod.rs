@@ -13,6 +13,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use skerry_base::random::Rng;
 use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_raftstore::config::RaftConfig;
@@ -22,7 +23,6 @@ use skerry_scheduler::members::group::{REGION, raft_config};
 
 use self::clients::Ledger;
 use self::machine::{Machine, Stage};
-use super::chance::Chance;
 use super::invariants::{Broken, FOUNDED_ONCE, GROUP_HEALS, hold};
 use super::network::Network;
 use super::snapshots::{Transfer, carry};
@@ -51,16 +51,16 @@ struct Members {
     in_flight: BTreeMap<Moment, Vec<(usize, RaftMessage)>>,
     is_founded: bool,
     ledger: Rc<Ledger>,
-    chance: Chance,
+    rng: Rng,
 }
 
 pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
     let (seed, ledger) = (settings.seed, Ledger::new(settings.tells));
-    let mut chance = Chance::new(seed, "members");
+    let mut rng = Rng::for_purpose(seed, "members");
     let machine = |number| {
         let starts = match number {
-            0..3 => chance.below(SECOND),
-            _ if seed.is_multiple_of(2) => chance.between(15 * SECOND, 25 * SECOND),
+            0..3 => rng.below(SECOND),
+            _ if seed.is_multiple_of(2) => rng.between(15 * SECOND, 25 * SECOND),
             _ => Moment::MAX,
         };
         Machine::new(number, starts, ledger.clone())
@@ -82,7 +82,7 @@ pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
         in_flight,
         is_founded: false,
         ledger,
-        chance,
+        rng,
     };
     world.live(settings.dangerous).map_err(|broken| Failure {
         seed,
@@ -133,19 +133,19 @@ impl Members {
         self.ledger.set_time(self.now);
         self.deliver();
         for number in 0..MACHINES {
-            for message in self.machines[number].step(&self.config, &mut self.chance)? {
+            for message in self.machines[number].step(&self.config, &mut self.rng)? {
                 self.send(number, message);
             }
-            if self.machines[number].is_awake() && self.chance.percent(1) {
+            if self.machines[number].is_awake() && self.rng.percent(1) {
                 self.probe(number)?;
             }
             if let Some(leader_state) = self.machines[number].leader_state()
-                && self.chance.percent(10)
+                && self.rng.percent(10)
             {
                 self.machines[number].spawn(clients::request(
                     leader_state,
                     self.ledger.clone(),
-                    &mut self.chance,
+                    &mut self.rng,
                 ));
             }
         }
@@ -183,7 +183,7 @@ impl Members {
 
     fn send(&mut self, from: usize, message: RaftMessage) {
         let delays = match self.machine_of(message.to_peer.unwrap_or_default().store_id) {
-            _ if is_snapshot(&message) => [Some(self.chance.below(800 * MILLISECOND)), None],
+            _ if is_snapshot(&message) => [Some(self.rng.below(800 * MILLISECOND)), None],
             Some(to) => self.network.send(from, to, message.message.len() as u64, self.now),
             None => [None, None],
         };
@@ -202,7 +202,7 @@ impl Members {
                 let disk = |number: usize| self.machines[number].node.disk();
                 to = to.filter(|to| {
                     self.network.is_open(from, *to)
-                        && carry(disk(from), disk(*to), &message, false, &mut self.chance)
+                        && carry(disk(from), disk(*to), &message, false, &mut self.rng)
                             == Transfer::Arrived
                 });
                 if let Some(sender) = &self.machines[from].node.store {
@@ -249,9 +249,9 @@ impl Members {
 
     fn join(&mut self, from: usize, newcomer: HelloMessage, leader: usize) {
         let Some(leader_state) = self.machines[leader].leader_state() else {
-            return self.machines[leader].become_group(&mut self.chance);
+            return self.machines[leader].become_group(&mut self.rng);
         };
-        let (offer, is_lost) = (self.machines[from].offer.clone(), self.chance.percent(20));
+        let (offer, is_lost) = (self.machines[from].offer.clone(), self.rng.percent(20));
         self.machines[leader].spawn(async move {
             // The leader calls back first. A machine that has restarted has dropped its end.
             if offer.is_open.get()

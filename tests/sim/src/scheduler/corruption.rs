@@ -30,16 +30,15 @@ impl World {
                 self.ask_for_release(healing)
             }
             Some(_) => {}
-            None if self.chance.below(1_000) < CORRUPTIONS => self.find_corruption(),
+            None if self.rng.below(1_000) < CORRUPTIONS => self.find_corruption(),
             None => {}
         }
     }
 
     fn find_corruption(&mut self) {
-        let node = self.chance.place(self.nodes.len());
+        let node = self.rng.index(self.nodes.len());
         let ids: Vec<u64> = self.invariants.shown(node).map(|status| status.region.id).collect();
-        let Some(id) = self.chance.pick(&ids).filter(|_| self.nodes[node].is_awake(self.now))
-        else {
+        let Some(id) = self.rng.pick(&ids).filter(|_| self.nodes[node].is_awake(self.now)) else {
             return;
         };
         self.troubled_at = self.now + PATIENCE;

@@ -108,12 +108,12 @@ impl Scheduler {
 
     /// Loses power, and is away for a while. Returns its former state.
     pub(crate) fn crash(&mut self, now: Moment, lasts: Moment) -> Cluster {
-        let surviving = self.chance.below(self.engine.unsynced_batches() as u64 + 1) as usize;
+        let surviving = self.rng.below(self.engine.unsynced_batches() as u64 + 1) as usize;
         self.engine = Arc::new(self.engine.crash(surviving));
         self.away_until = now + lasts;
         self.startup.restart();
-        if self.chance.percent(50) {
-            self.skew_ms = self.chance.below(CLOCK_JUMP_MAX);
+        if self.rng.percent(50) {
+            self.skew_ms = self.rng.below(CLOCK_JUMP_MAX);
         }
         let rows = self.storage().load().expect("memory is read");
         let limit = rows.iter().find_map(|row| match row {
@@ -151,13 +151,13 @@ impl Scheduler {
 
     /// Allocates some timestamps. Sometimes saves the limit or makes the clock jump first.
     fn stamp(&mut self, now: Moment) {
-        if self.chance.percent(LIMITS_SAVED) {
+        if self.rng.percent(LIMITS_SAVED) {
             self.save_limit(now);
         }
-        if self.chance.percent(CLOCK_JUMPS) {
+        if self.rng.percent(CLOCK_JUMPS) {
             self.jump();
         }
-        let count = self.chance.between(1, 1_000) as u32;
+        let count = self.rng.between(1, 1_000) as u32;
         self.give(count, now);
     }
 
@@ -196,14 +196,14 @@ impl Scheduler {
 
     /// Gives the wall clock a new random skew.
     pub(crate) fn jump(&mut self) {
-        self.skew_ms = self.chance.below(CLOCK_JUMP_MAX);
+        self.skew_ms = self.rng.below(CLOCK_JUMP_MAX);
     }
 
     /// Sometimes splits a region. This is all the operator does in governed runs.
     pub(super) fn cut_one(&mut self) -> Option<Step> {
         let regions = self.regions();
-        let record = self.chance.pick(&regions)?;
-        if regions.len() >= REGIONS_MAX || !self.chance.percent(30) {
+        let record = self.rng.pick(&regions)?;
+        if regions.len() >= REGIONS_MAX || !self.rng.percent(30) {
             return None;
         }
         let (region, leader) = (record.region.clone(), record.leader?);
@@ -256,20 +256,20 @@ impl World {
 
     /// Injects the extra faults of governed runs.
     fn disturb(&mut self) {
-        if self.chance.below(1_000) < CRASHES && !self.scheduler.is_away(self.now) {
-            let lasts = self.chance.between(100 * MILLISECOND, 3 * SECOND);
+        if self.rng.below(1_000) < CRASHES && !self.scheduler.is_away(self.now) {
+            let lasts = self.rng.between(100 * MILLISECOND, 3 * SECOND);
             self.scheduler.crash(self.now, lasts);
             self.trace.count("fault: scheduler crash");
             self.trace.tell(self.now, "scheduler", || "loses power".to_string());
         }
-        if self.chance.below(1_000) < FAILOVERS && !self.scheduler.is_away(self.now) {
-            self.scheduler.depose(self.now, self.now + self.chance.between(SECOND, 2 * SECOND));
+        if self.rng.below(1_000) < FAILOVERS && !self.scheduler.is_away(self.now) {
+            self.scheduler.depose(self.now, self.now + self.rng.between(SECOND, 2 * SECOND));
             self.trace.count("fault: scheduler deposed");
         }
         let all_live = self.nodes.iter().all(|node| node.is_awake(self.now));
-        if self.chance.below(1_000) < LOSSES && all_live {
-            let node = self.chance.place(self.nodes.len());
-            let lasts = self.chance.between(8 * SECOND, 15 * SECOND);
+        if self.rng.below(1_000) < LOSSES && all_live {
+            let node = self.rng.index(self.nodes.len());
+            let lasts = self.rng.between(8 * SECOND, 15 * SECOND);
             self.lose_power_until(node, self.now + lasts);
             self.trace.count("fault: store loss");
         }
@@ -277,7 +277,7 @@ impl World {
 
     /// Returns the extra delay of a report.
     pub(crate) fn report_delay(&mut self) -> Moment {
-        let is_slow = self.settings.governed && self.chance.percent(SLOW_REPORTS);
-        if is_slow { self.chance.below(3 * SECOND) } else { 0 }
+        let is_slow = self.settings.governed && self.rng.percent(SLOW_REPORTS);
+        if is_slow { self.rng.below(3 * SECOND) } else { 0 }
     }
 }

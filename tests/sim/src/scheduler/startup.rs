@@ -48,7 +48,7 @@ pub(super) struct Startup {
     copy: Option<(MemoryEngine, u64)>,
     /// Whether it has started from that copy, and heard no store yet.
     is_old_copy: bool,
-    chance: Chance,
+    rng: Rng,
 }
 
 impl Startup {
@@ -61,7 +61,7 @@ impl Startup {
             watermarks: BTreeMap::new(),
             copy: None,
             is_old_copy: false,
-            chance: Chance::new(seed, "startup"),
+            rng: Rng::for_purpose(seed, "startup"),
         }
     }
 
@@ -134,7 +134,7 @@ impl Scheduler {
 
     /// Restarts from the copy, if every store can tell that it is old. Returns whether it did.
     fn roll_back(&mut self, now: Moment) -> bool {
-        let Startup { copy, watermarks, chance, .. } = &mut self.startup;
+        let Startup { copy, watermarks, rng, .. } = &mut self.startup;
         let heard = |store| watermarks.get(store).map_or(0, |it| it.timestamp_limit_ms);
         let heard_ms = self.stores.iter().map(heard).min().unwrap_or(0);
         let is_recent = heard_ms + RECENT_MS >= self.cluster.watermark().timestamp_limit_ms;
@@ -142,7 +142,7 @@ impl Scheduler {
         else {
             return false;
         };
-        let lasts = chance.between(INTERVAL, 3 * SECOND);
+        let lasts = rng.between(INTERVAL, 3 * SECOND);
         (self.engine, self.startup.is_old_copy) = (Arc::new(engine), true);
         self.crash(now, lasts);
         true
@@ -179,8 +179,8 @@ impl World {
         for number in 0..self.nodes.len() {
             let is_heard =
                 self.nodes[number].is_awake(self.now) && self.network.reaches_scheduler(number);
-            let Startup { chance, knows_time, wall, .. } = &mut self.scheduler.startup;
-            if is_heard && (is_due || chance.percent(BEATS)) {
+            let Startup { rng, knows_time, wall, .. } = &mut self.scheduler.startup;
+            if is_heard && (is_due || rng.percent(BEATS)) {
                 if !*knows_time && wall.is_wrong() {
                     self.trace.count("clock: wrong from the start");
                 }
@@ -197,8 +197,8 @@ impl World {
         if is_steady && self.now == COPIED_AT {
             startup.copy = Some((engine.reopen(), cluster.watermark().timestamp_limit_ms));
         }
-        let event = match startup.chance.below(1_000) {
-            0..LEAPS => startup.wall.leap(&mut startup.chance),
+        let event = match startup.rng.below(1_000) {
+            0..LEAPS => startup.wall.leap(&mut startup.rng),
             draw if draw < LEAPS + ROLLBACKS && self.scheduler.roll_back(self.now) => {
                 "fault: old copy of the scheduler"
             }

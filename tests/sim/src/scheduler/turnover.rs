@@ -19,17 +19,17 @@ pub(super) struct Turnover {
     leaver: Option<StoreId>,
     has_joined: bool,
     is_buried: bool,
-    chance: Chance,
+    rng: Rng,
 }
 
 impl Turnover {
     /// Returns `None` for odd seeds.
     pub(super) fn of_seed(seed: u64) -> Option<Turnover> {
-        let mut chance = Chance::new(seed, "turnover");
-        let mut some_time = || chance.between(8 * SECOND, 35 * SECOND);
+        let mut rng = Rng::for_purpose(seed, "turnover");
+        let mut some_time = || rng.between(8 * SECOND, 35 * SECOND);
         let (leaves_at, joins_at) = (some_time(), some_time());
         let (leaver, has_joined, is_buried) = (None, false, false);
-        let turnover = Turnover { leaves_at, joins_at, leaver, has_joined, is_buried, chance };
+        let turnover = Turnover { leaves_at, joins_at, leaver, has_joined, is_buried, rng };
         seed.is_multiple_of(2).then_some(turnover)
     }
 }
@@ -41,7 +41,7 @@ impl Scheduler {
         if turnover.leaver.is_some() || now < turnover.leaves_at {
             return None;
         }
-        let leaver = turnover.chance.pick(&self.stores).expect("there are stores");
+        let leaver = turnover.rng.pick(&self.stores).expect("there are stores");
         turnover.leaver = Some(leaver);
         self.decide(|cluster| cluster.remove_store(leaver, false, reading(now)));
         Some(leaver)

@@ -40,13 +40,13 @@ impl World {
             self.trace.count("upgrade: finished");
             return self.scheduler.install(changes);
         }
-        let node = self.chance.place(self.nodes.len());
-        if !self.chance.percent(RESTARTS) || !self.nodes[node].is_awake(self.now) {
+        let node = self.rng.index(self.nodes.len());
+        if !self.rng.percent(RESTARTS) || !self.nodes[node].is_awake(self.now) {
             return;
         }
         let (newest, event) = match self.nodes[node].formats.0 {
             format::FIRST => (format::NEWEST, "upgrade: store upgraded"),
-            _ if self.chance.percent(WAYS_BACK) => (format::FIRST, "upgrade: store goes back"),
+            _ if self.rng.percent(WAYS_BACK) => (format::FIRST, "upgrade: store goes back"),
             _ => return,
         };
         self.trace.count(event);

@@ -102,10 +102,10 @@ async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
     let cluster =
         Simulated { client: app.client.with_options(options), outbox: app.link.outbox.clone() };
     let repository = app.link.shared.repository.get_or_init(Repository::in_memory).clone();
-    let next_within = Duration::from_secs(app.chance.below(BARRIER_SECONDS_MAX + 1));
+    let next_within = Duration::from_secs(app.rng.below(BARRIER_SECONDS_MAX + 1));
     let checked = async {
         let options = Options { next_within, ..Options::default() };
-        if app.chance.percent(LOSSES) {
+        if app.rng.percent(LOSSES) {
             lose_file(app, &repository).await?;
         }
         let began = app.link.shared.time.get();
@@ -116,7 +116,7 @@ async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
         count(app, &created);
         let manifest = created.manifest;
         check_raw(app, began, &repository, &manifest).await?;
-        if app.chance.percent(20) && expire(&repository, manifest.earliest(), 1).await?.files > 0 {
+        if app.rng.percent(20) && expire(&repository, manifest.earliest(), 1).await?.files > 0 {
             app.link.count("backup: expired");
         }
         let mut reads = Vec::new();
@@ -173,7 +173,7 @@ async fn check_raw(
 async fn lose_file(app: &mut App, repository: &Repository) -> Result<()> {
     let newest = repository.newest().await?;
     let files = Vec::from_iter(newest.iter().flat_map(Manifest::files));
-    let Some(file) = app.chance.pick(&files) else { return Ok(()) };
+    let Some(file) = app.rng.pick(&files) else { return Ok(()) };
     app.link.trace(format!("the file {} is lost", file.name));
     repository.delete_data_file(&file.name).await
 }
@@ -217,12 +217,12 @@ async fn moments(app: &mut App, repository: &Repository, manifest: &Manifest) ->
         commits.extend(repository.read(file).await?.iter().map(|record| record.commit_ts));
     }
     commits.retain(|commit_ts| *commit_ts > first);
-    app.chance.shuffle(&mut commits);
+    app.rng.shuffle(&mut commits);
     let model = app.link.shared.deletions.borrow();
     let deletions = model.announced.iter().map(|it| it.ts).filter(|ts| first < *ts && *ts <= last);
     let beside =
         commits.into_iter().take(3).chain(deletions.rev().take(2)).flat_map(|ts| [ts - 1, ts]);
-    let random = first + app.chance.below(last - first + 1);
+    let random = first + app.rng.below(last - first + 1);
     let mut moments: Vec<u64> = beside.chain([first, random, last]).collect();
     moments.sort_unstable();
     moments.dedup();

@@ -11,6 +11,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use skerry_backup::Repository;
+use skerry_base::random::Rng;
 use skerry_client::{Error, Options, Result, Scan, Transaction};
 use skerry_proto::kvrpcpb::BatchRollbackRequest;
 use skerry_proto::types::Ts;
@@ -23,7 +24,6 @@ use super::mailbox::{Effect, Rpc, Slot};
 use super::raw_pairs::RawWrite;
 use super::server::{Message, context_of};
 use super::transport::Link;
-use crate::chance::Chance;
 use crate::checker::isolation::{self, Read, Write};
 use crate::trace::Moment;
 
@@ -74,7 +74,7 @@ pub(super) struct Progress {
 /// One life of a client.
 pub(super) struct App {
     pub(super) number: usize,
-    pub(super) chance: Chance,
+    pub(super) rng: Rng,
     pub(super) client: skerry_client::Client,
     pub(super) link: Rc<Link>,
     pub(super) progress: Rc<Progress>,
@@ -166,7 +166,7 @@ impl App {
 
     /// Sleeps for up to `span_max`.
     pub(super) async fn pause(&mut self, span_max: Moment) {
-        self.link.outbox.pause(self.chance.below(span_max)).await;
+        self.link.outbox.pause(self.rng.below(span_max)).await;
     }
 }
 

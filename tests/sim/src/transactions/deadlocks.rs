@@ -257,13 +257,13 @@ impl World {
     /// Returns the delay of a message, or `None` if the connection times out.
     fn way(&mut self, from: usize, to: usize) -> Option<Moment> {
         if from == to {
-            return Some(self.chance.between(20, 200));
+            return Some(self.rng.between(20, 200));
         }
         // Acknowledgements need the reverse link.
         if !self.network.is_open(from, to) || !self.network.is_open(to, from) {
             return None;
         }
-        let again = self.chance.between(AGAIN.0, AGAIN.1);
+        let again = self.rng.between(AGAIN.0, AGAIN.1);
         let [way, _] = self.network.send(from, to, MESSAGE_BYTES, self.now);
         way.or(Some(again)).filter(|way| *way <= TIMEOUT)
     }

@@ -78,11 +78,11 @@ fn value(start_ts: Ts) -> Bytes {
 
 /// Sends a few writes and deletions.
 pub(super) async fn write_and_delete(app: &mut App) {
-    for _ in 0..app.chance.between(1, REQUESTS_MAX) {
-        let (key, slot) = (app.chance.pick(&KEYS).expect("there are several"), Slot::new());
+    for _ in 0..app.rng.between(1, REQUESTS_MAX) {
+        let (key, slot) = (app.rng.pick(&KEYS).expect("there are several"), Slot::new());
         app.link.outbox.push(Effect::LookUp(encode_bytes(key.as_bytes()), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
-        match app.chance.percent(DELETIONS) {
+        match app.rng.percent(DELETIONS) {
             true => delete(app, key, context_of(&region, leader), &region).await,
             false => write(app, key, context_of(&region, leader)).await,
         }

@@ -7,12 +7,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use skerry_base::random::Rng;
 use skerry_client::message::{Request, Response};
 use skerry_proto::kvrpcpb::prewrite_request::{ForUpdateTsConstraint, PessimisticAction};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
-
-use crate::chance::Chance;
 
 /// How one transaction speaks.
 #[derive(Default)]
@@ -63,21 +62,21 @@ pub(super) struct Dialect {
 
 impl Dialect {
     /// Chooses among the forms that suit every workload.
-    pub(super) fn random(chance: &mut Chance) -> Dialect {
-        let retries_locks = !chance.percent(30);
+    pub(super) fn random(rng: &mut Rng) -> Dialect {
+        let retries_locks = !rng.percent(30);
         Dialect {
-            ttl_ms: chance.pick(&[30, 200, 1_000, 2_500]),
-            commit_within_ms: chance.percent(20).then(|| chance.below(80)),
-            skips_one_phase: chance.percent(40),
-            wait_ms: Some(chance.between(20, 600)),
+            ttl_ms: rng.pick(&[30, 200, 1_000, 2_500]),
+            commit_within_ms: rng.percent(20).then(|| rng.below(80)),
+            skips_one_phase: rng.percent(40),
+            wait_ms: Some(rng.between(20, 600)),
             retries_locks,
             // A delayed forced request may take a lost lock again, over versions that the client has not seen.
-            skips_lock_ts: retries_locks && !chance.percent(50),
+            skips_lock_ts: retries_locks && !rng.percent(50),
             skips_constraints: true,
             rolls_back_all: true,
-            gets_singly: chance.percent(70),
-            resolves_regions: chance.percent(25),
-            reads_through: chance.percent(25),
+            gets_singly: rng.percent(70),
+            resolves_regions: rng.percent(25),
+            reads_through: rng.percent(25),
             ..Dialect::default()
         }
     }

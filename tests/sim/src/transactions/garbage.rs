@@ -126,8 +126,8 @@ impl World {
         if self.scheduler.is_away(self.now) {
             return Ok(());
         }
-        if self.is_dangerous && self.chance.below(1_000) < RAISES {
-            let life = self.chance.between(LIFE_MIN, LIFE_MAX);
+        if self.is_dangerous && self.rng.below(1_000) < RAISES {
+            let life = self.rng.between(LIFE_MIN, LIFE_MAX);
             self.raise_safe_point(life)?;
         }
         self.scheduler.tend_collection(self.now);
@@ -147,7 +147,7 @@ impl World {
 
     /// Makes a store continue its GC work, report its progress and fetch its next order.
     pub(super) fn confer(&mut self, node: usize) {
-        let again = self.now + self.chance.between(INTERVAL, 3 * INTERVAL);
+        let again = self.now + self.rng.between(INTERVAL, 3 * INTERVAL);
         self.plan_txn_event(again, TxnEvent::Confer { node });
         let (now, life) = (self.now, self.nodes[node].life);
         if self.sleeps(node).is_some() {
@@ -160,15 +160,15 @@ impl World {
         let Some(server) = &mut self.nodes[node].server else { return };
         server.work(led);
         let report = server.part().report();
-        let is_lost = self.is_dangerous && self.chance.percent(LOST);
+        let is_lost = self.is_dangerous && self.rng.percent(LOST);
         let order = match is_lost || self.scheduler.is_away(now) {
             true => None,
             false => self.scheduler.collection_report(report, now),
         };
-        let arrives = !self.is_dangerous || !self.chance.percent(LOST);
+        let arrives = !self.is_dangerous || !self.rng.percent(LOST);
         match order.filter(|_| arrives) {
             Some(order) => {
-                let at = now + self.chance.between(100, 5 * MILLISECOND);
+                let at = now + self.rng.between(100, 5 * MILLISECOND);
                 let order = Box::new(order);
                 self.plan_txn_event(at, TxnEvent::Ordered { node, life, order, asked_at });
             }
@@ -228,7 +228,7 @@ impl World {
             other => other,
         };
         self.trace.count("txn: collection asked about a transaction");
-        let at = self.now + self.chance.between(100, 5 * MILLISECOND);
+        let at = self.now + self.rng.between(100, 5 * MILLISECOND);
         self.plan_txn_event(at, TxnEvent::Inquire { to, question });
     }
 

@@ -8,6 +8,7 @@
 //! with others.
 
 use bytes::Bytes;
+use skerry_base::random::Rng;
 use skerry_client::message::{Request, Response};
 use skerry_kv::mvcc::Key;
 use skerry_kv::server::kv_service::KvService;
@@ -20,7 +21,6 @@ use skerry_security::{LimitedClient, Peer, Scopes, SecurityConfig};
 use super::client::{App, Txn};
 use super::mailbox::{Effect, Slot};
 use super::server::{Message, context_of};
-use crate::chance::Chance;
 use crate::trace::MILLISECOND;
 
 const NAME: &str = "hostile";
@@ -68,20 +68,20 @@ pub(super) fn is_subject_of(request: &Request) -> bool {
 
 /// Step 2.
 pub(super) async fn visit(app: &mut App, txn: &Txn) {
-    if app.chance.percent(VISITS) && txn.get_unrecorded(&any_key(&mut app.chance)).await.is_ok() {
+    if app.rng.percent(VISITS) && txn.get_unrecorded(&any_key(&mut app.rng)).await.is_ok() {
         app.link.count("hostile: key read by another client");
     }
 }
 
 /// The hostile client's main loop.
 pub(super) async fn live(mut app: App) {
-    let chances = [(); ATTACKS].map(|()| Chance::new(app.chance.draw(), NAME));
+    let rngs = [(); ATTACKS].map(|()| Rng::for_purpose(app.rng.draw(), NAME));
     let app = &app;
-    let attacks = chances.map(|mut chance| async move {
+    let attacks = rngs.map(|mut rng| async move {
         loop {
-            app.link.outbox.pause(chance.between(MILLISECOND, 100 * MILLISECOND)).await;
+            app.link.outbox.pause(rng.between(MILLISECOND, 100 * MILLISECOND)).await;
             if app.link.shared.is_busy.get() {
-                attack(app, &mut chance).await;
+                attack(app, &mut rng).await;
                 app.progress.ended.update(|ended| ended + 1);
             }
         }
@@ -90,19 +90,19 @@ pub(super) async fn live(mut app: App) {
 }
 
 /// Sends a few requests under the start timestamp of one victim.
-async fn attack(app: &App, chance: &mut Chance) {
+async fn attack(app: &App, rng: &mut Rng) {
     let link = &app.link;
     let victims = Vec::from_iter(
         link.shared.history.borrow().iter().rev().take(VICTIMS).map(|it| it.start_ts),
     );
-    let Some(start_ts) = chance.pick(&victims) else { return };
-    let keys = [any_key(chance), any_key(chance)];
+    let Some(start_ts) = rng.pick(&victims) else { return };
+    let keys = [any_key(rng), any_key(rng)];
     for _ in 0..REQUESTS {
-        let (key, slot) = (keys[chance.place(2)].clone(), Slot::new());
+        let (key, slot) = (keys[rng.index(2)].clone(), Slot::new());
         link.outbox.push(Effect::LookUp(encode_bytes(&key), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
-        let primary = keys[usize::from(chance.percent(20))].clone();
-        let mut request = forge(chance, key, primary, start_ts.get(), link.outbox.stamp().await);
+        let primary = keys[usize::from(rng.percent(20))].clone();
+        let mut request = forge(rng, key, primary, start_ts.get(), link.outbox.stamp().await);
         *request.context() = context_of(&region, leader);
         match link.outbox.send(Message::Hostile(request)).await {
             Ok(Response::Prewrite(it)) if it.region_error.is_none() && it.errors.is_empty() => {
@@ -122,27 +122,21 @@ async fn attack(app: &App, chance: &mut Chance) {
     }
 }
 
-fn forge(
-    chance: &mut Chance,
-    key: Bytes,
-    primary_lock: Bytes,
-    start_version: u64,
-    now: Ts,
-) -> Request {
-    let ahead = now.get() + Ts::compose(chance.below(950), 0).get();
-    let ts = chance.pick(&[0, start_version + 1, now.get(), ahead]).expect("there are several");
-    let lock_ttl = chance.pick(&[0, 100, 1_000]).expect("there are several");
+fn forge(rng: &mut Rng, key: Bytes, primary_lock: Bytes, start_version: u64, now: Ts) -> Request {
+    let ahead = now.get() + Ts::compose(rng.below(950), 0).get();
+    let ts = rng.pick(&[0, start_version + 1, now.get(), ahead]).expect("there are several");
+    let lock_ttl = rng.pick(&[0, 100, 1_000]).expect("there are several");
     let mutations =
         |op: Op| vec![Mutation { op: op.into(), key: key.clone(), ..Default::default() }];
-    match chance.below(10) {
+    match rng.below(10) {
         0..4 => Request::from(PrewriteRequest {
             mutations: mutations(Op::Put),
             primary_lock,
             start_version,
             lock_ttl,
             min_commit_ts: ts,
-            use_async_commit: chance.percent(30),
-            secondaries: vec![any_key(chance)],
+            use_async_commit: rng.percent(30),
+            secondaries: vec![any_key(rng)],
             ..Default::default()
         }),
         4 => Request::from(PessimisticLockRequest {
@@ -171,8 +165,8 @@ fn forge(
     }
 }
 
-fn any_key(chance: &mut Chance) -> Bytes {
-    KEYS[chance.place(KEYS.len())].into()
+fn any_key(rng: &mut Rng) -> Bytes {
+    KEYS[rng.index(KEYS.len())].into()
 }
 
 /// Serves a request as if it had come with the hostile client's certificate.

@@ -36,6 +36,7 @@ use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
+use skerry_base::random::Rng;
 use skerry_kv::txn::resolved::Round;
 use skerry_proto::gcpb::{RangeDeletion, ReportResponse};
 use skerry_proto::kvrpcpb;
@@ -43,7 +44,6 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::types::Ts;
 use skerry_scheduler::health::backups::Status;
 
-use super::chance::Chance;
 use super::invariants::cycles::Cycles;
 use super::invariants::records::Records;
 use super::invariants::{Broken, CLIENTS_CONTENT, SNAPSHOTS, TOLD_STAYS, hold};
@@ -149,7 +149,7 @@ pub(super) struct Transactions {
     profile: Profile,
     pub(super) records: Records,
     cycles: Cycles,
-    chance: Chance,
+    rng: Rng,
 }
 
 /// The world's handle on a client.
@@ -173,7 +173,7 @@ impl Transactions {
             profile: Profile::of_seed(seed),
             records: Records::new(stores),
             cycles: Cycles::default(),
-            chance: Chance::new(seed, "happenings"),
+            rng: Rng::for_purpose(seed, "happenings"),
         }
     }
 
@@ -227,7 +227,7 @@ impl World {
     pub(super) fn begin_transactions(&mut self) {
         self.txns().set_busy(true);
         for client in 0..self.txns().lives.len() - 1 {
-            let at = self.chance.between(SECOND, 2 * SECOND);
+            let at = self.rng.between(SECOND, 2 * SECOND);
             self.plan_txn_event(at, TxnEvent::Begin { client });
         }
         self.plan_txn_event(5 * SECOND, TxnEvent::Disturb);
@@ -352,7 +352,7 @@ impl World {
         let transport = Arc::new(SimTransport::default());
         let app = App {
             number,
-            chance: workloads::chance_of(seed, number, life.number),
+            rng: workloads::rng_of(seed, number, life.number),
             client: skerry_client::Client::new(transport.clone(), None),
             link: link.clone(),
             progress: life.progress.clone(),
@@ -374,11 +374,11 @@ impl World {
         if client.number != life || client.going.is_none() {
             return Ok(());
         }
-        if is_dangerous && txns.chance.below(1_000) < DEATHS {
+        if is_dangerous && txns.rng.below(1_000) < DEATHS {
             client.going = None;
             let current = client.progress.current.get();
             txns.shared.dead.borrow_mut().insert(current);
-            let again = now + txns.chance.between(20 * MILLISECOND, 800 * MILLISECOND);
+            let again = now + txns.rng.between(20 * MILLISECOND, 800 * MILLISECOND);
             self.trace.count("txn: client died");
             self.trace.tell(now, format_args!("t{number}"), || format!("dies over {current}"));
             self.plan_txn_event(again, TxnEvent::Begin { client: number });
@@ -417,7 +417,7 @@ impl World {
                 self.plan_txn_event(self.now + span, TxnEvent::Reach { client, life, delivery });
             }
             Effect::Stamp(slot) => {
-                let at = self.now + self.chance.between(50, 500);
+                let at = self.now + self.rng.between(50, 500);
                 self.plan_txn_event(at, TxnEvent::Stamp { client, life, slot });
             }
             Effect::LookUp(key, slot) => {
@@ -449,28 +449,28 @@ impl World {
         let (name, context) = (rpc.message.name(), rpc.message.context());
         let (region, store) = (context.region_id, context.peer.unwrap_or_default().store());
         self.trace.tell(self.now, format_args!("t{client}"), || format!("asks {store} for {name}"));
-        let mut delay = self.chance.between(100, MILLISECOND);
+        let mut delay = self.rng.between(100, MILLISECOND);
         let mut breaks_after = PATIENCE + rpc.message.waits();
         if self.is_dangerous && matches!(name, "prewrite" | "flush") {
-            match self.chance.below(1_000) {
+            match self.rng.below(1_000) {
                 0..STRAGGLERS => {
                     self.trace.count("txn: prewrite straggles");
-                    delay += self.chance.below(PATIENCE - 100 * MILLISECOND);
+                    delay += self.rng.below(PATIENCE - 100 * MILLISECOND);
                 }
                 STRAGGLERS..OVERTAKEN => {
                     self.hand_to_ignorant(region);
-                    delay += self.chance.below(100 * MILLISECOND);
+                    delay += self.rng.below(100 * MILLISECOND);
                 }
                 _ => {}
             }
         }
-        if self.is_dangerous && self.chance.below(1_000) < LATE {
+        if self.is_dangerous && self.rng.below(1_000) < LATE {
             self.trace.count("txn: request late");
-            delay += self.chance.below(2 * SECOND);
+            delay += self.rng.below(2 * SECOND);
         }
-        if self.is_dangerous && self.chance.below(1_000) < CUT_OFF {
+        if self.is_dangerous && self.rng.below(1_000) < CUT_OFF {
             self.trace.count("txn: request outlives its connection");
-            (breaks_after, delay) = (delay, self.chance.between(100, SECOND));
+            (breaks_after, delay) = (delay, self.rng.between(100, SECOND));
         }
         let (response, broken) = (rpc.response.clone(), "the connection broke".to_string());
         let delivery = Box::new(move || response.fill(Err(skerry_client::Error::Unknown(broken))));
@@ -483,7 +483,7 @@ impl World {
 
     /// Schedules a delivery to a client.
     fn answer_client(&mut self, client: usize, life: u64, delivery: Delivery) {
-        let at = self.now + self.chance.between(100, MILLISECOND);
+        let at = self.now + self.rng.between(100, MILLISECOND);
         self.plan_txn_event(at, TxnEvent::Reach { client, life, delivery });
     }
 }

@@ -30,11 +30,9 @@ pub(super) struct RawWrite {
 /// Sends a few puts, each once.
 pub(super) async fn write(app: &mut App) {
     let shared = app.link.shared.clone();
-    for _ in 0..app.chance.between(1, WRITES_MAX) {
-        let (key, slot) = (
-            encode_bytes(app.chance.pick(&KEYS).expect("there are several").as_bytes()),
-            Slot::new(),
-        );
+    for _ in 0..app.rng.between(1, WRITES_MAX) {
+        let (key, slot) =
+            (encode_bytes(app.rng.pick(&KEYS).expect("there are several").as_bytes()), Slot::new());
         app.link.outbox.push(Effect::LookUp(key.clone(), slot.clone()));
         let Some((region, Some(leader))) = slot.take().await else { return };
         let (key, place) = (Bytes::from(key), shared.raw_writes.borrow().len());

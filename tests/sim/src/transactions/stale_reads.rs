@@ -25,7 +25,7 @@ impl World {
     /// A store begins a round, if it runs and gets a timestamp.
     pub(super) fn begin_to_resolve(&mut self, node: usize) -> Result<(), Broken> {
         if self.is_dangerous {
-            let again = self.now + self.chance.between(20 * MILLISECOND, 400 * MILLISECOND);
+            let again = self.now + self.rng.between(20 * MILLISECOND, 400 * MILLISECOND);
             self.plan_txn_event(again, TxnEvent::Resolve { node });
         }
         let Some((now, server)) = self.timestamp()?.zip(self.awake_server(node)) else {
@@ -59,8 +59,8 @@ impl World {
     }
 
     fn plan_check(&mut self, node: usize, life: u64, round: Round) {
-        let longest = if self.chance.percent(3) { 2 * SECOND } else { MILLISECOND };
-        let at = self.now + self.chance.between(50, longest);
+        let longest = if self.rng.percent(3) { 2 * SECOND } else { MILLISECOND };
+        let at = self.now + self.rng.between(50, longest);
         self.plan_txn_event(at, TxnEvent::CheckLeader { node, life, round });
     }
 

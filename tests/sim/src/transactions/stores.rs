@@ -48,7 +48,7 @@ impl World {
             return;
         }
         server.is_due = true;
-        let at = server.stands_until(now) + self.chance.between(10, 200);
+        let at = server.stands_until(now) + self.rng.between(10, 200);
         self.plan_txn_event(at, TxnEvent::Poll { node, life });
     }
 
@@ -64,13 +64,13 @@ impl World {
         server.is_due = false;
         let server = self.nodes[node].server.as_mut().expect("looked at above");
         let txns = self.transactions.as_mut().expect("an executor is for transactions");
-        let chance = &mut txns.chance;
+        let rng = &mut txns.rng;
         let hangs = if now < server.drowsy_until { server.hangs_until - now } else { 0 };
-        let polled = server.poll(|| match chance.below(10) {
+        let polled = server.poll(|| match rng.below(10) {
             _ if hangs > 0 => hangs,
             0..6 => 0,
-            6..9 => chance.below(300),
-            _ => chance.below(VIEW_DELAY_MAX),
+            6..9 => rng.below(300),
+            _ => rng.below(VIEW_DELAY_MAX),
         });
         self.carry_polled(node, life, polled)?;
         self.after(node)
@@ -83,7 +83,7 @@ impl World {
         }
         for request in stamps {
             self.trace.count("txn: fresh timestamp for a store");
-            let at = self.now + self.chance.between(100, 5 * MILLISECOND);
+            let at = self.now + self.rng.between(100, 5 * MILLISECOND);
             self.plan_txn_event(at, TxnEvent::StampStore(request));
         }
         for question in questions {
@@ -103,7 +103,7 @@ impl World {
                 continue;
             };
             self.trace.mix(self.now, 7, client as u64);
-            if self.chance.below(1_000) >= ANSWERS_LOST {
+            if self.rng.below(1_000) >= ANSWERS_LOST {
                 self.answer_client(client, life, delivery);
             }
         }

@@ -48,16 +48,16 @@ impl World {
             return Ok(());
         }
         self.plan_txn_event(self.now + INTERVAL, TxnEvent::Disturb);
-        if self.chance.below(1_000) < CRASHES && !self.scheduler.is_away(self.now) {
-            let lasts = self.chance.between(50 * MILLISECOND, 2 * SECOND);
+        if self.rng.below(1_000) < CRASHES && !self.scheduler.is_away(self.now) {
+            let lasts = self.rng.between(50 * MILLISECOND, 2 * SECOND);
             self.scheduler.crash(self.now, lasts);
             self.trace.count("fault: scheduler crash");
             self.trace.tell(self.now, "scheduler", || "loses power".to_string());
         }
-        if self.chance.below(1_000) < JUMPS {
+        if self.rng.below(1_000) < JUMPS {
             self.scheduler.jump();
         }
-        if self.chance.below(1_000) < HANGS {
+        if self.rng.below(1_000) < HANGS {
             self.hang();
         }
         Ok(())
@@ -74,15 +74,15 @@ impl World {
                 leaders.push((number, led));
             }
         }
-        let Some((node, led)) = self.chance.pick(&leaders) else { return };
+        let Some((node, led)) = self.rng.pick(&leaders) else { return };
         // Long enough for waiting clients to time out and try another store.
-        let lasts = self.chance.between(2_000 * MILLISECOND, 3_000 * MILLISECOND);
+        let lasts = self.rng.between(2_000 * MILLISECOND, 3_000 * MILLISECOND);
         let server = self.nodes[node].server.as_mut().expect("looked at above");
         server.drowsy_until = self.now + DROWSY;
         server.hangs_until = self.now + lasts;
         self.trace.count("fault: executor hangs");
         for (region, leader) in led {
-            let Some(heir) = self.chance.pick(&heirs(&region, leader)) else { continue };
+            let Some(heir) = self.rng.pick(&heirs(&region, leader)) else { continue };
             self.trace.tell(self.now, self.nodes[node].id, || {
                 format!(
                     "its executor hangs for {} ms, {region} goes to {heir}",

@@ -21,12 +21,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
 use skerry_client::{CommitMode, Error, Options, Result};
 
 use super::client::{App, Txn};
 use super::dialect::Dialect;
-use crate::chance::Chance;
 use crate::clients::KEYS;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
@@ -75,14 +75,14 @@ pub(super) struct Profile {
 
 impl Profile {
     pub(super) fn of_seed(seed: u64) -> Profile {
-        let mut chance = Chance::new(seed, "errands");
-        let accounts = chance.between(3, 6);
-        let lists = chance.between(2, 8);
+        let mut rng = Rng::for_purpose(seed, "errands");
+        let accounts = rng.between(3, 6);
+        let lists = rng.between(2, 8);
         let all = accounts + lists + ENTRIES + STRINGS;
         let step = KEYS / all;
         let mut keys: Vec<Bytes> =
             (0..all).map(|number| crate::clients::key(number * step)).collect();
-        chance.shuffle(&mut keys);
+        rng.shuffle(&mut keys);
         let mut lists = keys.split_off(accounts as usize);
         let strings = lists.split_off(lists.len() - STRINGS as usize);
         let entries = lists.split_off(lists.len() - ENTRIES as usize);
@@ -92,10 +92,10 @@ impl Profile {
             entries,
             strings,
             is_modern: seed.is_multiple_of(3),
-            knotted: chance.pick(&[3, 10, 30]).expect("there are several"),
-            indexed: chance.pick(&[5, 20, 50]).expect("there are several"),
-            pause_max: chance.pick(&[5, 40, 120]).expect("there are several") * MILLISECOND,
-            pessimistic: chance.pick(&[20, 50, 80]).expect("there are several"),
+            knotted: rng.pick(&[3, 10, 30]).expect("there are several"),
+            indexed: rng.pick(&[5, 20, 50]).expect("there are several"),
+            pause_max: rng.pick(&[5, 40, 120]).expect("there are several") * MILLISECOND,
+            pessimistic: rng.pick(&[20, 50, 80]).expect("there are several"),
         }
     }
 
@@ -123,20 +123,18 @@ enum Workload {
 }
 
 /// Returns the random number generator for one life of a client.
-pub(super) fn chance_of(seed: u64, number: usize, life: u64) -> Chance {
-    Chance::new(splitmix64(seed ^ life << 32) ^ number as u64, "transactions")
+pub(super) fn rng_of(seed: u64, number: usize, life: u64) -> Rng {
+    Rng::for_purpose(splitmix64(seed ^ life << 32) ^ number as u64, "transactions")
 }
 
 /// A client's main loop: runs one transaction after another while the run is busy.
 pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool, has_hostile: bool) {
     let mut repeats_knot = false;
     loop {
-        app.link.outbox.pause(app.chance.between(MILLISECOND, profile.pause_max)).await;
+        app.link.outbox.pause(app.rng.between(MILLISECOND, profile.pause_max)).await;
         if has_backups && app.link.shared.is_busy.get() {
             match app.number {
-                0 if app.chance.percent(BACKUPS) => {
-                    super::backups::back_up(&mut app, &profile).await
-                }
+                0 if app.rng.percent(BACKUPS) => super::backups::back_up(&mut app, &profile).await,
                 1 if app.link.shared.is_dangerous.get() => {
                     super::deletions::write_and_delete(&mut app).await
                 }
@@ -147,8 +145,7 @@ pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool, has_
         if !app.link.shared.is_busy.get() {
             continue;
         }
-        let workload =
-            if repeats_knot { Workload::Knot } else { choose(&mut app.chance, &profile) };
+        let workload = if repeats_knot { Workload::Knot } else { choose(&mut app.rng, &profile) };
         let Ok(mut txn) = begin(&mut app, &profile, workload).await else { continue };
         if has_hostile {
             super::hostile::visit(&mut app, &txn).await;
@@ -177,12 +174,12 @@ async fn attempt(app: &mut App, work: impl AsyncFnOnce(&mut Txn) -> Result<()>) 
     app.end(txn, work).await.is_ok()
 }
 
-fn choose(chance: &mut Chance, profile: &Profile) -> Workload {
-    match chance.below(100) {
-        _ if chance.percent(profile.knotted) => Workload::Knot,
-        _ if profile.is_modern && chance.percent(25) => Workload::Share,
-        _ if chance.percent(profile.indexed) => Workload::Index,
-        _ if chance.percent(PROPHETS) => Workload::Prophecy,
+fn choose(rng: &mut Rng, profile: &Profile) -> Workload {
+    match rng.below(100) {
+        _ if rng.percent(profile.knotted) => Workload::Knot,
+        _ if profile.is_modern && rng.percent(25) => Workload::Share,
+        _ if rng.percent(profile.indexed) => Workload::Index,
+        _ if rng.percent(PROPHETS) => Workload::Prophecy,
         // Some client has to open the bank; trying again does no harm.
         0..5 => Workload::Open,
         5..35 => Workload::Transfer,
@@ -198,31 +195,31 @@ fn choose(chance: &mut Chance, profile: &Profile) -> Workload {
 
 /// Begins a transaction with random options and a random dialect.
 async fn begin(app: &mut App, profile: &Profile, workload: Workload) -> Result<Txn> {
-    let chance = &mut app.chance;
+    let rng = &mut app.rng;
     let is_pessimistic =
-        matches!(workload, Workload::Knot | Workload::Share) || chance.percent(profile.pessimistic);
+        matches!(workload, Workload::Knot | Workload::Share) || rng.percent(profile.pessimistic);
     let modes = [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async];
     let mut options = Options {
-        commit: chance.pick(&modes).expect("there are several"),
+        commit: rng.pick(&modes).expect("there are several"),
         timeout: Duration::from_secs(5),
         ..Options::default()
     };
     let mut dialect = Dialect::default();
-    if !chance.percent(NATIVE) {
-        dialect = Dialect::random(chance);
+    if !rng.percent(NATIVE) {
+        dialect = Dialect::random(rng);
         // Without a new timestamp before the prewrite, only the stores keep a commit above earlier reads.
         options.causal_consistency = true;
-        dialect.flushes = profile.is_modern && !is_pessimistic && chance.percent(50);
+        dialect.flushes = profile.is_modern && !is_pessimistic && rng.percent(50);
     }
     if dialect.flushes {
         options.commit = CommitMode::TwoPhase;
     }
     if workload == Workload::Knot {
-        dialect.wait_ms = Some(chance.between(LONG_WAIT_MS.0, LONG_WAIT_MS.1));
-    } else if chance.percent(30) {
+        dialect.wait_ms = Some(rng.between(LONG_WAIT_MS.0, LONG_WAIT_MS.1));
+    } else if rng.percent(30) {
         // Short timeouts make the client give up while its requests are still on their way.
-        options.timeout = Duration::from_millis(chance.pick(&[150, 800]).expect("there are two"));
-        options.attempt_timeout = Duration::from_millis(chance.between(100, 1_500));
+        options.timeout = Duration::from_millis(rng.pick(&[150, 800]).expect("there are two"));
+        options.attempt_timeout = Duration::from_millis(rng.between(100, 1_500));
     }
     let mut txn = app.begin(options, dialect).await?;
     txn.is_pessimistic = is_pessimistic;
@@ -234,7 +231,7 @@ async fn begin(app: &mut App, profile: &Profile, workload: Workload) -> Result<T
 async fn run(app: &mut App, profile: &Profile, workload: Workload, txn: &mut Txn) -> Result<()> {
     match workload {
         Workload::Audit => return audit(app, profile, txn).await,
-        Workload::Scan => return txn.scan(&profile.keys(), app.chance.percent(50)).await,
+        Workload::Scan => return txn.scan(&profile.keys(), app.rng.percent(50)).await,
         Workload::Drain => return drain(app, profile, txn).await,
         Workload::Prophecy => return prophesy(app, profile, txn).await,
         Workload::Open => open(app, profile, txn).await?,
@@ -259,12 +256,12 @@ async fn run(app: &mut App, profile: &Profile, workload: Workload, txn: &mut Txn
         Workload::Knot => knot(app, profile, txn).await?,
         Workload::Share => share(app, profile, txn).await?,
     }
-    if app.chance.percent(10) {
+    if app.rng.percent(10) {
         // Now and then long enough for a heartbeat.
-        let span_max = if app.chance.percent(20) { 2 * SECOND } else { SECOND / 2 };
+        let span_max = if app.rng.percent(20) { 2 * SECOND } else { SECOND / 2 };
         app.pause(span_max).await;
     }
-    if app.chance.percent(40) {
+    if app.rng.percent(40) {
         app.begin_statement().await;
     }
     Ok(())
@@ -282,7 +279,7 @@ async fn transfer(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()>
     let found = app.see(txn, &keys).await?;
     let [Some(from), Some(to)] = &found[..] else { return Ok(()) };
     let (from, to) = (amount(from), amount(to));
-    let moved = app.chance.below(20).min(from);
+    let moved = app.rng.below(20).min(from);
     txn.put(&keys[0], app.balance(from - moved));
     txn.put(&keys[1], app.balance(to + moved));
     Ok(())
@@ -301,7 +298,7 @@ async fn audit(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
         app.link
             .report_violation(format!("at {start_ts} {open} accounts of {keys:?} have {total}"));
     }
-    if app.chance.percent(40) {
+    if app.rng.percent(40) {
         app.pause(3 * SECOND).await;
         txn.get(&keys[0]).await?;
         app.link.count("txn: snapshot read again later");
@@ -311,7 +308,7 @@ async fn audit(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
 
 /// Empties the lists as a queue's consumer would. Its scans teach the stores to skip them, which `old` must not do.
 async fn drain(app: &mut App, profile: &Profile, old: &Txn) -> Result<()> {
-    let (keys, reverse) = (profile.keys(), app.chance.percent(50));
+    let (keys, reverse) = (profile.keys(), app.rng.percent(50));
     let remove = async |txn: &mut Txn| {
         profile.lists.iter().for_each(|key| txn.delete(key));
         Ok(())
@@ -321,12 +318,12 @@ async fn drain(app: &mut App, profile: &Profile, old: &Txn) -> Result<()> {
             attempt(app, async |txn| txn.scan(&keys, reverse).await).await;
         }
     }
-    old.scan(&keys, app.chance.percent(50)).await
+    old.scan(&keys, app.rng.percent(50)).await
 }
 
 /// Reads at a future timestamp. If a store allowed it, later commits would fall below that read, or be invisible.
 async fn prophesy(app: &mut App, profile: &Profile, txn: &Txn) -> Result<()> {
-    app.link.dialect.borrow_mut().reads_ahead_ms = app.chance.between(60_000, 600_000);
+    app.link.dialect.borrow_mut().reads_ahead_ms = app.rng.between(60_000, 600_000);
     match txn.get_unrecorded(&app.some(&profile.lists, 1)[0]).await {
         Err(Error::Invalid(reason)) if reason.contains("has not issued") => {
             app.link.count("txn: read at a future timestamp refused");
@@ -344,7 +341,7 @@ async fn append(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
         txn.put(key, app.value(std::str::from_utf8(&before).expect("clients write text")));
     }
     // A statement may write keys that it has not locked.
-    if txn.is_pessimistic && app.chance.percent(40) {
+    if txn.is_pessimistic && app.rng.percent(40) {
         txn.put(&app.some(&profile.lists, 1)[0], app.value(""));
     }
     Ok(())
@@ -355,7 +352,7 @@ async fn skew(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
     for key in &keys {
         txn.get(key).await?;
     }
-    if app.chance.percent(50) {
+    if app.rng.percent(50) {
         txn.hold(&keys[1]);
     }
     txn.put(&keys[0], app.value(""));
@@ -366,7 +363,7 @@ async fn skew(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
 async fn index(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
     let row = &profile.lists[..1];
     app.see(txn, row).await?;
-    if app.chance.percent(50) {
+    if app.rng.percent(50) {
         app.pause(SECOND / 2).await;
     }
     app.begin_statement().await;
@@ -377,7 +374,7 @@ async fn index(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
 
 /// Slowly locks keys of several regions in random order, so that clients deadlock.
 async fn knot(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
-    let count = app.chance.between(2, STRINGS) as usize;
+    let count = app.rng.between(2, STRINGS) as usize;
     for key in app.shuffled(&profile.strings, count) {
         txn.lock(&key).await?;
         app.pause(300 * MILLISECOND).await;
@@ -400,14 +397,14 @@ async fn share(app: &mut App, profile: &Profile, txn: &mut Txn) -> Result<()> {
 impl App {
     /// Returns one to `most` of the keys.
     fn some(&mut self, keys: &[Bytes], most: u64) -> Vec<Bytes> {
-        let count = self.chance.between(1, most) as usize;
+        let count = self.rng.between(1, most) as usize;
         self.shuffled(keys, count)
     }
 
     /// Returns up to `count` of the keys, in random order.
     fn shuffled(&mut self, keys: &[Bytes], count: usize) -> Vec<Bytes> {
         let mut keys = keys.to_vec();
-        self.chance.shuffle(&mut keys);
+        self.rng.shuffle(&mut keys);
         keys.truncate(count);
         keys
     }
@@ -415,7 +412,7 @@ impl App {
     /// Returns the values of keys that are about to be written. An optimistic transaction reads them; a pessimistic one
     /// locks them, sometimes all in its first request.
     async fn see(&mut self, txn: &mut Txn, keys: &[Bytes]) -> Result<Vec<Option<Bytes>>> {
-        if txn.is_pessimistic && self.chance.percent(30) {
+        if txn.is_pessimistic && self.rng.percent(30) {
             self.link.dialect.borrow_mut().also_lock = keys[1..].to_vec();
         }
         let mut found = Vec::new();
@@ -448,7 +445,7 @@ impl App {
 
     /// Encodes a balance as a unique value. Some are long.
     fn balance(&mut self, amount: u64) -> Bytes {
-        let width = if self.chance.percent(10) { 300 } else { 0 };
+        let width = if self.rng.percent(10) { 300 } else { 0 };
         format!("{amount} {:width$}", self.mark()).into()
     }
 
