@@ -74,9 +74,8 @@ pub enum Error {
 
     /// Operator of a new store: the address belongs to a store with a recent heartbeat.
     #[error(
-        "store {store} has address {address} already and has been silent for no more than {silent_seconds} s. Put \
-         its data directory back; or, if its disk is lost, start this new store again when it has been silent for \
-         {patience_seconds} s"
+        "store {store} has address {address} already. It has sent no heartbeat for {silent_seconds} s, and can be \
+         replaced after {patience_seconds} s. If its disk is not lost, put its data directory back"
     )]
     AddressOfSpeakingStore {
         /// The current owner of the address.

@@ -222,7 +222,7 @@ async fn start_store(
             .await
         {
             Err(skerry_kv::Error::AddressTaken(reason)) => {
-                warn!(logger, "this store is empty, and keeps trying to replace the old one"; "reason" => reason);
+                warn!(logger, "waiting to replace the old store at this address"; "reason" => reason);
                 tokio::time::sleep(TAKEOVER_PAUSE).await;
             }
             started => return Ok(started?),

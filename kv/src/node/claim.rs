@@ -58,8 +58,12 @@ pub async fn claim(
         Err(failure) => {
             check_old_copy(&failure)?;
             let advice = advice(&failure, before.is_some());
+            let cause = match &failure {
+                Failure::Refused(error) => error.message.clone(),
+                other => other.to_string(),
+            };
             let reason =
-                format!("the scheduler refuses this store as store {id} at {address}: {failure}");
+                format!("the scheduler refuses this store as store {id} at {address}: {cause}");
             if matches!(&failure, Failure::Refused(error) if error.r#type() == ErrorType::DuplicatedEntry)
             {
                 return Err(Error::AddressTaken(reason));

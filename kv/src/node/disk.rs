@@ -278,11 +278,11 @@ impl DiskMonitor {
         let mebibytes = bytes >> 20;
         match spawn_blocking(change).await {
             Ok(Ok(())) if bytes == 0 => {
-                warn!(self.logger, "the reserve on the disk is given back");
+                warn!(self.logger, "released the reserved disk space");
             }
-            Ok(Ok(())) => info!(self.logger, "a reserve is kept on the disk"; "MiB" => mebibytes),
+            Ok(Ok(())) => info!(self.logger, "reserved {} MiB of disk space", mebibytes),
             Ok(Err(error)) => {
-                warn!(self.logger, "the reserve on the disk cannot be changed"; "reason" => %error);
+                warn!(self.logger, "cannot change the reserved disk space"; "reason" => %error);
             }
             // The runtime is shutting down.
             Err(_) => {}

@@ -58,13 +58,12 @@ impl ConnectionTask {
     }
 
     fn log_failure(&self, reason: &str) {
-        let (logger, store) = (&self.shared.logger, self.store_id.get());
+        let (logger, name) = (&self.shared.logger, self.shared.resolver.name(self.store_id));
         let next_try_ms = u64::try_from(self.pause.as_millis()).expect("at most a second");
         if self.has_stopped || self.shared.is_ending.load(Ordering::Relaxed) {
-            info!(logger, "no connection to a store after a stop"; "store" => store, "reason" => reason);
+            info!(logger, "cannot reach {} after a stop", name; "reason" => reason);
         } else {
-            warn!(logger, "no connection to a store"; "store" => store, "reason" => reason,
-                "next_try_ms" => next_try_ms);
+            warn!(logger, "cannot reach {}", name; "reason" => reason, "next_try_ms" => next_try_ms);
         }
     }
 
@@ -78,7 +77,11 @@ impl ConnectionTask {
             Err(_) => return Err(format!("{address} does not answer")),
         };
         self.check(answer)?;
-        info!(self.shared.logger, "a connection to a store is open"; "store" => self.store_id.get());
+        info!(
+            self.shared.logger,
+            "raft connection to {} is open",
+            self.shared.resolver.name(self.store_id)
+        );
         self.has_stopped = false;
         let ((answers, socket), queue) = (tokio::io::split(connection), self.queue.clone());
         tokio::select! {
@@ -100,7 +103,7 @@ impl ConnectionTask {
                 self.queue.ping();
                 answer = timeout(KEEP_ALIVE, &mut next).await;
             }
-            self.check(answer.map_err(|_| "the other store has fallen silent")?)?;
+            self.check(answer.map_err(|_| "it is not responding")?)?;
             // Only now: a store at a stale address accepts the handshake, and refuses the first message.
             self.pause = PAUSE_MIN;
         }

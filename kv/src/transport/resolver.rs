@@ -62,6 +62,12 @@ impl Resolver {
         Ok(Resolver { scheduler, cache: Arc::new(cache) })
     }
 
+    /// Returns `store 3` or `scheduler 3`, for logs. Only the schedulers' own group has no scheduler to ask.
+    pub(super) fn name(&self, id: StoreId) -> String {
+        let kind = if self.scheduler.is_some() { "store" } else { "scheduler" };
+        format!("{kind} {}", id.get())
+    }
+
     pub async fn address(&self, store_id: StoreId) -> Outcome<String> {
         let old = self.cache.known().get(&store_id).cloned();
         let Some(old) = old else {
@@ -77,8 +83,7 @@ impl Resolver {
     }
 
     async fn ask(&self, store_id: StoreId) -> Outcome<String> {
-        let unknown =
-            || Failure::Unreachable(format!("the address of {store_id} is not known yet"));
+        let unknown = || Failure::Unreachable("its address is not known yet".to_string());
         let store = self.scheduler.as_ref().ok_or_else(unknown)?.store(store_id).await?;
         if store.node_state() == NodeState::Removed || store.address.is_empty() {
             if self.cache.known().remove(&store_id).is_some() {

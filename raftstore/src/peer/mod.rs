@@ -468,7 +468,7 @@ impl Peer {
         if role == StateRole::Leader {
             self.led_since = self.ticks;
             Counters::add(&self.environment.counters.elections_won, 1);
-            info!(self.environment.logger, "leads"; "region" => %self.region(), "term" => term);
+            info!(self.environment.logger, "became leader of {}", self.region_id(); "term" => term);
             self.heard =
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
             self.change_proposed = self.raft_group.raft.raft_log.last_index();
@@ -477,7 +477,7 @@ impl Peer {
             self.report(effects);
         } else if led {
             self.environment.behind.forget(self.region_id());
-            info!(self.environment.logger, "lost leadership"; "region" => %self.region(), "term" => term);
+            info!(self.environment.logger, "lost leadership of {}", self.region_id(); "term" => term);
         }
     }
 

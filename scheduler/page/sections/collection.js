@@ -15,7 +15,7 @@ export const collection = {
         Phase: capitalised(it.phase),
         "Last round": when(it.last_round_ms),
         "Safe point": when(it.safe_point_ms),
-        "Versions live": it.life_time_seconds > 0 ? seconds(it.life_time_seconds) : "until a client collects",
+        "Old versions kept": it.life_time_seconds > 0 ? `for ${seconds(it.life_time_seconds)}` : "until a client collects",
       }),
       it.held_back_by && h("p", `Held back: ${it.held_back_by}.`),
       it.barriers.map(({ name, at_ms }) => h("p", "Barrier ", h("b", name), ` keeps versions since ${when(at_ms)}.`)),

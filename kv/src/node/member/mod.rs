@@ -312,9 +312,9 @@ impl Member {
         loop {
             match LeaderState::open(group, &self.config, &self.clock, &self.logger).await {
                 Ok(leader_state) => {
-                    info!(self.logger, "this scheduler leads");
+                    info!(self.logger, "this scheduler became leader");
                     self.gateway.lead(&leader_state, self.tend_members(&leader_state, group)).await;
-                    info!(self.logger, "this scheduler no longer leads");
+                    info!(self.logger, "this scheduler lost leadership");
                     // Raft refuses writes throughout a transfer, so another leader state in this term would end at
                     // once.
                     let _ = timeout(FOUNDING_PAUSE, self.news.notified()).await;

@@ -101,8 +101,9 @@ pub(super) fn plan(
     };
     let (busy, most, (least, idle)) = (led.busy, led.most, led.stores[0]);
     if led.is_even() {
-        report.summary =
-            format!("even: {busy} serves {most} bytes a second, {idle} serves {least}");
+        report.summary = format!(
+            "balanced within the tolerance: {busy} serves {most} bytes a second, {idle} serves {least}"
+        );
         return move_written(view, &stores, report);
     }
     report.summary =

@@ -47,7 +47,7 @@ pub(super) fn plan(
     let begins_above = tolerance.max(LEADERS_MIN);
     if !hysteresis.is_worth(most.1 - fewest.1, begins_above, (tolerance * REST).max(1.0)) {
         report.summary = format!(
-            "even: {} leads {:.0}, {} leads {:.0}; a difference of {begins_above:.0} would be moved",
+            "balanced: {} has leader score {:.0}, {} has {:.0}; moves start above a difference of {begins_above:.0}",
             most.0, most.1, fewest.0, fewest.1
         );
         return None;

@@ -43,7 +43,7 @@ pub(super) fn plan(
     let difference = fullest.1 - emptiest.1;
     if !hysteresis.is_worth(difference, begins_above, tolerance * REST) {
         report.summary = format!(
-            "even: {} has {:.0}, {} has {:.0}; a difference of {begins_above:.0} would be moved",
+            "balanced: {} has region score {:.0}, {} has {:.0}; moves start above a difference of {begins_above:.0}",
             fullest.0, fullest.1, emptiest.0, emptiest.1
         );
         return None;
@@ -77,7 +77,7 @@ pub(super) fn plan(
         report.summary = "no useful move is possible now".to_string();
     } else {
         hysteresis.rest();
-        report.summary = "as even as moves can make it".to_string();
+        report.summary = "as balanced as moves can make it".to_string();
     }
     None
 }

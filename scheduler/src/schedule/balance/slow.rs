@@ -77,7 +77,11 @@ pub(super) fn plan(
 ) -> Option<Plan> {
     slow_store.look(view);
     let Some(store) = slow_store.store else {
-        report.summary = "no store is slow, or most are".to_string();
+        let all = stores_up(view);
+        report.summary = match all.iter().filter(|id| view.slow_score(**id) >= SLOW).count() {
+            0 => "no store is slow".to_string(),
+            slow => format!("{slow} of {} stores are slow; none is being evicted", all.len()),
+        };
         return None;
     };
     let plan = stores::evict(view, &[store], "evict-slow-store", rng, report);
