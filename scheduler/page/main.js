@@ -30,7 +30,7 @@ const strip = new Strip(showRegion);
 async function get(path) {
   const query = byId("show-keys").checked ? "?keys=show" : "";
   const response = await fetch(`page/${path}${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
-    throw new Error("the scheduler does not answer");
+    throw new Error("the scheduler is not responding");
   });
   if (query && response.status === 403) {
     // The reader's role may not see keys, but it may still see the rest.

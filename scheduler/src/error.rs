@@ -90,7 +90,7 @@ pub enum Error {
 
     /// Operator of a new store: the address belongs to a silent store. Some regions still need it.
     #[error(
-        "store {store} has address {address} and has been silent for {silent_seconds} s; {regions} regions may have no \
+        "store {store} has address {address} and has not responded for {silent_seconds} s; {regions} regions may have no \
          majority without it. Put its data directory back, or start the other stores; or accept the loss with `skerry \
          ctl store offline {store} --destroyed`"
     )]

@@ -93,7 +93,11 @@ impl Acceptor {
             let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
             let admitted = timeout(limit, admit(&security, socket, address)).await;
             let silent = |_| {
-                security.0.counters.refuse(Reason::Silent, address, &"the handshake took too long");
+                security.0.counters.refuse(
+                    Reason::Timeout,
+                    address,
+                    &"the handshake took too long",
+                );
                 None
             };
             (address.ip(), admitted.unwrap_or_else(silent))

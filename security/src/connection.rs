@@ -222,7 +222,7 @@ impl AsyncRead for Connection {
         let Some((missing, deadline)) = &mut accepted.opening else { return read };
         if read.is_pending() {
             ready!(deadline.as_mut().poll(context));
-            return Poll::Ready(Err(accepted.cut(Reason::Silent, "no request has begun")));
+            return Poll::Ready(Err(accepted.cut(Reason::Timeout, "no request has begun")));
         }
         *missing = missing.saturating_sub(buffer.filled().len() - before);
         if *missing == 0 {

@@ -24,7 +24,7 @@ pub(crate) enum Reason {
     Revoked,
     Name,
     Protocol,
-    Silent,
+    Timeout,
     SlowReader,
     Backlog,
     TooMany,
@@ -37,7 +37,7 @@ pub(crate) enum Reason {
 #[rustfmt::skip]
 const LABELS: [&str; Reason::Path as usize + 1] = [
     "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
-    "silent", "slow-reader", "backlog", "too-many", "role", "keys", "path",
+    "timeout", "slow-reader", "backlog", "too-many", "role", "keys", "path",
 ];
 
 /// One value of `/metrics`. Readings with the same name are adjacent.

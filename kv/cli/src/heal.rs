@@ -212,7 +212,7 @@ impl Healer<'_> {
                 Ok(Ok(Ok(Release::Refused(reason)))) => break reason,
                 Ok(Ok(Ok(Release::Waiting { left, reason }))) => (left, reason),
                 Ok(Err(error)) => (fewest, error.to_string()),
-                Ok(Ok(Err(_))) | Err(_) => (fewest, "the scheduler does not answer".to_string()),
+                Ok(Ok(Err(_))) | Err(_) => (fewest, "the scheduler is not responding".to_string()),
             };
             if left < fewest {
                 (fewest, since) = (left, SystemClock.monotonic());

@@ -150,7 +150,7 @@ impl Http {
         answer.map_err(|error| match error.kind() {
             // A store speaks HTTP/2 only.
             ErrorKind::ConnectionReset => no_scheduler(),
-            _ => Error(format!("the scheduler does not answer: {error}")),
+            _ => Error(format!("the scheduler is not responding: {error}")),
         })
     }
 

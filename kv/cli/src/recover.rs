@@ -31,7 +31,7 @@ pub(super) async fn ask(addresses: &[String]) -> Result<Vec<Witness>> {
                     .to_string(),
             },
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "it does not answer".to_string(),
+            Err(_) => "it is not responding".to_string(),
         };
         return Err(Error(format!("cannot ask the store at {address}: {reason}")));
     }

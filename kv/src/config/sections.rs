@@ -44,7 +44,7 @@ pub struct ServerConfig {
     pub requests_in_flight_size_max: ByteSize,
     /// Requests that one connection may have open at a time.
     pub streams_per_connection_max: u32,
-    /// Seconds of silence after which the server asks whether a client is still there.
+    /// Seconds without traffic after which the server asks whether a client is still there.
     pub keepalive_interval_s: u32,
     /// Seconds a client has to answer that.
     pub keepalive_timeout_s: u32,
@@ -207,7 +207,7 @@ const IN_FLIGHT: &str = "Memory for the bytes of requests, as much again for wha
 const STREAMS_PER_CONNECTION: &str = "Requests that one connection may have open at a time; further ones \
     wait at the client.";
 const KEEPALIVE_INTERVAL: &str =
-    "Seconds of silence on a connection after which the server pings the client.";
+    "Seconds without traffic on a connection after which the server pings the client.";
 const KEEPALIVE_TIMEOUT: &str =
     "Seconds a client has to answer a ping before its connection is closed.";
 const WORKER_THREADS: &str = "Threads that serve requests. 0 means one for each core up to four, and then for every other core.";

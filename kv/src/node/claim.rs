@@ -146,7 +146,7 @@ mod tests {
         let client = scheduler.client().await;
         let time = StoppedTime::now();
         tokio::select! {
-            claimed = claim(CLUSTER, store("here:1"), &client) => assert!(claimed.expect("the old address is silent")),
+            claimed = claim(CLUSTER, store("here:1"), &client) => assert!(claimed.expect("the old address is not responding")),
             () = time.pass(Duration::from_secs(8)) => panic!("its regions lack a replica"),
         }
         assert_eq!(scheduler.knows().stores[&1].address, "here:1");

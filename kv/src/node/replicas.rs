@@ -150,7 +150,7 @@ fn of_replicas(store: &StoreHandle) -> [Reading; 6] {
         Reading::new("skerry_raft_replicas", "Replicas here.", store.regions().len() as u64),
         Reading::new("skerry_raft_leaders", "Replicas that lead.", store.leader_count() as u64),
         Reading::new("skerry_raft_log_sync_microseconds", SYNC, microseconds(store.sync_time())),
-        Reading::new("skerry_disk_silent_microseconds", SILENT, microseconds(store.disk_silence())),
+        Reading::new("skerry_disk_stall_microseconds", STALL, microseconds(store.disk_silence())),
         Reading::new("skerry_raft_replicas_behind", BEHIND, behind.len() as u64),
         Reading::new("skerry_raft_behind_bytes", BEHIND_BYTES, bytes),
     ]
@@ -160,7 +160,7 @@ const BEHIND: &str = "Followers that lag far behind leaders on this store.";
 const BEHIND_BYTES: &str = "Estimated bytes by which followers lag.";
 
 const SYNC: &str = "Moving average of the duration of raft log syncs.";
-const SILENT: &str = "How long the disk has had pending writes without completing any.";
+const STALL: &str = "How long the disk has had pending writes without completing any.";
 
 fn of_log(counters: &Counters) -> Vec<Reading> {
     let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);

@@ -205,9 +205,9 @@ impl Heartbeats {
             return;
         }
         match result {
-            Ok(()) => info!(self.logger, "the scheduler answers again"),
+            Ok(()) => info!(self.logger, "the scheduler is responding again"),
             Err(Failure::Unreachable(reason)) => {
-                warn!(self.logger, "the scheduler does not answer; serving without it";
+                warn!(self.logger, "the scheduler is not responding; serving without it";
                     "reason" => reason);
             }
             Err(refusal) => {

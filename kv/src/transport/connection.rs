@@ -74,7 +74,7 @@ impl ConnectionTask {
         let opening = framing::open(dialer, &address, *cluster_id, sender);
         let (connection, answer) = match timeout(CONNECT_TIMEOUT, opening).await {
             Ok(opened) => opened.map_err(|error| format!("{address}: {error}"))?,
-            Err(_) => return Err(format!("{address} does not answer")),
+            Err(_) => return Err(format!("{address} is not responding")),
         };
         self.check(answer)?;
         info!(

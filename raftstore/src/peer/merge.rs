@@ -98,7 +98,9 @@ impl Peer {
         }
         match self.region().peers.iter().all(|peer| self.keeps_up(peer)) {
             true => Ok(()),
-            false => Err(Refusal::Busy("a merge needs every replica, and one lags or is silent")),
+            false => {
+                Err(Refusal::Busy("a merge needs every replica, and one lags or is not responding"))
+            }
         }
     }
 

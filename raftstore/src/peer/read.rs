@@ -291,7 +291,7 @@ impl Peer {
             late.extend(round.reads.extract_if(.., is_late));
         }
         for read in late {
-            read.reply.refuse(Refusal::Busy("the other replicas do not answer"));
+            read.reply.refuse(Refusal::Busy("the other replicas are not responding"));
         }
     }
 

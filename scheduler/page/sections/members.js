@@ -14,6 +14,6 @@ const row = (it) =>
   h("li", { "data-key": it.name },
     h("div.bar",
       h("div", h("h3", it.name), h("p.quiet.small", it.url)),
-      !it.is_healthy && pill("fault", "Silent or behind"),
+      !it.is_healthy && pill("fault", "Not responding or lagging"),
       pill(it.role === "leader" ? "busy" : "neutral", capitalised(it.role))),
     it.command && details("Commands", command(it.command)));

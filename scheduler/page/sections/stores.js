@@ -30,7 +30,7 @@ const card = (store, hue) =>
 
 function state({ state, silent_seconds }) {
   if (silent_seconds === null) return pill(state === "Up" ? "well" : "warning", state);
-  return pill("fault", `${state === "Up" ? "Silent" : state} for ${seconds(silent_seconds)}`);
+  return pill("fault", `${state === "Up" ? "Not responding" : state} for ${seconds(silent_seconds)}`);
 }
 
 const disk = ({ capacity, available, used, is_short }, hue) =>

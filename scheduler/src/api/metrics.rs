@@ -107,7 +107,7 @@ fn of_leader(api: &Api) -> Vec<Reading> {
             leader_state.timestamps_allocated(),
         ),
     ];
-    let (name, help) = ("skerry_scheduler_member_up", "1 while the member answers its leader.");
+    let (name, help) = ("skerry_scheduler_member_up", "1 while the member responds to its leader.");
     readings.extend(leader_state.members(&api.address).iter().map(|listed| {
         Reading::new(name, help, u64::from(listed.is_healthy)).with("member", &listed.member.name)
     }));
@@ -134,7 +134,8 @@ fn of_stores(cluster: &Cluster, now: Moment) -> Result<Vec<Reading>> {
             readings.push(Reading::new(name, help, number).with("store", id.get()));
         }
     }
-    let (name, help) = ("skerry_scheduler_store_silent_seconds", "Time since the last heartbeat.");
+    let (name, help) =
+        ("skerry_scheduler_store_heartbeat_age_seconds", "Time since the last heartbeat.");
     readings.extend(summaries.iter().map(|StoreSummary { record, .. }| {
         Reading::new(name, help, record.silence(now).as_secs()).with("store", record.id().get())
     }));

@@ -95,9 +95,9 @@ impl Cluster {
         let missing = (voters.len() / 2 + 1).saturating_sub(voters.len() - silent.len());
         let (is_missing, back) = match (missing, silent.len()) {
             (0, _) => return None,
-            (_, 1) => ("does not answer", "it is back".to_string()),
-            (1, _) => ("do not answer", "one of them is back".to_string()),
-            (count, _) => ("do not answer", format!("{count} of them are back")),
+            (_, 1) => ("is not responding", "it is back".to_string()),
+            (1, _) => ("are not responding", "one of them is back".to_string()),
+            (count, _) => ("are not responding", format!("{count} of them are back")),
         };
         let silent = silent.join(" and ");
         Some(format!("no leader: {silent} {is_missing}; nothing can be done before {back}"))
@@ -111,7 +111,7 @@ impl Cluster {
             let Some(store) = self.stores.get(peer.store()) else { continue };
             let Some((absence, ends)) = self.absence(record, peer, store, now) else { continue };
             let Some(ends) = ends else {
-                sentences.push(format!("{absence}, but {peer} answers its leader: it is kept"));
+                sentences.push(format!("{absence}, but {peer} responds to its leader: it is kept"));
                 continue;
             };
             let takes = |other: &StoreRecord| {
@@ -140,7 +140,7 @@ impl Cluster {
         }
         let is_missed = record.is_silent(peer);
         if store.is_silent(now, patience) {
-            let how = if store.has_stopped() { "stopped" } else { "silent for" };
+            let how = if store.has_stopped() { "stopped" } else { "not responding for" };
             let ago = if store.has_stopped() { " ago" } else { "" };
             let absence = format!("{} {how} {} s{ago}", store.id(), silence.as_secs());
             let is_kept = silence > patience.down && !is_missed;
@@ -153,7 +153,7 @@ impl Cluster {
         is_missed.then(|| {
             let seconds = record.silence_of(peer).as_secs();
             let absence = format!(
-                "{peer} has not answered its leader for {seconds} s, although its store sends heartbeats"
+                "{peer} has not responded to its leader for {seconds} s, although its store sends heartbeats"
             );
             (absence, Some(self.view(now).peer_down_timeout(store.id())))
         })

@@ -85,7 +85,7 @@ impl Cluster {
         if !record.is_tombstone() && self.view(now).is_reachable(id) {
             let (silent, patience) = (record.silence(now).as_secs(), self.disconnected.as_secs());
             return Err(invalid(format!(
-                "{id} was heard from {silent} s ago; a store counts as lost after {patience} s of silence"
+                "{id} was heard from {silent} s ago; a store counts as lost after {patience} s without a heartbeat"
             )));
         }
         let store = buried(&offline(&record.store, true));

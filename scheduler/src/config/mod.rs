@@ -43,9 +43,9 @@ pub struct SchedulerConfig {
     pub tso_window_ms: u64,
     /// Ids that one durable write reserves.
     pub id_batch: u64,
-    /// Silence after which a store counts as disconnected.
+    /// Time without a heartbeat after which a store counts as disconnected.
     pub store_disconnected_ms: u64,
-    /// Silence after which a store counts as down.
+    /// Time without a heartbeat after which a store counts as down.
     pub store_down_ms: u64,
     /// Labels that say where a store stands, from the largest unit down.
     pub location_labels: Vec<String>,

@@ -29,7 +29,7 @@ pub struct Settings {
     pub max_pending_peer_count: u32,
     /// Replicas of typical size that may be added to, or removed from, a store per minute.
     pub store_limit: u32,
-    /// Silence after which a store's replicas are rebuilt elsewhere.
+    /// Time without a heartbeat after which a store's replicas are rebuilt elsewhere.
     pub max_store_down_time_ms: u64,
     /// Disk usage above which a store counts as filling up.
     pub high_space_ratio: f64,

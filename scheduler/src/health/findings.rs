@@ -118,7 +118,11 @@ fn corruption(facts: &Facts) -> Vec<Finding> {
 fn schedulers(facts: &Facts) -> Vec<Finding> {
     let advice = "Start it again, or check its network. The cluster stops when half of its schedulers are lost.";
     let finding = |member| {
-        Finding::new(Level::Fault, format!("Scheduler {member} is silent or behind"), advice)
+        Finding::new(
+            Level::Fault,
+            format!("Scheduler {member} is not responding or lagging"),
+            advice,
+        )
     };
     facts.silent_members.iter().map(finding).collect()
 }
@@ -273,9 +277,9 @@ fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
         return Some(finding(Level::Fault, "is down", advice).with(remove));
     }
     if facts.is_silent(summary) {
-        let state = if record.has_stopped() { "has stopped" } else { "is silent" };
+        let state = if record.has_stopped() { "has stopped" } else { "is not responding" };
         let advice = format!(
-            "Start the store at {} again, or check its network. After {} of silence, its replicas are rebuilt on \
+            "Start the store at {} again, or check its network. After {} without a heartbeat, its replicas are rebuilt on \
              other stores.",
             record.store.address,
             short(facts.patience.down)
@@ -318,7 +322,7 @@ fn degraded(facts: &Facts) -> Option<Finding> {
         let advice = format!("{wanted} replicas are wanted, each on its own store. Add a store.");
         Finding::new(Level::Warning, title, advice)
     } else {
-        let advice = "They still serve clients, but a replica is missing or silent, so they tolerate fewer failures.";
+        let advice = "They still serve clients, but a replica is missing or not responding, so they tolerate fewer failures.";
         Finding::new(Level::Fault, title, advice)
     };
     Some(finding.about(facts.ids(Condition::Degraded)))

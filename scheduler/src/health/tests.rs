@@ -275,6 +275,10 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
     }
     for bytes in [30, 70] {
         (5..60).for_each(|seconds| report(&mut cluster, 1, seconds, Some(bytes)));
-        assert_eq!(cluster.tenants(at(60))[0].stored_bytes, 2 * bytes, "the other is silent");
+        assert_eq!(
+            cluster.tenants(at(60))[0].stored_bytes,
+            2 * bytes,
+            "the other is not responding"
+        );
     }
 }

@@ -81,7 +81,7 @@ impl Known {
         planted!(FoundedTwice, let silent = None);
         if let Some(silent) = silent {
             return Verdict::Wait(format!(
-                "{silent} does not answer, and may have a cluster already; if that address was a mistake, \
+                "{silent} is not responding, and may have a cluster already; if that address was a mistake, \
                  stop all schedulers before starting them again"
             ));
         }

@@ -251,7 +251,7 @@ impl<'a> ClusterView<'a> {
     /// Returns the reason if the operator can no longer finish, or is no longer needed.
     pub fn cancel_reason(&self, operator: &Operator, record: &RegionRecord) -> Option<String> {
         if let Some(peer) = self.revived(operator, record) {
-            return Some(format!("{} speaks again", peer.store()));
+            return Some(format!("{} is responding again", peer.store()));
         }
         if let Some(reason) = merge::cancel_reason(self, operator, record) {
             return Some(reason);
@@ -267,7 +267,7 @@ impl<'a> ClusterView<'a> {
         let (store, has_begun) = (peer.store(), step.is_waiting(record));
         match self.liveness(store) {
             Liveness::Up if matches!(step, Step::Transfer(_)) && self.is_silent(store) => {
-                return Some(format!("{store} does not respond"));
+                return Some(format!("{store} is not responding"));
             }
             Liveness::Up => {}
             // The store may come back, and keeps the data it has received.
@@ -275,6 +275,6 @@ impl<'a> ClusterView<'a> {
             state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
         }
         let is_missed = record.silence_of(peer) > self.patience.down;
-        is_missed.then(|| format!("{}@{store} does not answer its leader", peer.peer_id()))
+        is_missed.then(|| format!("{}@{store} is not responding to its leader", peer.peer_id()))
     }
 }

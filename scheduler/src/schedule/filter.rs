@@ -117,7 +117,7 @@ impl fmt::Display for Reason {
             }
             Reason::EvictsLeaders => formatter.write_str("must not lead"),
             Reason::NoVote => formatter.write_str("has a replica without a vote"),
-            Reason::Unwell => formatter.write_str("has a replica that lags or is silent"),
+            Reason::Unwell => formatter.write_str("has a replica that lags or is not responding"),
         }
     }
 }

@@ -487,7 +487,7 @@ fn a_server_that_dies_in_the_middle_ends_the_run_and_what_was_measured_is_kept()
     operator.write_all(b"SHUTDOWN NOSAVE\r\n").expect("redis hears");
     let ended = process.end();
     ended.assert_failed(&["redis ended with", "the results are partial"]);
-    assert!(ended.stderr.contains(&format!("redis at {address} does not answer")), "{ended:#?}");
+    assert!(ended.stderr.contains(&format!("redis at {address} is not responding")), "{ended:#?}");
     let results = results(&ended);
     assert_eq!((&results["complete"], number(&results, "operations") > 0.0), (&false.into(), true));
     assert_eq!(results["results"].as_array().map(Vec::len), Some(1), "the next did not begin");

@@ -72,9 +72,9 @@ fn missing_stores_are_named() {
     // Another dies: no region has a leader any more, which is reported at once.
     two.kill();
     let (low, high) = (ids[1].min(ids[2]), ids[1].max(ids[2]));
-    let missing = format!("stores {low} and {high} do not answer");
+    let missing = format!("stores {low} and {high} are not responding");
     assert_eq!(ids.map(|id| answers(address, id)), [true, false, false]);
-    let silent = format!("store {} is silent", ids[1]);
+    let silent = format!("store {} is not responding", ids[1]);
     let sick = ctl(address, "health");
     sick.assert_failed(&["not healthy"]);
     let first = "NOT healthy: 2 regions have no leader; ";

@@ -234,7 +234,7 @@ pub(super) async fn leader(members: &[String]) -> Result<usize> {
         let answer: std::result::Result<StatusResponse, Status> =
             call(channel(member)?, STATUS, Nothing {}).await;
         let answer = answer.map_err(|status| {
-            Error(format!("etcd at {member} does not answer: {}", status.message()))
+            Error(format!("etcd at {member} is not responding: {}", status.message()))
         })?;
         ids.push(answer.header.unwrap_or_default().member_id);
         named.push(answer.leader);

@@ -37,8 +37,9 @@ impl Redis {
     }
 
     async fn ask<A: FromRedisValue>(&self, client: usize, command: &Cmd) -> Result<A> {
-        let lost =
-            |reason: String| Error(format!("redis at {} does not answer: {reason}", self.address));
+        let lost = |reason: String| {
+            Error(format!("redis at {} is not responding: {reason}", self.address))
+        };
         let mut held = self.connections[client % self.connections.len()].lock().await;
         // Take the connection out of its slot, so it is not reused after a timeout in mid-request.
         let exchange = async {
@@ -163,7 +164,7 @@ mod tests {
     async fn a_connection_that_breaks_is_told_and_made_anew() {
         let client = client_of(vec![vec![], vec![b"+OK\r\n"]]).await;
         let lost = error_of(client.put(0, b"k", "v".into()).await);
-        assert!(lost.contains("does not answer"), "{lost}");
+        assert!(lost.contains("is not responding"), "{lost}");
         client.put(0, b"k", "v".into()).await.expect("on the next connection");
     }
 
@@ -175,7 +176,7 @@ mod tests {
         assert!(silent.contains(address) && silent.contains("no answer in time"), "{silent}");
         let unreachable = Redis::connect("127.0.0.1:1", 1, PATIENCE).expect("an address");
         let message = error_of(unreachable.get(0, b"k").await);
-        assert!(message.contains("redis at 127.0.0.1:1 does not answer"), "{message}");
+        assert!(message.contains("redis at 127.0.0.1:1 is not responding"), "{message}");
         let wrong = Redis::connect("no place at all", 1, PATIENCE);
         let wrong = wrong.err().expect("it is refused").to_string();
         assert!(wrong.contains("no place at all is not a valid address"), "{wrong}");

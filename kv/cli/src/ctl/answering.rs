@@ -55,12 +55,12 @@ pub(super) fn missing_for_a_leader(region: &Region, silent: &BTreeSet<u64>) -> V
     missing
 }
 
-/// `store 8 does not answer`, `stores 8 and 11 do not answer`.
-pub(super) fn do_not_answer(stores: impl IntoIterator<Item = u64>) -> String {
+/// `store 8 is not responding`, `stores 8 and 11 are not responding`.
+pub(super) fn not_responding(stores: impl IntoIterator<Item = u64>) -> String {
     let stores: Vec<String> = stores.into_iter().map(|id| id.to_string()).collect();
     match &stores[..] {
-        [only] => format!("store {only} does not answer"),
-        [first @ .., last] => format!("stores {} and {last} do not answer", first.join(", ")),
+        [only] => format!("store {only} is not responding"),
+        [first @ .., last] => format!("stores {} and {last} are not responding", first.join(", ")),
         [] => "all stores answer".to_string(),
     }
 }
@@ -103,8 +103,8 @@ mod tests {
 
     #[test]
     fn silent_stores_are_told_in_a_sentence() {
-        assert_eq!(do_not_answer([8]), "store 8 does not answer");
-        assert_eq!(do_not_answer([8, 11]), "stores 8 and 11 do not answer");
-        assert_eq!(do_not_answer([1, 8, 11]), "stores 1, 8 and 11 do not answer");
+        assert_eq!(not_responding([8]), "store 8 is not responding");
+        assert_eq!(not_responding([8, 11]), "stores 8 and 11 are not responding");
+        assert_eq!(not_responding([1, 8, 11]), "stores 1, 8 and 11 are not responding");
     }
 }

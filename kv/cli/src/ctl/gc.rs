@@ -94,7 +94,8 @@ async fn status(http: &Http) -> Result<Answer> {
         let name = format!("barrier {}", shown(&barrier["name"]));
         rows.push(vec![name, format!("at {}, {left}", moment(&barrier["ts"]))]);
     }
-    let heading = ["store", "regions", "left", "records dropped", "silent ms", "in its way"];
+    let heading =
+        ["store", "regions", "left", "records dropped", "last report, ms ago", "in its way"];
     let mut stores = vec![titled(&heading)];
     for store in found["stores"].as_array().into_iter().flatten() {
         let columns =

@@ -12,7 +12,7 @@ use skerry_proto::metapb::Store;
 use skerry_scheduler::health::CERTIFICATE_DAYS_MIN;
 use skerry_security::authority::DAY_S;
 
-use super::answering::{do_not_answer, silent};
+use super::answering::{not_responding, silent};
 use super::behind::behind;
 use super::http::Http;
 use super::{Answer, shown, table, titled};
@@ -69,7 +69,7 @@ pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
         silent.iter().copied().filter(|id| each(&verdict["silent_stores"]).all(|it| it != id)),
     );
     problems.extend(
-        (!unreached.is_empty()).then(|| format!("{} this client", do_not_answer(unreached))),
+        (!unreached.is_empty()).then(|| format!("{} this client", not_responding(unreached))),
     );
     let mut certificates =
         verdict["certificate_days_left"].as_object().cloned().unwrap_or_default();
@@ -150,7 +150,7 @@ fn rows(
         let store = &store["store"];
         let name = format!("{} at {}", shown(&store["id"]), shown(&store["address"]));
         let state = match store["id"].as_u64().is_some_and(|id| silent.contains(&id)) {
-            true => "does not answer".to_string(),
+            true => "not responding".to_string(),
             false => shown(&store["state_name"]),
         };
         rows.push(vec!["store".to_string(), name, state]);

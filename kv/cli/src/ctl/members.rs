@@ -49,7 +49,7 @@ async fn list(http: &Http) -> Result<Answer> {
     let members = http.get("/health").await?;
     let mut rows = vec![titled(&["id", "name", "address", "role", "priority", "state"])];
     for member in each(&members) {
-        let state = if member["health"] == true { "healthy" } else { "silent or behind" };
+        let state = if member["health"] == true { "healthy" } else { "not responding or lagging" };
         let cell = |name: &str| shown(&member[name]);
         rows.push(vec![
             cell("member_id"),

@@ -10,7 +10,7 @@ use serde_json::json;
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options, Pair, Scan};
 
-use super::answering::{do_not_answer, missing_for_a_leader, silent};
+use super::answering::{missing_for_a_leader, not_responding, silent};
 use super::{Answer, REGIONS_MAX, escape, in_json, unescape};
 use crate::error::{Error, Result};
 use crate::security::dialer;
@@ -51,7 +51,7 @@ async fn lost_majority(scheduler: &SchedulerClient, client: &Client) -> Option<S
     scheduler.regions(b"", REGIONS_MAX).await.ok()?.into_iter().find_map(|found| {
         let region = client.regions().find(&found.region?.start_key)?.region;
         let missing = Some(missing_for_a_leader(&region, &silent)).filter(|it| !it.is_empty())?;
-        Some(format!("region {} has no leader: {}", region.id, do_not_answer(missing)))
+        Some(format!("region {} has no leader: {}", region.id, not_responding(missing)))
     })
 }
 

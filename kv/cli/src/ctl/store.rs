@@ -140,7 +140,7 @@ async fn list(http: &Http) -> Result<Answer> {
         rows.push(vec![
             shown(&store["id"]),
             shown(&store["address"]),
-            if answers || state != "Up" { state } else { "Up, no answer".to_string() },
+            if answers || state != "Up" { state } else { "Up, not responding".to_string() },
             version(store),
             shown(&store["status_address"]),
             shown(&status["region_count"]),

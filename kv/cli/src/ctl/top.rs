@@ -51,7 +51,7 @@ pub(super) async fn run(arguments: Arguments, http: &Http, is_json: bool) -> Res
     loop {
         let next = async {
             sleep(REFRESH).await;
-            let late = || Err(Error("the scheduler does not answer".to_string()));
+            let late = || Err(Error("the scheduler is not responding".to_string()));
             timeout(PATIENCE, fetch(http, &arguments)).await.unwrap_or_else(|_| late())
         };
         screen.report = tokio::select! {

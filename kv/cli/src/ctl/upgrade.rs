@@ -100,7 +100,7 @@ fn verdict(status: &Value) -> String {
 fn rows(status: &Value) -> Vec<Vec<String>> {
     let row = |(kind, it): (&str, &Value)| {
         let reads = if it["newest_format"].is_null() {
-            "does not answer".into()
+            "not responding".into()
         } else {
             shown(&it["newest_format"])
         };

@@ -52,7 +52,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     let victim = before.stores[place].clone();
     let held = before.replicas(victim.id);
     director.act(format!(
-        "store {} is killed; after 4 s of silence its {held} replicas are rebuilt elsewhere",
+        "store {} is killed; after 4 s without a heartbeat its {held} replicas are rebuilt elsewhere",
         victim.id
     ));
     director.stage().kill(&victim.address);

@@ -30,7 +30,7 @@ groups:
           runbook: skerry monitoring explain SkerryDiskFull
 
       - alert: SkerryDiskHangs
-        expr: skerry_disk_silent_microseconds > 5e6
+        expr: skerry_disk_stall_microseconds > 5e6
         labels: { severity: critical }
         annotations:
           summary: The disk of {{ $labels.instance }} completes no writes.
@@ -53,7 +53,7 @@ groups:
           runbook: skerry monitoring explain SkerryHealthWarning
 
       - alert: SkerryStoreDown
-        expr: skerry_scheduler_store_silent_seconds > 20
+        expr: skerry_scheduler_store_heartbeat_age_seconds > 20
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -65,7 +65,7 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: Scheduler {{ $labels.member }} does not answer its leader.
+          summary: Scheduler {{ $labels.member }} is not responding to its leader.
           runbook: skerry monitoring explain SkerrySchedulerDown
 
       - alert: SkerryStoreCutOff

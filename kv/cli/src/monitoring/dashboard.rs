@@ -12,8 +12,8 @@ const COLUMNS: usize = 24;
 #[rustfmt::skip]
 const ALARMING: [Panel; 3] = [
     ("Regions without a leader", "none", &[(r#"sum(skerry_scheduler_faulty_regions{job="$job",fault="no-leader"})"#, "")]),
-    ("Silent stores", "none", &[("sum(skerry_scheduler_store_silent_seconds{} > bool 20)", "")]),
-    ("Silent schedulers", "none", &[("sum(1 - skerry_scheduler_member_up{})", "")]),
+    ("Stores not responding", "none", &[("sum(skerry_scheduler_store_heartbeat_age_seconds{} > bool 20)", "")]),
+    ("Schedulers not responding", "none", &[("sum(1 - skerry_scheduler_member_up{})", "")]),
 ];
 
 #[rustfmt::skip]

@@ -35,7 +35,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 #[derive(Debug, thiserror::Error)]
 pub enum Failure {
     /// No scheduler responded. The call may have been executed.
-    #[error("the scheduler does not answer: {0}")]
+    #[error("the scheduler is not responding: {0}")]
     Unreachable(String),
     /// The scheduler refused the call.
     #[error("the scheduler refuses: {}", .0.message)]

@@ -192,7 +192,7 @@ impl Member {
     ) -> std::result::Result<MemberIdentity, String> {
         let mut client = MembersClient::new(self.peers().channel(leader).expect("it has answered"));
         let answer = timeout(JOIN_TIMEOUT, client.join(self.hello(false))).await;
-        let answer = answer.map_err(|_| format!("{leader} does not answer"))?;
+        let answer = answer.map_err(|_| format!("{leader} is not responding"))?;
         answer.map(Response::into_inner).map_err(|status| describe(&status))
     }
 

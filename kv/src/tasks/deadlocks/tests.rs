@@ -24,7 +24,7 @@ async fn a_detector_that_falls_silent_is_left_within_seconds() {
     let mut connection = task_for(&StandIn::default(), address).await;
     let time = StoppedTime::now();
     tokio::select! {
-        ended = connection.stream(DeadlockRequest::default()) => drop(ended.expect_err("it is silent")),
+        ended = connection.stream(DeadlockRequest::default()) => drop(ended.expect_err("it is not responding")),
         () = time.pass(Duration::from_secs(4)) => panic!("it is still waited for"),
     }
 }

@@ -80,7 +80,7 @@ pub(super) async fn one(
                 (false, true) => "learner",
             };
             let trouble = match survey.is_silent(&record, peer) {
-                true => Some("silent"),
+                true => Some("not responding"),
                 false => record.pending_since(peer).map(|_| "behind"),
             };
             json!({ "id": peer.id, "store": peer.store_id, "role": role, "trouble": trouble })

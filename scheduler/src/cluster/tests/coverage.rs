@@ -63,7 +63,7 @@ fn words(reason: &Reason) -> &'static str {
         Reason::Limit(Way::Remove, _) => "gives no more than",
         Reason::EvictsLeaders => "must not lead",
         Reason::NoVote => "has a replica without a vote",
-        Reason::Unwell => "has a replica that lags or is silent",
+        Reason::Unwell => "has a replica that lags or is not responding",
     }
 }
 

@@ -66,7 +66,7 @@ async fn findings_follow_the_cluster_and_the_worst_comes_first() {
         served.clock.advance_ms(1_000);
         served.leader_state.cluster().wake(served.leader_state.now());
     }
-    let silent = ["2 regions have no leader", "Store 1 is silent", "Scheduling is halted"];
+    let silent = ["2 regions have no leader", "Store 1 is not responding", "Scheduling is halted"];
     until_findings(&served, &silent).await;
     let regions = get(&served, "/page/regions").await;
     assert_eq!((&regions["id"], &regions["leader"]), (&json!([2, 4]), &json!([0, 0])));

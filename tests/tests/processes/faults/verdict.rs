@@ -18,7 +18,7 @@ fn a_dead_store_gets_no_leader_and_shows_alike_everywhere() {
     nodes.lead_from(1);
     let (at, dead) = (nodes.at, nodes.store_id(3));
     nodes.kill(3);
-    until_health(at, false, &format!("store {dead} is silent"));
+    until_health(at, false, &format!("store {dead} is not responding"));
     nodes.run(&format!("scheduler add grant-leader {dead}"));
     let parsed =
         |text: &str| serde_json::from_str::<Value>(text).expect("it is JSON")["findings"].take();

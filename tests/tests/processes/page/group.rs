@@ -58,7 +58,7 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     second.signal(Signal::CONT);
 
     members.take(leader).kill();
-    page.until_says("#findings", "is silent or behind");
+    page.until_says("#findings", "is not responding or lagging");
     page.agrees_with_ctl();
 
     members.take(third).kill();

@@ -188,7 +188,7 @@ fn balance(reader: &mut Reader<'_>, page: &mut Page) {
 fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     let store = page.ctl("store list")[3]["id"].clone();
     reader.types("kill -9");
-    page.until_says("#findings", &format!("Store {store} is silent"));
+    page.until_says("#findings", &format!("Store {store} is not responding"));
     page.browser.until("/lacks? a replica/.test(read.text('#findings')) && !/no leader/.test(read.text('#findings'))");
     page.agrees_with_ctl();
 

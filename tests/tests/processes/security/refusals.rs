@@ -99,7 +99,7 @@ fn bad_peers(ground: &Ground, certs: &Certs) -> Vec<(&'static str, Peer)> {
         ("revoked", revoked),
         ("protocol", Peer::Sending(hello_of_tls_1_1())),
         ("role", Peer::Dialing(certs.dialer("client"))),
-        ("silent", Peer::Sending(hello_of_tls_1_1()[..20].to_vec())),
+        ("timeout", Peer::Sending(hello_of_tls_1_1()[..20].to_vec())),
     ]
 }
 

@@ -21,7 +21,7 @@ const GROUP: &str = "needs three schedulers; tests/tests/processes/members.rs ru
 const ELSEWHERE: &str =
     "needs a bucket or another cluster; tests/tests/processes/backup.rs runs it";
 const TENANTS: &str = "needs tenants; tests/tests/processes/security/quotas.rs runs it";
-const SILENT: &str = "the store must have been silent for 20 seconds";
+const SILENT: &str = "the store must have not responded for 20 seconds";
 
 pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry bench scenario failover --regions 1000", Understood("takes minutes")),

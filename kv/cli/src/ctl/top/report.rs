@@ -52,7 +52,7 @@ fn stores(overview: &Value) -> Lines {
     let row = |store: &Value| {
         let state = match (shown(&store["state"]), store["silent_seconds"].as_u64()) {
             (state, None) => state,
-            (state, Some(seconds)) => format!("{state}, silent {seconds} s"),
+            (state, Some(seconds)) => format!("{state}, not responding for {seconds} s"),
         };
         let counts = ["replicas", "leaders"].map(|name| shown(&store[name]));
         let sizes = ["read_bytes", "written_bytes", "available"].map(|name| size(&store[name]));
