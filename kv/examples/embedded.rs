@@ -35,7 +35,7 @@ fn main() -> Result<(), Error> {
     let open = || open(argument.as_deref(), home.path());
 
     let db = open()?;
-    println!("opened: {} pairs are there", db.scan("", "", 1_000)?.len());
+    println!("opened: {} keys are there", db.scan("", "", 1_000)?.len());
     db.transaction(|txn| {
         (0..ACCOUNTS).try_for_each(|account| txn.put(name(account), BALANCE.to_string()))
     })?;
@@ -59,7 +59,7 @@ fn main() -> Result<(), Error> {
     }
     let sum = db.transaction(sum_of)?;
     assert_eq!(sum, ACCOUNTS * BALANCE, "money has come or gone");
-    println!("opened again: all pairs are as they were, and the sum of all accounts is {sum}");
+    println!("opened again: all keys are as they were, and the sum of all accounts is {sum}");
     db.close()?;
     println!("embedded: every step was checked");
     Ok(())

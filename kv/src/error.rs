@@ -101,13 +101,13 @@ pub enum Error {
     UnknownFamily { family: String },
 
     /// Change the request: the number of TTLs does not match the number of pairs.
-    #[error("{ttls} TTLs for {pairs} pairs: give none, one for all, or one for each")]
+    #[error("{ttls} TTLs for {pairs} keys: give none, one for all, or one for each")]
     TtlCount { ttls: usize, pairs: usize },
 
     /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
     /// clients take a short response for the end of the region.
     #[error(
-        "the answer would be over {bytes_max} bytes: ask for fewer pairs at a time (storage.reply-size-max)"
+        "the answer would be over {bytes_max} bytes: ask for fewer keys at a time (storage.reply-size-max)"
     )]
     ReplyTooLarge { bytes_max: usize },
 

@@ -253,10 +253,10 @@ impl Run<'_> {
         // The two rare spaces are almost always empty, and not worth a piece for each region.
         let boundaries_in = |space| if space == Space::Raw { &boundaries[..] } else { &[] };
         let tasks = raw.flat_map(|space| draft.tasks(*space, boundaries_in(*space))).collect();
-        self.run_tasks("reading raw pairs", tasks, cut, draft).await?;
+        self.run_tasks("reading raw keys", tasks, cut, draft).await?;
         is_pinned.set(false);
         cut.send_step(self.cluster.client(), Step::Release).await;
-        self.run_tasks("reading transactional pairs", rest, cut, draft).await
+        self.run_tasks("reading transactional keys", rest, cut, draft).await
     }
 
     async fn run_tasks(

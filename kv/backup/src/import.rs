@@ -84,7 +84,7 @@ pub async fn import(
     meter: &Meter<'_>,
 ) -> Result<u64> {
     let (copied, compared) = (copy(source, target, scheduler, from, meter).await?, Cell::new(0));
-    meter.begin("comparing pairs", 0);
+    meter.begin("comparing keys", 0);
     let comparisons = chunks(source, target.keys, meter).map_ok(|pairs| {
         compared.set(compared.get() + lasting(&pairs));
         compare(target, pairs, meter)
@@ -93,9 +93,7 @@ pub async fn import(
     let (Checkpoint { done: copied, pairs }, compared) = (copied, compared.get());
     match copied == compared {
         true => Ok(pairs),
-        false => {
-            Err(differs(&format!("{copied} pairs were copied, and the source has {compared}")))
-        }
+        false => Err(differs(&format!("{copied} keys were copied, and the source has {compared}"))),
     }
 }
 
@@ -110,7 +108,7 @@ pub async fn check_count(
         found += target.count(are_raw).await?;
     }
     match found > pairs {
-        true => Err(differs(&format!("the copy has {found} pairs, and the source {pairs}"))),
+        true => Err(differs(&format!("the copy has {found} keys, and the source {pairs}"))),
         false => Ok(()),
     }
 }
@@ -137,7 +135,7 @@ async fn copy(
         let (done, skipped) = (read.get(), (count - pairs.len()) as u64);
         Ok(async move { Ok((done, skipped + target.write(pairs, meter).await?)) })
     };
-    meter.begin("copying pairs", 0);
+    meter.begin("copying keys", 0);
     let writes = chunks(source, target.keys, meter).and_then(&prepare).try_buffered(PARALLEL);
     let note = async |before: Checkpoint, (done, pairs)| {
         let reached = Checkpoint { done, pairs: before.pairs + pairs };

@@ -86,7 +86,7 @@ impl<'a> Moment<'a> {
         without_deletes(below.into_values().collect()).await?;
         // The stores counted the pairs, which checks all the layers against an independent source.
         if self.ts == self.manifest.ts && pairs != piece.pairs {
-            let reason = format!("a piece of {} pairs yields {pairs}", piece.pairs);
+            let reason = format!("a piece of {} keys yields {pairs}", piece.pairs);
             return Err(self.repository.inconsistent(self.manifest, &reason));
         }
         Ok(())

@@ -51,8 +51,8 @@ pub async fn export(
     output: &mut dyn Write,
     meter: &Meter<'_>,
 ) -> Result<u64> {
-    let failed = |error: std::io::Error| Error::Storage(format!("cannot write the pairs: {error}"));
-    meter.begin("writing pairs", 0);
+    let failed = |error: std::io::Error| Error::Storage(format!("cannot write the keys: {error}"));
+    meter.begin("writing keys", 0);
     let (mut pairs, mut count) = (source.pairs(keys), 0);
     while let Some(pair) = pairs.try_next().await? {
         meter.spend((pair.key.len() + pair.value.len()) as u64).await;
@@ -110,7 +110,7 @@ pub(crate) fn pair_of(line: &str) -> Result<Pair, String> {
     let space = match (line.kind, line.expires_at) {
         (Kind::Raw, _) => Space::Raw,
         (Kind::Txn, None) => Space::Transactional,
-        (Kind::Txn, Some(_)) => return Err("only a raw pair can expire".to_string()),
+        (Kind::Txn, Some(_)) => return Err("only a raw key can expire".to_string()),
     };
     Ok(Pair {
         space,

@@ -198,7 +198,7 @@ impl<'a> Restore<'a> {
         meter: &Meter<'_>,
     ) -> Result<u64> {
         let steps = self.steps.get(reached.done as usize..).unwrap_or_default();
-        meter.begin("writing pairs", steps.len());
+        meter.begin("writing keys", steps.len());
         for round in steps.chunk_by(|one, other| one.round() == other.round()) {
             let starts = round.iter().filter(|step| step.starts_region);
             scheduler

@@ -54,7 +54,7 @@ mod workload;
 
 /// Default number of stores.
 const STORES: u16 = 3;
-/// Maximum pairs per request while loading.
+/// Maximum keys per request while loading.
 const LOAD_BATCH: u64 = 256;
 /// Maximum keys per request. etcd is configured to accept as many.
 const BATCH_SIZE_MAX: u64 = 1_024;
@@ -149,7 +149,7 @@ struct LoadArguments {
     /// Number of accounts in `bank`
     #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(..=10_000))]
     accounts: u64,
-    /// Pairs per scan
+    /// Keys per scan
     #[arg(long, default_value_t = 100, value_name = "COUNT")]
     scan_length: u32,
     /// How long each workload runs
@@ -330,7 +330,7 @@ impl RunParams {
         (self.key_size + self.value_size) as u64
     }
 
-    /// Pairs per request while loading.
+    /// Keys per request while loading.
     fn load_batch(&self) -> u64 {
         (REQUEST_BYTES_MAX / self.pair_bytes()).clamp(1, LOAD_BATCH)
     }

@@ -70,10 +70,10 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Read and write pairs without transactions
+    /// Read and write keys without transactions
     #[command(subcommand)]
     Raw(raw::Command),
-    /// Read and write the pairs of transactions, each command as one transaction
+    /// Read and write the keys of transactions, each command as one transaction
     #[command(subcommand)]
     Txn(txn::Command),
     /// List and manage stores
@@ -95,12 +95,12 @@ enum Command {
     /// Show and limit what keyspaces and limited clients store
     #[command(subcommand)]
     Quota(quota::Command),
-    /// Back up and restore the cluster's pairs
+    /// Back up and restore the cluster's keys
     #[command(subcommand)]
     Backup(backup::Command),
-    /// Copy pairs into this cluster, from a running TiKV or Skerry, or from a file
+    /// Copy keys into this cluster, from a running TiKV or Skerry, or from a file
     Import(Box<transfer::Import>),
-    /// Write this cluster's pairs to a file that other programs can read; both kinds unless one is chosen
+    /// Write this cluster's keys to a file that other programs can read; both kinds unless one is chosen
     Export(Box<transfer::Export>),
     /// Show and finish an upgrade to a newer release
     #[command(subcommand)]
@@ -261,7 +261,7 @@ fn why_several(regions: &[pdpb::Region]) -> String {
         match [ApiVersion::V1, ApiVersion::V2].into_iter().find(|it| it.boundaries() == cuts) {
             Some(ApiVersion::V1) => "the last region lies above all keys in use",
             Some(ApiVersion::V2) => {
-                "raw pairs and transactions have a region each, between three others"
+                "raw keys and transactions have a region each, between three others"
             }
             None => return String::new(),
         };

@@ -85,7 +85,7 @@ fn what_was_written_is_there_after_the_end_however_it_ends() {
     drop(db);
     let db = open(&home);
     assert_eq!(db.get("raw"), Ok(value("again")));
-    assert_eq!(db.get("txn"), Ok(None), "raw pairs and those of transactions are apart");
+    assert_eq!(db.get("txn"), Ok(None), "raw keys and those of transactions are apart");
 }
 
 #[test]

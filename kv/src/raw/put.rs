@@ -119,7 +119,7 @@ mod tests {
         assert_eq!(spread_ttls(&[5], 7, 1).unwrap(), [5]);
         assert!(spread_ttls(&[5], 7, 0).unwrap().is_empty());
         let refused = spread_ttls(&[5, 6, 7], 0, 2).unwrap_err().to_string();
-        assert!(refused.starts_with("3 TTLs for 2 pairs"), "{refused}");
+        assert!(refused.starts_with("3 TTLs for 2 keys"), "{refused}");
         assert!(spread_ttls(&[5, 6], 0, 3).is_err());
     }
 }

@@ -101,7 +101,7 @@ const REGION_SIZE: &str = "Size above which a region is split. The size of a lar
     to within a few percent. At least `split-size`.";
 const SPLIT_KEYS: &str =
     "Target number of commit records per part when a region is split for having too many.";
-const REGION_KEYS: &str = "Number of transaction commit records above which a region is split. Raw pairs do not \
+const REGION_KEYS: &str = "Number of transaction commit records above which a region is split. Raw keys do not \
     count: they are split by size alone. At least `split-keys`.";
 const RIGHT_DERIVE: &str =
     "Whether the right part of a split keeps the region's id; otherwise the left part does.";

@@ -53,7 +53,7 @@ fn a_process_that_is_killed_while_it_writes_loses_nothing_acknowledged() {
         let txn = db.begin().expect("a timestamp");
         for number in 0..next {
             let value = Some(number.to_string().into_bytes());
-            assert_eq!(db.get(format!("raw/{number}")), Ok(value.clone()), "raw pair {number}");
+            assert_eq!(db.get(format!("raw/{number}")), Ok(value.clone()), "raw key {number}");
             assert_eq!(txn.get(format!("low/{number}")), Ok(value.clone()), "pair {number}");
             assert_eq!(txn.get(high(number)), Ok(value), "pair {number} of the second region");
         }

@@ -65,7 +65,7 @@ fn the_library_runs_its_scenario() {
     let output = Command::new(example("embedded")).output().expect("it can be executed");
     let lines = [
         "a second one is refused",
-        "opened again: all pairs are as they were",
+        "opened again: all keys are as they were",
         "embedded: every step was checked",
     ];
     assert_tells(&scenario_of(output), &lines);
@@ -75,9 +75,9 @@ fn the_library_runs_its_scenario() {
     let text = format!("mode: config\nserversNum: 1\npersistPath: {}\n", data.display());
     let file = ground.file("config.yaml", &text);
     let run = || Command::new(example("embedded")).arg(&file).output().expect("it can be executed");
-    assert_tells(&scenario_of(run()), &["opened: 0 pairs", "embedded: every step was checked"]);
+    assert_tells(&scenario_of(run()), &["opened: 0 keys", "embedded: every step was checked"]);
     let again = scenario_of(run());
-    assert!(!again.contains("opened: 0 pairs"), "{again}");
+    assert!(!again.contains("opened: 0 keys"), "{again}");
 }
 
 #[test]

@@ -98,7 +98,7 @@ async fn a_keyspace_that_is_wiped_leaves_its_neighbours_whole() {
         writer.commit().await.expect("a commit");
         clients.push((raw, txn));
     }
-    clients[1].0.delete_range(..).await.expect("raw pairs are wiped");
+    clients[1].0.delete_range(..).await.expect("raw keys are wiped");
     clients[1].1.unsafe_destroy_range(..).await.expect("versions are wiped");
     for (name, (raw, txn)) in names.into_iter().zip(&clients) {
         let expected = (name != "wiped").then(|| name.as_bytes().to_vec());

@@ -312,7 +312,7 @@ fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {
     let lines: String = (0..3_000).map(|it| format!("load{it:04}\t{it}\\x00\n")).collect();
     std::fs::write(file, &lines).expect("a file");
     let loaded = ctl(scheduler, &format!("raw load {}", file.display()));
-    assert_eq!(loaded.stdout, "3000 pairs", "{loaded:?}");
+    assert_eq!(loaded.stdout, "3000 keys", "{loaded:?}");
     let scan = |words: &str| ctl(scheduler, &format!("raw scan load --prefix {words}"));
     assert_eq!(scan("--limit 0").stdout, lines.trim_end());
     let down = scan("--limit 0 --reverse").stdout;

@@ -36,7 +36,7 @@ const VERIFIED_WITHIN: u64 = 7;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Back up all pairs as of now, while clients work; reads only what the previous backup lacks
+    /// Back up all keys as of now, while clients work; reads only what the previous backup lacks
     Create {
         #[command(flatten)]
         place: Place,
@@ -49,7 +49,7 @@ pub(super) enum Command {
         #[arg(long)]
         full: bool,
     },
-    /// Write the pairs of a backup, or of a moment between two, to this cluster
+    /// Write the keys of a backup, or of a moment between two, to this cluster
     Restore(Box<restore::Arguments>),
     /// List the backups, and the moments that each can restore
     List(Place),
@@ -214,7 +214,7 @@ async fn make(
         text += "Moments between backups can be restored after `skerry ctl upgrade finish`.\n";
     } else if manifest.since.is_none() && manifest.number > 1 && !options.is_full {
         text += "The versions since the previous backup had been collected, or its manifest is corrupted, so \
-                 transactional pairs were read in full. --next-within keeps the versions.\n";
+                 transactional keys were read in full. --next-within keeps the versions.\n";
     }
     (json["new_bytes"], json["raw_pause_ms"]) = (new_bytes.into(), pause_ms.into());
     json["read_bytes"] = read_bytes.into();
@@ -281,7 +281,7 @@ fn described(manifest: &Manifest) -> Answer {
         ("backup", format!("{} of cluster {}", manifest.number, manifest.cluster_id)),
         ("taken", format!("{}, timestamp {}", time_of(manifest.ts), manifest.ts)),
         ("restores", restorable(manifest)),
-        ("pairs", format!("{transactional} transactional, {raw} raw")),
+        ("keys", format!("{transactional} transactional, {raw} raw")),
         ("keyspaces", keyspaces.join(", ")),
         ("files", format!("{}, {}", manifest.files().count(), size(stored_bytes(manifest)))),
     ];
@@ -326,7 +326,7 @@ async fn list(repository: &Repository) -> Result<Answer> {
         ]);
         all.push(json);
     }
-    rows.push(titled(&["backup", "taken", "pairs", "size", "restores"]));
+    rows.push(titled(&["backup", "taken", "keys", "size", "restores"]));
     rows.reverse();
     all.reverse();
     Ok(Answer { text: table(&rows), json: all.into() })

@@ -17,7 +17,7 @@ pub(super) async fn load(client: &Client, lines: &[u8]) -> Result<Answer> {
     let pairs = parse(lines)?;
     let count = pairs.len();
     client.put_many(pairs).await?;
-    Ok(Answer { text: format!("{count} pairs\n"), json: json!({ "ok": true, "pairs": count }) })
+    Ok(Answer { text: format!("{count} keys\n"), json: json!({ "ok": true, "pairs": count }) })
 }
 
 fn parse(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Bytes>> {

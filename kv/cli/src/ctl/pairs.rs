@@ -15,7 +15,7 @@ use super::{Answer, REGIONS_MAX, escape, in_json, unescape};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
-/// Pairs that a scan prints by default.
+/// Keys that a scan prints by default.
 const PAIRS: usize = 20;
 /// Longer than an election takes.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,7 +68,7 @@ pub(super) struct ScanArguments {
     /// Only keys that begin with START
     #[arg(long, requires = "start", conflicts_with = "end")]
     prefix: bool,
-    /// How many pairs at most; 0 is all, default 20
+    /// How many keys at most; 0 is all, default 20
     #[arg(long, value_name = "COUNT")]
     limit: Option<usize>,
     /// From the end backwards; START stays the lower bound
@@ -100,7 +100,7 @@ impl ScanArguments {
             stream(&Scan { limit, reverse: self.reverse, ..range }).try_collect().await?;
         if self.limit.is_none() && pairs.len() > PAIRS {
             pairs.truncate(PAIRS);
-            eprintln!("skerry: only {PAIRS} pairs; --limit COUNT prints more, and --limit 0 all");
+            eprintln!("skerry: only {PAIRS} keys; --limit COUNT prints more, and --limit 0 all");
         }
         Ok(listed(&pairs))
     }

@@ -25,7 +25,7 @@ pub(super) enum Command {
         /// Print the value as it is, byte for byte, without an end of line
         #[arg(long)]
         bytes: bool,
-        /// Print every pair whose key begins with KEY
+        /// Print every key that begins with KEY, with its value
         #[arg(long, conflicts_with = "bytes")]
         prefix: bool,
     },
@@ -60,7 +60,7 @@ pub(super) enum Command {
         #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = seconds)]
         ttl: u64,
     },
-    /// Set many pairs, each on a line as `scan` prints it: KEY, a tab, VALUE
+    /// Set many keys, each on a line as `scan` prints it: KEY, a tab, VALUE
     Load {
         /// Where the lines are; - is the standard input
         #[arg(value_name = "FILE")]
@@ -82,7 +82,7 @@ pub(super) enum Command {
         #[arg(long)]
         prefix: bool,
     },
-    /// Print pairs in the order of their keys
+    /// Print keys in order, with their values
     Scan(ScanArguments),
 }
 

@@ -47,7 +47,7 @@ pub(super) struct Import {
 
 #[derive(Debug, Args)]
 pub(super) struct Export {
-    /// The file to create, with one line of JSON for each pair
+    /// The file to create, with one line of JSON for each key
     file: PathBuf,
     #[command(flatten)]
     kinds: Kinds,
@@ -57,13 +57,13 @@ pub(super) struct Export {
 
 #[derive(Debug, Args)]
 struct Kinds {
-    /// Read the cluster's raw pairs
+    /// Read the cluster's raw keys
     #[arg(long)]
     raw: bool,
-    /// Read the cluster's transactional pairs
+    /// Read the cluster's transactional keys
     #[arg(long)]
     txn: bool,
-    /// Do not ask for the TTL of each raw pair: much faster, but no pair expires afterwards
+    /// Do not ask for the TTL of each raw key: much faster, but no key expires afterwards
     #[arg(long)]
     no_ttl: bool,
 }
@@ -98,7 +98,7 @@ pub(super) async fn import(
         }
         // In a TiKV of API V1 both kinds share their storage, so reading one as the other would copy nonsense.
         Some(_) if !kinds.raw && !kinds.txn => {
-            return Err(Error("say which pairs the source has: --raw, --txn or both".to_string()));
+            return Err(Error("say which keys the source has: --raw, --txn or both".to_string()));
         }
         Some(addresses) => {
             let dialer = source_certs.as_deref().map(Dialer::with_folder).transpose()?;
@@ -115,7 +115,7 @@ pub(super) async fn import(
             .await?
         }
     };
-    let text = format!("imported {pairs} pairs, and found them equal to the source\n");
+    let text = format!("imported {pairs} keys, and found them equal to the source\n");
     Ok(Answer { text, json: json!({ "pairs": pairs }) })
 }
 
@@ -166,7 +166,7 @@ async fn copy(
     }
 }
 
-/// Returns whether a file has transactional pairs, and raw ones. A bad line is found before anything is written.
+/// Returns whether a file has transactional keys, and raw ones. A bad line is found before anything is written.
 async fn kinds_in(file: &PlainFile, keys: &Keys) -> Result<[bool; 2]> {
     let (mut pairs, mut has_kind) = (file.pairs(keys), [false; 2]);
     while let Some(pair) = pairs.try_next().await? {
@@ -207,7 +207,7 @@ pub(super) async fn export(
     let pairs = reading(&cluster, client, &kinds, &selection.keys(), write).await?;
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist_noclobber(&file).map_err(|error| failed(error.error))?;
-    let text = format!("wrote {pairs} pairs to {}\n", file.display());
+    let text = format!("wrote {pairs} keys to {}\n", file.display());
     Ok(Answer { text, json: json!({ "pairs": pairs }) })
 }
 

@@ -18,7 +18,7 @@ pub(super) enum Command {
     /// Set each KEY to its VALUE, all or none
     #[command(visible_alias = "set")]
     Put {
-        /// One or more pairs. \xNN is a byte
+        /// One or more keys, each followed by its value. \xNN is a byte
         #[arg(allow_negative_numbers = true, required = true, num_args = 2.., value_names = ["KEY", "VALUE"])]
         pairs: Vec<String>,
     },
@@ -29,7 +29,7 @@ pub(super) enum Command {
         #[arg(allow_negative_numbers = true, required = true, value_name = "KEY")]
         keys: Vec<String>,
     },
-    /// Print the pairs of one snapshot in the order of their keys
+    /// Print the keys of one snapshot in order, with their values
     Scan(ScanArguments),
 }
 

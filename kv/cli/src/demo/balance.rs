@@ -64,7 +64,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
         .await?;
     let renewed = replicas_new(&before, director.view());
 
-    director.act("every pair that was acknowledged is read back");
+    director.act("every key that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
     director.until_quiet(is_whole).await?;
     let regions = director.view().regions.len();

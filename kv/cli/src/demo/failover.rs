@@ -56,7 +56,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     director.stage().revive(&victim.address)?;
     let catching_up =
         director.until(|view, _| view.up().count() == stores && is_whole(view)).await?;
-    director.act("every pair that was acknowledged is read back");
+    director.act("every key that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
     director.act("the writing has stopped; the scheduler spreads the leaders again");
     director.until_quiet(is_whole).await?;

@@ -48,7 +48,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     director.act("the killed scheduler is started again and catches up");
     director.stage().revive(&victim)?;
     until_complete(director, &http).await?;
-    director.act("every pair that was acknowledged is read back");
+    director.act("every key that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
     director.note("gap_ms", gap_ms);
     Ok(format!(

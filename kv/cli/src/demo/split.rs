@@ -47,7 +47,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     director.start_clients(LOAD).await?;
     let took = director.until(|view, _| view.regions.len() >= wanted).await?;
 
-    director.act("every pair that was acknowledged is read back");
+    director.act("every key that was acknowledged is read back");
     let check = director.stop_and_verify().await?;
     director.act("the writing has stopped; the scheduler spreads the regions");
     director.until_quiet(|view| view.whole(REPLICAS) == view.regions.len()).await?;

@@ -198,7 +198,7 @@ async fn what_can_never_succeed_is_a_text_or_the_error_of_the_first_pair() {
         ..Default::default()
     };
     let reply = service.raw_batch_put(Request::new(request)).await.expect("a reply").into_inner();
-    assert!(reply.error.starts_with("2 TTLs for 3 pairs"), "{}", reply.error);
+    assert!(reply.error.starts_with("2 TTLs for 3 keys"), "{}", reply.error);
 }
 
 #[tokio::test]
@@ -272,7 +272,7 @@ async fn an_answer_of_pairs_that_is_too_large_is_an_error_that_clients_see() {
     let seen = |error: Option<skerry_proto::errorpb::Error>, pairs: Vec<KvPair>| {
         let error = error.expect("it is too large");
         assert!(error.raft_entry_too_large.is_some() && pairs.is_empty(), "{error:?}");
-        assert!(error.message.contains("ask for fewer pairs"), "{error:?}");
+        assert!(error.message.contains("ask for fewer keys"), "{error:?}");
     };
     let scan = RawScanRequest { context: context(), limit: 9, ..Default::default() };
     let reply = service.raw_scan(Request::new(scan)).await.expect("a reply").into_inner();

@@ -111,7 +111,7 @@ async fn a_restore_resumes_with_its_backup_and_an_import_with_its_source() {
     let import = import.replace("copy/", "again/");
     interrupt(to, &import);
     run(to, "raw put again/no-longer-in-the-source 1");
-    ctl(to, &format!("{import} --resume")).assert_failed(&["the copy has 4001 pairs"]);
+    ctl(to, &format!("{import} --resume")).assert_failed(&["the copy has 4001 keys"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -36,7 +36,7 @@ async fn a_backup_costs_what_has_changed() {
     assert!(create(from)[0] > 20_000_000);
     run(to, &format!("backup restore {folder}"));
     let (client, restored) = (connect(from).await, connect(to).await);
-    assert!(raw_pairs(&restored).await == raw_pairs(&client).await, "the raw pairs differ");
+    assert!(raw_pairs(&restored).await == raw_pairs(&client).await, "the raw keys differ");
     assert!(txn_pairs(&restored).await == txn_pairs(&client).await, "the others differ");
 }
 

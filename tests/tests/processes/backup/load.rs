@@ -142,7 +142,7 @@ async fn a_backup_under_load_is_restored_into_one_three_and_five_stores() {
         let raw = raw_pairs(&restored).await;
         assert!(whole_chain(raw.keys().map(Vec::as_slice)) > 0);
         assert_eq!(backup["raw_pairs"], raw.len());
-        assert!(*backup != last || raw == raw_pairs(&client).await, "the raw pairs differ");
+        assert!(*backup != last || raw == raw_pairs(&client).await, "the raw keys differ");
     }
     assert_eq!(with_s3(from, &format!("backup expire {bucket} --keep 0s"))["deleted_backups"], 2);
     assert_eq!(with_s3(from, &format!("backup verify {bucket}"))["backups"], 1);

@@ -24,7 +24,7 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
         .map(|it| std::fs::read_dir(format!("{folder}/{it}")).expect("it is there"));
     let files: Vec<_> =
         files.into_iter().flatten().map(|entry| entry.expect("a file").path()).collect();
-    assert_eq!(files.len(), 5, "a manifest, two pieces, a layer and the raw pair: {files:?}");
+    assert_eq!(files.len(), 5, "a manifest, two pieces, a layer and the raw key: {files:?}");
     for file in files {
         let whole = std::fs::read(&file).expect("it can be read");
         let mut flipped = whole.clone();

@@ -26,7 +26,7 @@ async fn pairs_move_between_clusters_and_through_a_file() {
     run(last, &format!("import {file}"));
 
     let copy = connect(last).await;
-    assert!(txn_pairs(&copy).await == txn_pairs(&source).await, "the transactional pairs differ");
+    assert!(txn_pairs(&copy).await == txn_pairs(&source).await, "the transactional keys differ");
     assert_eq!(raw_pairs(&copy).await, raw_pairs(&source).await);
     let ttl = copy.ttl("session").await.expect("a read").expect("it is there");
     assert!((99_000..=100_005).contains(&ttl), "{ttl}");

@@ -128,7 +128,7 @@ async fn expect_pairs(client: &Client, scan: Scan, expected: usize) -> Result<()
     let found = transaction.stream(&scan).try_fold(0, async |count, _| Ok(count + 1)).await?;
     match found == expected {
         true => Ok(()),
-        false => Err(Error(format!("a scan has returned {found} pairs instead of {expected}"))),
+        false => Err(Error(format!("a scan has returned {found} keys instead of {expected}"))),
     }
 }
 

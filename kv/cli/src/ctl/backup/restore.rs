@@ -105,7 +105,7 @@ pub(super) async fn run(
     });
     let Restored { pairs, left_out, notes } = written.await?;
     let seconds = (SystemClock.monotonic() - began).as_secs_f64();
-    let mut text = format!("restored {pairs} pairs as of {} in {seconds:.1} s\n", time_of(ts));
+    let mut text = format!("restored {pairs} keys as of {} in {seconds:.1} s\n", time_of(ts));
     let raw_backup = manifest.number - u64::from(ts < manifest.ts);
     let mut pieces = manifest.pieces.iter().chain(&manifest.retired);
     if manifest.earliest() < ts
@@ -113,7 +113,7 @@ pub(super) async fn run(
         && pieces.any(|it| is_raw(it.space) && it.pairs > 0)
     {
         let time = time_of(manifest.earliest());
-        text += &format!("Raw pairs have no history, and are as of {time}, backup {raw_backup}.\n");
+        text += &format!("Raw keys have no history, and are as of {time}, backup {raw_backup}.\n");
     }
     text.extend(left_out.iter().map(|keys| format!("LEFT OUT: {keys}\n")));
     text.extend(notes.iter().map(|note| format!("{note}\n")));
@@ -210,7 +210,7 @@ async fn restore(
     Ok(restored)
 }
 
-/// Returns a client for each keyspace whose pairs are to be written.
+/// Returns a client for each keyspace whose keys are to be written.
 async fn restore_keyspaces(
     cluster: &Connected,
     manifest: &Manifest,
@@ -235,7 +235,7 @@ async fn restore_keyspaces(
             notes.extend(restore_keyspace(cluster, name, wanted, found, is_successor).await?);
             if is_archived && !is_revived {
                 notes.push(format!(
-                    "Keyspace {name} was {state}, so only --keyspace restores its pairs."
+                    "Keyspace {name} was {state}, so only --keyspace restores its keys."
                 ));
                 continue;
             }
@@ -294,13 +294,13 @@ async fn check_backup(
     Ok(contents)
 }
 
-/// Checks that every store would take these pairs.
+/// Checks that every store would take these keys.
 async fn check_fit(cluster: &Connected, contents: &Contents) -> Result<()> {
     let has_keyspaces = cluster.client.keyspace().is_some();
     if has_keyspaces
         && [Space::RawLock, Space::RawWrite].iter().any(|it| contents.spaces.contains(it))
     {
-        let reason = "the backup has raw pairs in the column families lock or write, which only API version 1 has";
+        let reason = "the backup has raw keys in the column families lock or write, which only API version 1 has";
         return Err(Error(reason.to_string()));
     }
     let key_bytes = contents.key_bytes_max + if has_keyspaces { PREFIX_BYTES } else { 0 };
