@@ -1,16 +1,16 @@
 //! Newtypes for ids and other numbers, so that a term cannot be passed as an index. The wire uses plain integers, which
 //! are converted where a message is read or built.
 //!
-//! Each prints in a short form (`r12`, `p3`, `t7`), used in logs, assertions and golden files.
+//! `Display` spells out the ids that users see (`region 12`). `Debug` is the short form (`r12`), for tests.
 
 use std::fmt;
 
 use crate::error::{Error, Result};
 
-/// Defines a `u64` newtype. The six below differ only in name and prefix letter, and would otherwise take 150
+/// Defines a `u64` newtype. The six below differ only in name and prefixes, and would otherwise take 150
 /// near-identical lines.
 macro_rules! number {
-    ($(#[$documentation:meta])* $name:ident, $letter:literal) => {
+    ($(#[$documentation:meta])* $name:ident, $short:literal, $long:literal) => {
         $(#[$documentation])*
         #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(u64);
@@ -35,13 +35,13 @@ macro_rules! number {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                write!(f, concat!($letter, "{}"), self.0)
+                write!(f, concat!($long, "{}"), self.0)
             }
         }
 
         impl fmt::Debug for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                fmt::Display::fmt(self, f)
+                write!(f, concat!($short, "{}"), self.0)
             }
         }
     };
@@ -49,29 +49,29 @@ macro_rules! number {
 
 number! {
     /// A cluster: chosen at random once, never 0.
-    ClusterId, "c"
+    ClusterId, "c", "c"
 }
 number! {
     /// A store. Stores, regions and peers draw their ids from one sequence of the scheduler, so
     /// the same number never names two of them. 0 means "none".
-    StoreId, "s"
+    StoreId, "s", "store "
 }
 number! {
     /// A region. See [`StoreId`] for where ids come from.
-    RegionId, "r"
+    RegionId, "r", "region "
 }
 number! {
     /// One replica of a region on one store. A replica that leaves and returns has a new id. See
     /// [`StoreId`] for where ids come from.
-    PeerId, "p"
+    PeerId, "p", "peer "
 }
 number! {
     /// A raft term. 0 is before the first election.
-    Term, "t"
+    Term, "t", "t"
 }
 number! {
     /// A position in a raft log. 0 is before the first entry.
-    LogIndex, "i"
+    LogIndex, "i", "i"
 }
 
 /// A timestamp of the scheduler: milliseconds since the Unix epoch in the upper 46 bits, and a
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_prints_as_one_word() {
+    fn each_number_prints_with_its_kind() {
         let words = format!(
             "{} {} {} {} {} {}",
             ClusterId::new(1),
@@ -191,7 +191,7 @@ mod tests {
             Term::new(5),
             LogIndex::new(6)
         );
-        assert_eq!(words, "c1 s2 r3 p4 t5 i6");
+        assert_eq!(words, "c1 store 2 region 3 peer 4 t5 i6");
         assert_eq!(format!("{:?}", Some(RegionId::from(7))), "Some(r7)");
     }
 

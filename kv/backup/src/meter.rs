@@ -8,7 +8,7 @@ use skerry_client::Transport;
 /// How far a command has come in its current stage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Such as "reading raw pairs".
+    /// Such as "reading raw keys".
     pub stage: &'static str,
     /// The stage's steps that are done, and all of them. `all` is 0 if it is not known.
     pub done: u64,

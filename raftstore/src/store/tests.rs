@@ -385,7 +385,7 @@ impl Cluster {
 
     fn replicas(&self, store: u64) -> Vec<String> {
         let all = self.machines[&store].store.inspect();
-        all.iter().map(|status| format!("{} {}", status.region, status.region.bounds())).collect()
+        all.iter().map(|status| format!("{:#} {}", status.region, status.region.bounds())).collect()
     }
 
     fn split(&mut self, region_id: u64, key: &'static str, new: u64) {

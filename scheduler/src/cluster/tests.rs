@@ -20,7 +20,7 @@ use crate::state::stores::StoreTimeouts;
 
 type Outcome = std::result::Result<String, Box<dyn StdError>>;
 
-/// Script commands. Regions are written as they print: `"r2 c1v1 [a,m) p3@s1 p4@s2(learner)"`.
+/// Script commands. Regions are written in the short form: `"r2 c1v1 [a,m) p3@s1 p4@s2(learner)"`.
 #[derive(goldenscript::Command)]
 enum Command {
     /// Power fails, losing unsynced writes.
@@ -395,14 +395,14 @@ fn writes(changes: &[Change]) -> String {
         Change::ClusterId(id) => format!("id {id}"),
         Change::Cluster(_) => "settings".to_string(),
         Change::Store(store) => format!("s{}", store.id),
-        Change::StoreGone(id) => format!("-{id}"),
-        Change::StoreForgotten(id) => format!("{id} is forgotten"),
-        Change::Tuning(id, _) => format!("tuning of {id}"),
-        Change::TuningGone(id) => format!("-tuning of {id}"),
+        Change::StoreGone(id) => format!("-{id:?}"),
+        Change::StoreForgotten(id) => format!("{id:?} is forgotten"),
+        Change::Tuning(id, _) => format!("tuning of {id:?}"),
+        Change::TuningGone(id) => format!("-tuning of {id:?}"),
         Change::Settings(_) => "schedule".to_string(),
         Change::Balancers(_) => "balancers".to_string(),
         Change::Region(region) => format!("r{}", region.id),
-        Change::RegionGone(id) => format!("-{id}"),
+        Change::RegionGone(id) => format!("-{id:?}"),
         Change::IdBound(bound) => format!("ids up to {bound}"),
         Change::TimestampLimit(limit_ms) => format!("timestamps up to {limit_ms}"),
         Change::SafePoint(safe_point) => format!("safe point {safe_point}"),
@@ -433,7 +433,7 @@ fn print_instruction(instruction: Option<Instruction>) -> String {
     let Some(Instruction { region_id, epoch, leader, order }) = instruction else {
         return "nothing".to_string();
     };
-    format!("{leader} of {region_id} at {epoch}: {order}")
+    format!("{leader:#} of {region_id:?} at {epoch:#}: {order}")
 }
 
 fn print_split(ids: &[SplitId]) -> String {
@@ -442,9 +442,9 @@ fn print_split(ids: &[SplitId]) -> String {
 }
 
 fn print_region(record: &RegionRecord) -> String {
-    let mut line = format!("{} {}", record.region, record.region.bounds());
+    let mut line = format!("{:#} {}", record.region, record.region.bounds());
     match record.leader {
-        Some(leader) => write!(line, " leader {leader} t{}", record.term),
+        Some(leader) => write!(line, " leader {leader:#} t{}", record.term),
         None => write!(line, " no leader"),
     }
     .expect("strings take everything");
@@ -453,11 +453,11 @@ fn print_region(record: &RegionRecord) -> String {
             .expect("strings take everything");
     }
     for peer in &record.pending_peers {
-        write!(line, " pending {peer}").expect("strings take everything");
+        write!(line, " pending {peer:#}").expect("strings take everything");
     }
     for down in &record.down_peers {
         let peer = down.peer.expect("a report names it");
-        write!(line, " down {peer}").expect("strings take everything");
+        write!(line, " down {peer:#}").expect("strings take everything");
     }
     line + "\n"
 }

@@ -557,7 +557,7 @@ impl World {
                     let tally = cluster.regions.on(record.id());
                     let state = record.liveness(now, cluster.patience());
                     let (regions, leaders) = (tally.replicas.len(), tally.leaders.len());
-                    format!("{} {state}: {regions} regions, {leaders} leaders", record.id())
+                    format!("{:?} {state}: {regions} regions, {leaders} leaders", record.id())
                 };
                 cluster.stores().expect("bootstrapped").map(line).collect()
             }
