@@ -163,11 +163,11 @@ impl crate::mergepb::Step {
 impl fmt::Display for Region {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if !f.alternate() {
-write!(f, "{} ({}", self.region_id(), self.epoch())?;
-self.peers.iter().try_for_each(|peer| write!(f, "; {peer}"))?;
-return f.write_str(")");
-}
-write!(f, "{:?} {:#} {{", self.region_id(), self.epoch())?;
+            write!(f, "{} ({}", self.region_id(), self.epoch())?;
+            self.peers.iter().try_for_each(|peer| write!(f, "; {peer}"))?;
+            return f.write_str(")");
+        }
+        write!(f, "{:?} {:#} {{", self.region_id(), self.epoch())?;
         for (position, peer) in self.peers.iter().enumerate() {
             let separator = if position == 0 { "" } else { " " };
             write!(f, "{separator}{peer:#}")?;
@@ -186,7 +186,10 @@ impl RegionEpoch {
 /// `conf_ver 1, version 2`, or with `{:#}` `c1v2`.
 impl fmt::Display for RegionEpoch {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match f.alternate() { true => write!(f, "c{}v{}", self.conf_ver, self.version), false => write!(f, "conf_ver {}, version {}", self.conf_ver, self.version), }
+        match f.alternate() {
+            true => write!(f, "c{}v{}", self.conf_ver, self.version),
+            false => write!(f, "conf_ver {}, version {}", self.conf_ver, self.version),
+        }
     }
 }
 
@@ -209,8 +212,11 @@ impl Peer {
 /// `peer 5 on store 1`, or with `{:#}` `p5@s1`, followed by the role in brackets unless it is a voter's.
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match f.alternate() { true => write!(f, "{:?}@{:?}", self.peer_id(), self.store())?, false => write!(f, "{} on {}", self.peer_id(), self.store())?, }
-let space = if f.alternate() { "" } else { " " };
+        match f.alternate() {
+            true => write!(f, "{:?}@{:?}", self.peer_id(), self.store())?,
+            false => write!(f, "{} on {}", self.peer_id(), self.store())?,
+        }
+        let space = if f.alternate() { "" } else { " " };
         match self.role() {
             PeerRole::Voter => Ok(()),
             PeerRole::Learner => write!(f, "{space}(learner)"),
@@ -260,12 +266,16 @@ mod tests {
             (8, 9, PeerRole::DemotingVoter),
         ]);
         assert_eq!(
-            format!("{region:#}"), "r4 c1v2 {p5@s1 p6@s2(learner) p7@s3(incoming) p8@s9(demoting)}"
+            format!("{region:#}"),
+            "r4 c1v2 {p5@s1 p6@s2(learner) p7@s3(incoming) p8@s9(demoting)}"
         );
         assert_eq!(region.bounds().to_string(), r"[a, m\x00)");
         assert_eq!(KeyBounds::ALL.to_string(), "[, ∞)");
         let two = Region { peers: region.peers[..2].to_vec(), ..region };
-assert_eq!(two.to_string(), "region 4 (conf_ver 1, version 2; peer 5 on store 1; peer 6 on store 2 (learner))");
+        assert_eq!(
+            two.to_string(),
+            "region 4 (conf_ver 1, version 2; peer 5 on store 1; peer 6 on store 2 (learner))"
+        );
     }
 
     #[test]

@@ -176,7 +176,7 @@ impl Reporter {
             let Ok(verdict) = self.judge(&replica, &stores).await else { return };
             if let (Some(store), Some(verdict)) = (self.store(), verdict) {
                 info!(self.logger, "the scheduler does not count a replica any more";
-                    "region" => %replica.region_id, "peer" => %replica.peer);
+                    "region" => replica.region_id.get(), "peer" => replica.peer.id);
                 store.receive([verdict]);
             }
         }

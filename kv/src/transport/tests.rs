@@ -247,7 +247,7 @@ async fn a_connection_that_leads_to_the_wrong_store_is_led_to_the_right_one() {
         loop {
             let mut stranger = Receiver::accept(&listener, Answer::Ok).await;
             stranger.batch().await;
-            stranger.socket.write_all(b"refused: this is s3\n").await.expect("it is open");
+            stranger.socket.write_all(b"refused: this is store 3\n").await.expect("it is open");
         }
     });
     transport.shared.resolver.learn(OTHER, &before);

@@ -95,7 +95,7 @@ mod tests {
         ];
         for (what, data) in newer {
             let refused = decoded(data).expect_err(what).to_string();
-            assert!(refused.contains("entry 7 in the raft log of r1"), "{what}: {refused}");
+            assert!(refused.contains("entry 7 in the raft log of region 1"), "{what}: {refused}");
             assert!(refused.contains("newer version"), "{what}: {refused}");
         }
     }

@@ -58,7 +58,7 @@ impl Peer {
         if self.life != Lifecycle::Alive {
             return;
         }
-        info!(self.environment.logger, "destroying replica"; "region" => %self.region(), "peer" => %self.peer,
+        info!(self.environment.logger, "destroying replica"; "region" => self.region().id, "peer" => self.peer.id,
             "reason" => reason);
         self.drop_delegate();
         self.environment.behind.forget(self.region_id());

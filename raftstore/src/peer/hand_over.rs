@@ -52,7 +52,7 @@ impl Peer {
 
     pub(super) fn hand_over(&mut self, candidates: &[metapb::Peer], reason: &'static str) -> bool {
         let Some(transferee) = self.best_transferee(candidates) else { return false };
-        info!(self.environment.logger, "transferring leadership"; "region" => %self.region(), "to" => %transferee,
+        info!(self.environment.logger, "transferring leadership"; "region" => self.region().id, "to" => %transferee,
             "reason" => reason);
         self.begin_transfer(transferee);
         true

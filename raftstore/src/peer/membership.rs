@@ -148,7 +148,7 @@ impl Peer {
         change: &ConfChangeV2,
         effects: &mut Effects,
     ) {
-        info!(self.environment.logger, "peers have changed"; "region" => %region);
+        info!(self.environment.logger, "peers have changed: {}", region);
         let Some(own) = region.peer_by_id(self.peer.peer_id()).copied() else {
             return self.was_removed(region, effects);
         };

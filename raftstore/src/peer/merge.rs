@@ -277,7 +277,7 @@ impl Peer {
     /// Adopts an applied step.
     pub(super) fn merge_applied(&mut self, region: Arc<Region>, step: Step, effects: &mut Effects) {
         let (kind, other) = (step.kind(), step.other.clone().unwrap_or_default());
-        info!(self.environment.logger, "a merge has taken a step"; "step" => ?kind, "region" => %region,
+        info!(self.environment.logger, "a merge has taken a step"; "step" => ?kind, "region" => region.id,
             "other" => %other);
         self.raft_group.mut_store().set_region(region.clone());
         self.environment.meta.lock().expect("no holder panics").grow(region, self.peer.peer_id());

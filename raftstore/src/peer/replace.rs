@@ -34,7 +34,7 @@ impl Peer {
         }
         for successor in &successors {
             warn!(self.environment.logger, "rebuilding a region that has lost its majority";
-                "region" => %self.region(), "as" => %successor);
+                "region" => self.region().id, "as" => %successor);
         }
         self.legacy.successors = successors.into_iter().map(Arc::new).collect();
         self.end("its region has lost its majority", effects);

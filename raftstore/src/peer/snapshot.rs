@@ -67,7 +67,7 @@ impl Peer {
     ) {
         if let Err(reason) = &built {
             warn!(self.environment.logger, "a snapshot could not be built";
-                "region" => %self.region(), "reason" => reason);
+                "region" => self.region().id, "reason" => reason);
         }
         let is_there = built.is_ok();
         let storage = self.raft_group.store();
@@ -131,7 +131,7 @@ impl Peer {
         if let Some(other) = conflict {
             drop(meta);
             info!(self.environment.logger, "a snapshot has to wait for its range";
-                "region" => %region, "held by" => %other);
+                "region" => region.id, "held by" => %other);
             effects.store.push(StoreMessage::Unpark(region.region_id()));
             // The overlapping replica may be stale. Wake it so that it checks its membership.
             effects.workers.push(WorkerMessage::Rouse { region_id: other.region_id() });
@@ -226,7 +226,7 @@ impl Peer {
     pub fn snapshot_installed(&mut self, effects: &mut Effects) {
         let installing = self.installing.take().expect("an installation was in progress");
         let Installing { region, merge, state, .. } = installing;
-        info!(self.environment.logger, "snapshot installed"; "region" => %region, "index" => state.applied_index);
+        info!(self.environment.logger, "snapshot installed"; "region" => region.id, "index" => state.applied_index);
         let mut meta = self.environment.meta.lock().expect("no holder panics");
         let former = meta.region(region.region_id()).cloned();
         meta.release_snapshot(region.region_id());

@@ -60,7 +60,7 @@ impl Peer {
         gone: &[RegionId],
         effects: &mut Effects,
     ) {
-        info!(self.environment.logger, "region split"; "region" => %region, "into" => children.len() + 1);
+        info!(self.environment.logger, "region split"; "region" => region.id, "into" => children.len() + 1);
         let store = self.environment.store_id;
         let mut parts = vec![(region.clone(), self.peer.peer_id())];
         let (dead, born): (Vec<_>, Vec<_>) =

@@ -123,7 +123,7 @@ impl Peer {
     }
 
     fn refuse_message(&self, reason: &'static str) {
-        debug!(self.environment.logger, "a message is dropped"; "region" => %self.region(), "reason" => reason);
+        debug!(self.environment.logger, "a message is dropped"; "region" => self.region().id, "reason" => reason);
         Counters::add(&self.environment.counters.messages_refused, 1);
     }
 

@@ -347,7 +347,10 @@ mod tests {
         let both = [change(AddNode, 14, 4), change(AddLearnerNode, 11, 1)];
         let request = ChangePeerV2Request { changes: both.to_vec() };
         let joint = change_peers(&region(), &request).expect("a swap");
-        assert_eq!(format!("{joint:#}"), "r1 c5v7 {p11@s1(demoting) p12@s2 p13@s3 p14@s4(incoming)}");
+        assert_eq!(
+            format!("{joint:#}"),
+            "r1 c5v7 {p11@s1(demoting) p12@s2 p13@s3 p14@s4(incoming)}"
+        );
         assert!(is_joint(&joint));
         assert!(
             changed(&joint, &[change(RemoveNode, 12, 2)]).is_err(),

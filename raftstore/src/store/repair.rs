@@ -127,7 +127,7 @@ fn create_empty(environment: &Environment, region: Arc<Region>) -> Result<Option
     let peer = region.peers[0];
     meta.set_region(region.clone(), peer.peer_id());
     drop(meta);
-    warn!(environment.logger, "creating an empty region for keys that are lost"; "region" => %region);
+    warn!(environment.logger, "creating an empty region for keys that are lost"; "region" => region.id);
     // An earlier replica's data may not have been cleared yet.
     let mut batch = WriteBatch::new();
     for (family, space) in

@@ -134,7 +134,7 @@ impl StoreWorker {
         let conflict = knows_range.then(|| meta.conflict(&bounds, region_id)).flatten();
         if let Some(other) = conflict {
             debug!(self.environment.logger, "a message waits for its range";
-                "region" => %region_id, "held by" => %other);
+                "region" => region_id.get(), "held by" => %other);
             // Wake the overlapping replica: it may have been removed while asleep.
             effects.workers.push(WorkerMessage::Rouse { region_id: other.region_id() });
             return meta.park(message);

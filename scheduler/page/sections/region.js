@@ -24,7 +24,7 @@ export const region = (found, { overview }) =>
         h("ul.replicas", { "aria-label": "Replicas" }, found.replicas.map((it) => replica(it, overview.stores))),
         details("Commands", found.commands.map(command))),
       h("div",
-        h("p.quiet.small", "The scheduler’s explanation (r: region, p: replica, s: store)"),
+        h("p.quiet.small", "The scheduler’s explanation"),
         h("ul.explanation", found.explanation.map((line) => h("li", h("code", line)))))));
 
 function range({ start_key, end_key }) {

@@ -129,7 +129,7 @@ impl Cluster {
         if let Some(unknown) =
             request.replicas.iter().flatten().find(|it| self.has_not_reported(it))
         {
-            let reason = format!("r{} has not reported to the scheduler", unknown.region_id);
+            let reason = format!("region {} has not reported to the scheduler", unknown.region_id);
             let answer = Release::Waiting { left: members.len() + 1, reason };
             return Ok(Decision { answer, changes: vec![] });
         }

@@ -183,7 +183,7 @@ impl Cluster {
                 }
                 Task::Reach(goal) => {
                     let voters: Vec<String> = goal.voters.iter().map(ToString::to_string).collect();
-                    format!("next: {}, to voters on {}", plan.name, voters.join(" "))
+                    format!("next: {}, to voters on {}", plan.name, voters.join(", "))
                 }
             },
         })

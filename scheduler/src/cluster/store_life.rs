@@ -46,7 +46,7 @@ pub struct DrainProgress {
     pub reasons: BTreeMap<String, usize>,
 }
 
-/// `37 of 412 regions left, 3 stuck: s2 has a replica already, s4 is down`.
+/// `37 of 412 regions left, 3 stuck: store 2 has a replica already, store 4 is down`.
 impl std::fmt::Display for DrainProgress {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "{} of {} regions left", self.left, self.at_first)?;

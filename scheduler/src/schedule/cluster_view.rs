@@ -275,6 +275,6 @@ impl<'a> ClusterView<'a> {
             state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
         }
         let is_missed = record.silence_of(peer) > self.patience.down;
-        is_missed.then(|| format!("{}@{store} is not responding to its leader", peer.peer_id()))
+        is_missed.then(|| format!("{} on {store} is not responding to its leader", peer.peer_id()))
     }
 }

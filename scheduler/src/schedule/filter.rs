@@ -122,7 +122,7 @@ impl fmt::Display for Reason {
     }
 }
 
-/// A store that was not chosen, and why: `s4 is down`.
+/// A store that was not chosen, and why: `store 4 is down`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub store: StoreId,

@@ -299,7 +299,7 @@ async fn next_step(
         Ok(instruction) => instruction.map(|instruction| to_wire(leader_state, instruction)),
         Err(Error::NotLeader | Error::OutcomeUnknown) => None,
         Err(error) => {
-            warn!(leader_state.logger, "a region gets no instruction: {}", error; "region" => %region);
+            warn!(leader_state.logger, "a region gets no instruction: {}", error; "region" => region.get());
             None
         }
     }
@@ -307,7 +307,7 @@ async fn next_step(
 
 fn to_wire(leader_state: &LeaderState, instruction: Instruction) -> RegionHeartbeatResponse {
     let Instruction { region_id, epoch, leader, order } = instruction;
-    info!(leader_state.logger, "a leader is told to {}", order; "region" => %region_id, "epoch" => %epoch,
+    info!(leader_state.logger, "a leader is told to {}", order; "region" => region_id.get(), "epoch" => %epoch,
         "leader" => %leader);
     let mut answer = RegionHeartbeatResponse {
         header: header(leader_state),

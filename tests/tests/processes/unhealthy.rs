@@ -66,7 +66,7 @@ fn missing_stores_are_named() {
     });
     degraded.assert_failed(&["not healthy"]);
     let explained = ctl(address, &format!("operator explain {region}")).stdout;
-    assert!(explained.contains(&format!("s{} stopped ", ids[2])), "{explained}");
+    assert!(explained.contains(&format!("store {} stopped ", ids[2])), "{explained}");
     assert!(explained.contains("replaced after 10m"), "{explained}");
 
     // Another dies: no region has a leader any more, which is reported at once.

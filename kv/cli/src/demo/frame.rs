@@ -332,7 +332,7 @@ pub(super) fn line(scene: &Scene) -> String {
             state => format!(" {}", state.to_lowercase()),
         };
         let (leaders, replicas) = (view.leaders(store.id), view.replicas(store.id));
-        format!("s{}{state} {leaders}/{replicas}", store.id)
+        format!("store {}{state} {leaders}/{replicas}", store.id)
     };
     let stores: Vec<String> = view.stores.iter().map(store).collect();
     let mut text = format!(

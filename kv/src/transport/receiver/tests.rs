@@ -203,7 +203,7 @@ async fn a_bad_connection_is_told_why_and_delivers_nothing() {
     *flipped.iter_mut().nth_back(3).expect("it has bytes") ^= 1;
     for (bytes, reason) in [
         (connection_with(CLUSTER + 1, &good), "belongs to cluster 7, not 8"),
-        (connection_with(CLUSTER, &misdirected), "this is s1"),
+        (connection_with(CLUSTER, &misdirected), "this is store 1"),
         (connection_with(CLUSTER, &large), "the limit is 1000"),
         (flipped, "checksum"),
         (b"skerry raft messages v2\n7 8 a:1\n".to_vec(), "begins with"),

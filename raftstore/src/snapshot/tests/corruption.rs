@@ -156,6 +156,6 @@ fn a_snapshot_of_another_format_region_or_range_is_refused() {
     assert!(refusal.to_string().contains("it is for region Some(7) instead of 8"), "{refusal}");
     receiver.receive(&sender, &data).expect("receive");
     let error = receiver.install(&region("d", "n")).expect_err("another range").to_string();
-    assert!(error.contains("rev_7_6_120.meta is corrupted: it was built for r7"), "{error}");
+    assert!(error.contains("rev_7_6_120.meta is corrupted: it was built for region 7"), "{error}");
     assert_eq!(receiver.contents(), neighbourhood("old"));
 }

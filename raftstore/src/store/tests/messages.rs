@@ -31,7 +31,8 @@ fn a_store_whose_leader_knows_of_more_than_it_has_ends_and_says_what_was_lost() 
         let store = &mut cluster.machine(follower).store;
         store.receive(RaftMessage { message, ..envelope });
         let error = turn_all(store).expect_err("it has lost what it had acknowledged").to_string();
-        for words in ["the raft log of r1", "lost acknowledged entries", "1000", "join anew"] {
+        for words in ["the raft log of region 1", "lost acknowledged entries", "1000", "join anew"]
+        {
             assert!(error.contains(words), "{error}");
         }
     }

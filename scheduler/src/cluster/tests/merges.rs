@@ -41,7 +41,7 @@ impl World {
             let known =
                 self.regions.get(&RegionId::new(id)).and_then(|it| it.report.region.clone());
             // Any other id stands for the child of a split that has not been reported yet.
-            let child = || parse_region(&format!("r{id} c9v9 [,) p9@{store}"));
+            let child = || parse_region(&format!("r{id} c9v9 [,) p9@{store:?}"));
             vec![CorruptedReplica::of(&known.unwrap_or_else(child), store)]
         };
         let (cluster_id, what) = (self.cluster.id.get(), "a table".to_string());

@@ -108,7 +108,7 @@ impl Stores {
                     }
                 }
                 order::Kind::Create(region) => writeln!(text, "{store} creates {}", keys(&region))?,
-                order::Kind::Bury(id) => writeln!(text, "{store} buries r{id}")?,
+                order::Kind::Bury(id) => writeln!(text, "{store} buries region {id}")?,
             }
         }
         Ok(if plan.is_done(fills_holes) {

@@ -120,7 +120,7 @@ impl Blocked {
     }
 }
 
-/// `replace p3@s1 (its store is down): s2 has a replica already, s4 is down`.
+/// `replace peer 3 on store 1 (its store is down): store 2 has a replica already, store 4 is down`.
 impl fmt::Display for Blocked {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}: {}", self.wish, self.reason())

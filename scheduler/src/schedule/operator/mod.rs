@@ -369,7 +369,7 @@ impl Operator {
     }
 }
 
-/// `balance-region of r4: add learner p9@s3, promote p9@s3 (1 of 2 done)`.
+/// `balance-region of region 4: add learner peer 9 on store 3, promote peer 9 on store 3 (1 of 2 done)`.
 impl fmt::Display for Operator {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let steps: Vec<String> = self.steps.iter().map(Step::to_string).collect();

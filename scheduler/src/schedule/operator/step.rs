@@ -166,7 +166,7 @@ impl fmt::Display for Step {
             Step::AddLearner(peer) => write!(formatter, "add learner {}", name(peer)),
             Step::Promote(peer) => write!(formatter, "promote {}", name(peer)),
             Step::Remove(peer) => write!(formatter, "remove {}", name(peer)),
-            Step::Transfer(peer) => write!(formatter, "transfer leader to {}", name(peer)),
+            Step::Transfer(peer) => write!(formatter, "transfer leader to {}", peer.store()),
             Step::EnterJoint { promote, demote } => {
                 write!(formatter, "exchange {} for {}", name(demote), name(promote))
             }
@@ -195,7 +195,7 @@ impl fmt::Display for Order {
                 let changes: Vec<String> = changes.iter().map(one).collect();
                 write!(formatter, "enter joint {}", changes.join(", "))
             }
-            Order::Transfer(heir) => write!(formatter, "transfer leader to {}", name(heir)),
+            Order::Transfer(heir) => write!(formatter, "transfer leader to {}", heir.store()),
             Order::Split { policy: CheckPolicy::Usekey, keys } => {
                 let keys: Vec<String> = keys.iter().map(|it| Redacted(it).to_string()).collect();
                 write!(formatter, "split at {}", keys.join(" "))
@@ -208,5 +208,5 @@ impl fmt::Display for Order {
 
 /// A peer without its role, which the step changes.
 fn name(peer: &Peer) -> String {
-    format!("{}@{}", peer.peer_id(), peer.store())
+    format!("{} on {}", peer.peer_id(), peer.store())
 }

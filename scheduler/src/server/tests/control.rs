@@ -60,7 +60,7 @@ async fn an_operator_is_created_listed_and_cancelled() {
     assert_eq!(assert_done(&served, "POST", "/operators", wish).await, "The operator is created.");
     let shown = get(&served, "/operators/2").await;
     let sentence = shown.as_str().expect("a sentence").to_string();
-    assert!(sentence.starts_with("admin-add-peer of r2: add learner"), "{sentence}");
+    assert!(sentence.starts_with("admin-add-peer of region 2: add learner"), "{sentence}");
     assert_eq!(get(&served, "/operators").await, json!([sentence]));
     assert_eq!(get(&served, "/operators?kind=admin").await, json!([sentence]));
     assert_eq!(get(&served, "/operators?kind=leader").await, json!([]));
@@ -108,7 +108,7 @@ async fn all_kinds_of_operators_are_understood() {
         json!({ "name": "split-region", "region_id": 2, "policy": "usekey", "keys": ["6D"] }),
     ];
     for wish in wishes {
-        let wanted = format!("admin-{} of r2", wish["name"].as_str().expect("text"));
+        let wanted = format!("admin-{} of region 2", wish["name"].as_str().expect("text"));
         assert_done(&served, "POST", "/operators", wish).await;
         let shown = get(&served, "/operators/2").await.to_string();
         assert!(shown.contains(&wanted), "{shown}");

@@ -110,7 +110,7 @@ async fn replicas_are_listed_and_moved_by_their_roles() {
     });
     done(&served, "POST", "/operators", wish).await;
     let running = get(&served, "/operators?object=true").await;
-    assert_eq!(running[0]["steps"], json!(["transfer leader to p13@s3"]));
+    assert_eq!(running[0]["steps"], json!(["transfer leader to store 3"]));
     done(&served, "DELETE", "/operators", json!({})).await;
     assert_eq!(get(&served, "/operators").await, json!([]));
 }

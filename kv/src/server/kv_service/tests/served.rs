@@ -97,7 +97,7 @@ async fn other_stores_may_send_more_at_once_than_clients() {
     while answer == Some(Answer::Ok) {
         answer = Answer::read(&mut connection).await;
     }
-    assert_eq!(answer, Some(Answer::Refused("this is s1".to_string())), "it is looked at");
+    assert_eq!(answer, Some(Answer::Refused("this is store 1".to_string())), "it is looked at");
     store.stop();
 }
 
