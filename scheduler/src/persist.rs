@@ -293,6 +293,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         b"ci" => number(value).map(|id| Change::ClusterId(ClusterId::new(id))),
         b"cb" => serde_json::from_slice(value).ok().map(Change::Balancers),
         b"ce" => number(value).map(|it| Change::EtcdRevision(it.cast_signed())),
+        // A newer format is not corruption, and needs another remedy.
         b"cf" if number(value) > Some(format::NEWEST.into()) => {
             return Err(
                 EngineError::NewerVersion { what: "the scheduler's data".to_string() }.into()
@@ -303,6 +304,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         b"cm" => message(value).map(Change::Cluster),
         b"cr" => {
             let book: Option<Book> = serde_json::from_slice(value).ok();
+            // Validate here, because `Cluster::install` cannot refuse a row.
             book.filter(|book| Rules::new(book.clone()).is_ok()).map(Change::Rules)
         }
         b"cs" => serde_json::from_slice(value).ok().map(Change::Settings),

@@ -25,6 +25,7 @@ impl Cluster {
         for range in ranges.iter().filter(|range| !range.is_empty()) {
             // This range may start in the last region of the previous range.
             let again = found.last().is_some_and(|last| last.region.contains_key(range.start));
+            // That region is dropped from the result below, so it must not use up the limit.
             let remaining = (limit - found.len()).saturating_add(usize::from(again));
             let records = self.regions.scan(*range, remaining);
             if whole {

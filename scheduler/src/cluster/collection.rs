@@ -104,11 +104,13 @@ impl Cluster {
     ) -> Result<Decision<u64>> {
         let marks = self.marks_of(scope)?;
         let known = marks.gc();
+        // Only a rise is checked: a lower target changes no safe point.
         if wanted > known {
             self.check_not_future(wanted, now)?;
         }
         let lowest = marks.lowest(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
         let answer = known.max(wanted.min(lowest));
+        // Record the client's own target, not the one reached, so that collection may go on to it when a barrier ends.
         let mut changes = self.driven(scope, wanted, now);
         changes.extend((answer != known).then_some(raised_gc(scope, &marks, answer)));
         Ok(Decision { answer, changes })
@@ -196,6 +198,7 @@ impl Cluster {
         ts: u64,
         now: Moment,
     ) -> Result<Decision<MinServiceSafePoint>> {
+        // Work on a copy: the response must show the effect of changes that are not installed yet.
         let mut marks = self.marks_of(scope)?;
         let mut changes = Vec::new();
         if name == DRIVER {
@@ -275,6 +278,7 @@ impl Cluster {
             return false;
         }
         let reach_ms = self.own_reach_ms(self.latest_ms(now), now);
+        // The safe point itself shows when the last round began, so the interval also holds across restarts.
         let is_late = match marks.txn() {
             0 => now.since(self.began) >= interval,
             txn => reach_ms >= Ts::from(txn).physical_ms().saturating_add(milliseconds(interval)),
@@ -294,6 +298,7 @@ impl Cluster {
         }
         let members: Vec<StoreId> =
             self.stores.iter().filter(|it| !it.is_tombstone()).map(|it| it.id()).collect();
+        // Check again: the cluster was unlocked while the timestamp was allocated.
         let wanted = drawn.filter(|_| self.collection_is_due(now)).map(|drawn| {
             let reach_ms = self.own_reach_ms(drawn.physical_ms(), now);
             Ts::compose(reach_ms, 0).get()
@@ -302,11 +307,13 @@ impl Cluster {
         let Collection { marks, round } = &mut self.collection;
         let mut changes: Vec<Change> =
             marks.expired(now.wall_ms).map(Change::BarrierGone).collect();
+        // A manual request stays pending until a tick has a timestamp to serve it with.
         round.is_wanted &= wanted.is_none();
         if let Some(wanted) = wanted.max(of_all_keyspaces) {
             let (reached, _) = marks.reach(wanted, now.wall_ms);
             changes.extend((reached > marks.txn()).then_some(Change::TxnSafePoint(reached)));
         }
+        // A round needs a durable target, so a safe point that was raised above begins its round at a later tick.
         let lowest = marks.lowest(now.wall_ms).map_or(u64::MAX, |(_, barrier)| barrier.ts);
         round.begin(marks.txn().min(lowest), now);
         round.tick(&members, now);
@@ -343,6 +350,7 @@ impl Cluster {
         self.stores.registered(store)?;
         let Collection { marks, round } = &mut self.collection;
         let resolved = round.report(store, report, now);
+        // A client may have raised the gc safe point further already, and it must not fall.
         let news = resolved.filter(|resolved| *resolved > marks.gc());
         Ok(Decision { answer: (), changes: news.map(Change::SafePoint).into_iter().collect() })
     }

@@ -82,6 +82,7 @@ impl Cluster {
     ) -> Result<Decision<String>> {
         self.settings()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?.clone();
+        // Steps can only be built for a region that has a leader and is not in a joint configuration.
         if record.leader.is_none() {
             return Err(invalid(format!("{region} has no leader that has reported yet")));
         }
@@ -96,10 +97,12 @@ impl Cluster {
         let (name, kind, priority) = (wish.name(), Kind::Admin, Priority::Admin);
         let plan = Plan { region, name, kind, priority, task };
         let changes = self.start(plan, &record, now)?;
+        // `start` does nothing for a goal that is met or unreachable, and leaves any earlier operator running.
         let begun = self.operators.get(region).filter(|operator| operator.name == name);
         let no_way =
             || invalid(format!("there is nothing to do, or no way to do it: {}", record.region));
         let answer = begun.ok_or_else(no_way)?.to_string();
+        // Otherwise the checkers would remove the learner as surplus.
         if let AdminRequest::AddLearner(store) = wish {
             self.kept_learners.entry(region).or_default().insert(*store);
         }
@@ -135,6 +138,7 @@ impl Cluster {
             }
             AdminRequest::AddPeer(store) => {
                 let peer = record.region.peer_on_store(*store);
+                // An existing learner is only promoted, so its store needs no space for a new replica.
                 if peer.is_none_or(|peer| !peer.is_learner()) {
                     self.check_place(record, *store, None, now)?;
                 }

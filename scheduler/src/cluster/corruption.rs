@@ -126,6 +126,7 @@ impl Cluster {
             let reason = format!("{store} was removed while regions still had replicas on it");
             return Ok(Decision { answer: Release::Refused(reason), changes: vec![] });
         }
+        // An unknown region is missing from `members`, although it may still count the replica.
         if let Some(unknown) =
             request.replicas.iter().flatten().find(|it| self.has_not_reported(it))
         {
@@ -146,6 +147,7 @@ impl Cluster {
         self.corruptions
             .insert(store, Corruption { request: request.clone(), at: now, refusal: None });
         let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
+        // Every region has committed the removal, so no quorum counts on this data any more.
         if members.is_empty() {
             let gone = buried(&offline(&known.store, true));
             changes.extend(changes_of(&known, gone).into_iter().filter(|_| is_whole));
@@ -158,6 +160,7 @@ impl Cluster {
         let is_free =
             |it: &&Arc<RegionRecord>| self.operators.has_capacity(it.id(), Priority::Admin);
         let free: Vec<_> = members.iter().filter(is_free).take(STARTS_MAX).collect();
+        // Steps cannot be built in a joint configuration. The store asks again after a checker has left it.
         for record in free.into_iter().filter(|record| !is_joint(&record.region)) {
             changes.extend(self.start(removal(record, store), record, now)?);
         }
@@ -173,6 +176,7 @@ impl Cluster {
         };
         let counted = |replica: &CorruptedReplica| {
             let record = self.regions.get(RegionId::new(replica.region_id))?;
+            // A record that is older than the replica may predate its addition, so its absence there proves nothing.
             let is_behind = record.region.epoch().conf_ver < replica.conf_ver;
             (is_behind || record.region.peer_by_id(PeerId::new(replica.peer_id)).is_some())
                 .then(|| record.clone())
@@ -194,6 +198,7 @@ impl Cluster {
         members: &[Arc<RegionRecord>],
         now: Moment,
     ) -> Option<Release> {
+        // First the one case in which waiting cannot help.
         let is_only_copy = |it: &&Arc<RegionRecord>| it.voters().all(|peer| peer.store() == store);
         if let Some(record) = members.iter().find(is_only_copy) {
             return Some(Release::Refused(format!("{} has no other replica", record.id())));

@@ -53,6 +53,7 @@ impl Cluster {
         let mut changes = Vec::with_capacity(written.len());
         for change in written {
             match change {
+                // This key has no row. It shows the txn safe point, so a write must respect the barriers.
                 Change::EtcdKey(pair) if pair.key == SAVED_SAFE_POINT => {
                     let target =
                         std::str::from_utf8(&pair.value).ok().and_then(|it| it.parse().ok());

@@ -105,6 +105,7 @@ impl EtcdKeys {
     pub fn txn(&self, request: &TxnRequest) -> Result<(TxnResponse, Vec<Change>)> {
         let succeeded = request.compare.iter().all(|it| self.holds(it));
         let operations = if succeeded { &request.success } else { &request.failure };
+        // Later operations must see the earlier ones, but nothing may change before it is durable.
         let mut draft = Draft { keys: self.clone(), changes: Vec::new() };
         let next = self.revision() + 1;
         let responses: Result<Vec<ResponseOp>> = operations

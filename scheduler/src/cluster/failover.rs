@@ -47,6 +47,7 @@ impl Cluster {
             let is_silent = silence > self.disconnected && !store.is_tombstone();
             let since_ms =
                 is_silent.then(|| now.wall_ms.saturating_sub(silence.as_millis() as u64));
+            // Write only when the state flips, not at every tick.
             (is_silent != store.silent_since_ms.is_some())
                 .then(|| Change::SilentSince(store.id(), since_ms))
         })

@@ -154,7 +154,7 @@ pub struct Cluster {
     groups: scatter::Groups,
     /// Regions whose row on disk is out of date.
     unsaved: BTreeSet<RegionId>,
-    /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
+    /// The oracle's limit ([`crate::tso`]), in Unix milliseconds. All timestamps are below it.
     timestamps_ms: u64,
     /// The limit that stores are told, if it has a row, and the highest that an earlier leader state can have told
     /// them. See [`old_copy`].
@@ -221,8 +221,10 @@ impl Cluster {
             corruptions: BTreeMap::new(),
         };
         cluster.install(rows, now);
+        // The previous process may have issued any id up to the bound.
         cluster.ids.skip_to_bound();
         cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
+        // In this format range deletions have no rows, so those before the restart are unknown.
         if cluster.format < format::HISTORY {
             cluster.install(vec![range_deletions::unknown_before(cluster.timestamps_ms)], now);
         }
@@ -442,6 +444,7 @@ impl Cluster {
         self.stores.expect_not_forgotten(StoreId::new(store.id))?;
         self.check_format(&store)?;
         self.check_generation(&store)?;
+        // Before `admit`, which would refuse the address as taken.
         if let Some(changes) = self.succession(&store, now)? {
             return Ok(Decision { answer: (), changes });
         }
@@ -523,6 +526,7 @@ impl Cluster {
         if let Some(known) = known {
             self.note_arrivals(&known, &record);
         }
+        // Only an accepted report may advance an operator: a stale one would look like a foreign change of peers.
         self.operators.on_report(&record, now);
         self.forget_learners(&record);
         Ok(())
@@ -620,8 +624,10 @@ impl Cluster {
     fn accept(&mut self, mut record: RegionRecord, now: Moment) -> Result<()> {
         let id = record.id();
         let known = self.regions.get(id);
+        // A region that has lost no keys keeps its age, which the merge checker waits for.
         let unsplit = known.filter(|known| record.region.bounds().encloses(&known.region.bounds()));
         record.split_at = unsplit.map_or(now, |known| known.split_at);
+        // Most heartbeats change only statistics, which have no row.
         let saved = known.is_some_and(|known| {
             known.region == record.region
                 && (!self.is_group() || known.likely_leader() == record.likely_leader())

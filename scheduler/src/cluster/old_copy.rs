@@ -74,9 +74,11 @@ impl Cluster {
         store: StoreId,
         report: &StoreReport,
     ) -> Result<Decision<Option<Alarm>>> {
+        // Several stores may bring the same evidence. Only the first has to be acted on.
         if !self.is_old_copy(report) {
             return Ok(Decision { answer: None, changes: vec![] });
         }
+        // Otherwise the store's next heartbeat would count as new evidence.
         self.inherited_watermark_ms =
             self.inherited_watermark_ms.max(self.timestamp_floor_ms(report));
         let alarm = Alarm {
@@ -89,9 +91,11 @@ impl Cluster {
                 store.get()
             ),
         };
+        // The records of range deletions since the copy are lost.
         let mut changes = self.history_rows(vec![unknown_before(self.timestamp_floor_ms(report))]);
         let id_max = report.id_max.max(report.watermark.unwrap_or_default().id_bound);
         changes.push(Change::IdBound(self.ids.skip_to(id_max.saturating_add(IDS_UNSEEN))));
+        // Stores may have collected versions up to their safe point.
         if report.safe_point > self.collection.marks.txn() {
             changes.push(Change::TxnSafePoint(report.safe_point));
         }
@@ -116,6 +120,7 @@ impl Cluster {
     pub(super) fn check_generation(&self, store: &Store) -> Result<()> {
         let record = self.stores.get(StoreId::new(store.id)).filter(|it| !it.is_tombstone());
         let known = record.map_or(0, |it| it.store.generation.max(it.report.generation));
+        // Generation 0 passes: it is how an operator accepts an old copy.
         match (1..known).contains(&store.generation) {
             true => Err(Error::OldCopy { store: store.id, known, found: store.generation }),
             false => Ok(()),

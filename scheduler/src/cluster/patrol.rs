@@ -99,6 +99,7 @@ impl Cluster {
     pub(super) fn patrol(&mut self, now: Moment) -> Result<Vec<Change>> {
         let inputs = self.inputs(now);
         self.patrol.see(inputs);
+        // Queued repairs go first, so that they take or reserve the free slots before newly found ones can.
         let first = self.waiting.round();
         let mut changes = self.take_turns(first, now)?;
         let found = self.walk(now);
@@ -124,6 +125,7 @@ impl Cluster {
     fn take_turns(&mut self, regions: Vec<RegionId>, now: Moment) -> Result<Vec<Change>> {
         let (mut changes, mut begun) = (Vec::new(), 0);
         for id in regions {
+            // The region is queued again below, with its present urgency, if it still has to wait.
             self.waiting.remove(id);
             let Some(record) =
                 self.regions.get(id).filter(|it| self.can_take_operator(it, now)).cloned()
@@ -139,6 +141,7 @@ impl Cluster {
                 Verdict::Do(_) => self.waiting.put(id, need),
                 Verdict::Stuck(blocked) => {
                     let slots = blocked.slots(&record);
+                    // Without a slot to wait for, a place in the queue would only hold up other regions.
                     if !slots.is_empty() {
                         self.waiting.put(id, need);
                     }
@@ -160,6 +163,7 @@ impl Cluster {
     /// Checks the next batch of regions. Returns those whose repair can start or is only throttled, most urgent first.
     fn walk(&mut self, now: Moment) -> Vec<RegionId> {
         let (mut found, mut has_found, mut last) = (Vec::new(), false, None);
+        // Move the set out, so that it can be changed while the view borrows `self`.
         let mut stuck = std::mem::take(&mut self.patrol.stuck);
         let view = self.view(now);
         let looks = self.patrol.looks(self.regions.len());
@@ -182,6 +186,7 @@ impl Cluster {
         }
         found.sort_unstable();
         let is_at_end = last.is_none_or(|last| self.regions.after(last, 1).next().is_none());
+        // The walk never visits a region that is gone, so its entry must be dropped here.
         if is_at_end {
             stuck.retain(|id| self.regions.get(*id).is_some());
         }

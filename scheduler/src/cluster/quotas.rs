@@ -72,6 +72,7 @@ impl Cluster {
         if quotas.is_empty() {
             return Some(Quotas::default());
         }
+        // A sum without some stores would be too low, and would lift a quota that is exceeded.
         if now.since(self.began) < self.disconnected
             && self.stores.iter().any(|it| !it.is_tombstone() && it.usage.is_none())
         {
@@ -99,6 +100,7 @@ impl Cluster {
             BTreeMap::from_iter(live.filter_map(|it| Some((it.store.id, it.usage.as_ref()?))));
         let mut sums = ByTenant::new();
         for (id, share) in reports.values().flat_map(|it| &it.tenants) {
+            // An estimate counts only for a store without a report, or that store's part would count twice.
             let missing =
                 share.in_place_of.iter().filter(|(store, _)| !reports.contains_key(store));
             let sum = sums.entry(id.clone()).or_default();

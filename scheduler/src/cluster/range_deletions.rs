@@ -64,6 +64,7 @@ impl Cluster {
             return Err(invalid("a range deletion without keys"));
         }
         planted!(RangeDeletionForgotten, return Ok(Decision { answer: (), changes: vec![] }));
+        // Readers assume a deletion of all keys at the safe point, which covers these records.
         let expired = self.range_deletions.range(..=self.safe_point()?);
         let mut changes = Vec::from_iter(expired.map(|(ts, _)| Change::RangeDeletionGone(*ts)));
         let kept = self.range_deletions.values().skip(changes.len());
@@ -72,6 +73,7 @@ impl Cluster {
         {
             let start = first.bounds().start.min(second.bounds().start);
             let end = std::cmp::max_by(&first.end_key, &second.end_key, |a, b| compare_ends(a, b));
+            // With the later timestamp and the union of the ranges, one record covers both.
             let both = RangeDeletion::new(KeyBounds::new(start, end), second.ts);
             changes.extend([Change::RangeDeletionGone(first.ts), Change::RangeDeletion(both)]);
         }

@@ -22,6 +22,7 @@ impl Cluster {
     pub fn edit_rules(&self, edits: Vec<Edit>) -> Result<Decision<()>> {
         let before = self.rules()?.book();
         let book = before.clone().edited(edits)?;
+        // Validate before the write: `install` cannot refuse a row.
         Rules::new(book.clone())?;
         let is_new = |rule: &&Rule| !before.rules().any(|known| known == *rule);
         let has_store =
@@ -29,6 +30,7 @@ impl Cluster {
         if let Some(rule) = book.rules().filter(|rule| !has_store(rule)).find(is_new) {
             return Err(invalid(format!("no store has the labels that {rule} wants")));
         }
+        // The default rule follows the settings, so an edit of it would be undone unless they change too.
         let mut changes = match book.rules().filter(|rule| rule.is_default()).find(is_new) {
             Some(rule) => self.settings_of(rule)?,
             None => Vec::new(),
@@ -39,7 +41,7 @@ impl Cluster {
 
     /// Which replica of a region serves which rule.
     pub fn fit(&self, record: &RegionRecord, now: Moment) -> Fit<'_> {
-        self.view(now).identity(record)
+        self.view(now).match_rules(record)
     }
 
     /// Whether a region has exactly the required replicas, all healthy.

@@ -194,6 +194,7 @@ impl Cluster {
         };
         let leader = voters.iter().filter(leads).min_by_key(count).copied();
         let heirs = heirs(&view, &record);
+        // Count the goal rather than the present stores, so that the group's next region goes elsewhere.
         spread.add(id, Place { replicas: [&voters[..], &learners].concat(), leader });
         let goal = Goal { voters, learners, leader, heirs };
         let (kind, priority) = (Kind::Admin, Priority::Admin);
@@ -213,6 +214,7 @@ impl Cluster {
         };
         let new = Vec::from_iter(keys.iter().filter(is_new).cloned());
         let steps = self.operators()?.flat_map(|operator| &operator.steps);
+        // Splits that are under way will add replicas that no tally shows yet.
         let coming: usize = steps
             .map(|step| if let Step::Split { keys, .. } = step { keys.len() } else { 0 })
             .sum();
@@ -225,6 +227,7 @@ impl Cluster {
     pub fn split_at(&mut self, keys: &[Bytes], now: Moment) -> Result<Decision<BatchOutcome>> {
         self.settings()?;
         let mut several = BatchOutcome::default();
+        // A region has only one operator, so all its keys go into one step.
         let mut cuts: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
             let Some(record) = self.regions.by_key(key) else {
@@ -251,6 +254,7 @@ impl Cluster {
                 several.failed.insert(region, "it has an operator already".to_string());
             } else {
                 changes.extend(self.start(plan, &record, now)?);
+                // Not a success yet: the client retries until its keys are boundaries.
                 several.failed.insert(region, "it is being split".to_string());
             }
         }

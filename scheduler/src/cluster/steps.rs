@@ -74,8 +74,10 @@ impl Cluster {
         now: Moment,
     ) -> Result<Decision<Option<Instruction>>> {
         let nothing = Decision { answer: None, changes: vec![] };
+        // Leadership may have moved since the push was queued.
         let known = self.regions.get(id).filter(|record| record.is_led_from(store)).cloned();
         let Some(record) = known else { return Ok(nothing) };
+        // First, so that the checkers can plan a replacement in the same call.
         self.end_if_hopeless(&record, now);
         let mut changes = Vec::new();
         if self.operators.get(id).is_none() {
@@ -99,10 +101,13 @@ impl Cluster {
         self.wake(now);
         self.update_prepared(now);
         self.schedule.tick(now);
+        // A temporary setting that the default rule mirrors may just have expired.
         self.align_default_rule();
+        // Ending operators frees slots for those that start below.
         self.operators.tick(&self.regions, now);
         self.end_hopeless(now);
         if !self.schedule.current().halt_scheduling {
+            // Repairs go before balancing, because both draw on the same store limits.
             changes.extend(self.patrol(now)?);
             if self.is_prepared {
                 changes.extend(self.balance(now)?);
@@ -192,6 +197,7 @@ impl Cluster {
             Task::Reach(goal) | Task::Merge(goal, _) => goal.new_replicas(record) as u64,
             Task::Do(_) => 0,
         };
+        // `1..1` is empty: a plan without new replicas needs no id, and so no write.
         let (mut ids, mut changes) = (1..1, Vec::new());
         if needed > 0 {
             let Decision { answer: last, changes: bound } = self.allocate_ids(needed)?;
@@ -201,9 +207,11 @@ impl Cluster {
         let Some(operator) = self.operators.start(plan, ids, record, now) else {
             return Ok(changes);
         };
+        // Count the failure against the store, or it could be chosen for the replacement again and again.
         if gives_up {
             operator.leaving().for_each(|peer| self.stores.replica_failed(peer.store(), now));
         }
+        // Charge at the start, so that the next plan of the same tick sees the limit.
         let moved: Vec<(StoreId, Way)> = operator
             .effects()
             .filter_map(|(store, effect)| match effect.regions {
@@ -237,6 +245,7 @@ impl Cluster {
         let no_leaders = balancers.no_leaders().clone();
         for place in 0..balancers.len() {
             for _ in 0..STARTS_MAX {
+                // A new view for each plan, whose scores include the operators that were just started.
                 let view =
                     ClusterView { no_leaders: &no_leaders, is_optional: true, ..self.view(now) };
                 let Some(plan) = balancers.next(place, &view) else { break };

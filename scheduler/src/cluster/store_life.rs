@@ -252,6 +252,7 @@ impl Cluster {
             let at_first = self.leaving.entry(*id).or_default();
             *at_first = left.max(*at_first);
         }
+        // Until enough regions have reported, the records may miss replicas on the store.
         let is_prepared = self.is_prepared;
         let empty =
             offline.into_iter().filter(|_| is_prepared).filter(|id| self.is_empty(*id, now));
@@ -266,6 +267,7 @@ impl Cluster {
         let is_lost =
             record.store.physically_destroyed || record.silence(now) > self.patience().down;
         planted!(BuriedEarly, return true);
+        // A running operator may be adding a replica that no heartbeat shows yet.
         self.regions.replicas_on(id) == 0
             && self.operators.effect_on(id).regions <= 0
             && (by_itself == Some(0) || is_lost)
@@ -289,6 +291,7 @@ impl Cluster {
             .min_by_key(|record| record.store.physically_destroyed);
         let Some(before) = before else { return Ok(None) };
         let (silence, regions) = (before.silence(now), self.regions.replicas_on(before.id()));
+        // The old store may still be running, or only restarting.
         if silence <= patience.disconnected {
             return Err(Error::AddressOfSpeakingStore {
                 store: before.store.id,
@@ -297,6 +300,7 @@ impl Cluster {
                 patience_seconds: patience.disconnected.as_secs(),
             });
         }
+        // A takeover is final, so it must not cost a region its majority unless an operator accepts that.
         let needed = self.regions_that_need(before.id(), now);
         if needed > 0 && !before.store.physically_destroyed {
             return Err(Error::AddressOfSilentStore {
@@ -306,10 +310,12 @@ impl Cluster {
                 regions: needed,
             });
         }
+        // A store with replicas stays offline until the checkers have replaced them.
         let old = match regions == 0 && self.is_prepared {
             true => buried(&before.store),
             false => offline(&before.store, true),
         };
+        // Admit against a copy in which the address is free: the real list may change only after the write.
         let mut stores = self.stores.clone();
         stores.install(old.clone(), now);
         let mut changes = changes_of(before, old);

@@ -176,6 +176,7 @@ impl Round {
     pub fn tick(&mut self, members: &[StoreId], now: Moment) {
         let has_acknowledged =
             |id: &StoreId| self.stores.get(id).is_some_and(|it| it.report.enforced >= self.target);
+        // A store that has not acknowledged by then has lost its lease, and admits no transactions.
         let is_over = now.since(self.began) >= LEASE_OVER;
         if self.phase == Phase::Announce && (is_over || members.iter().all(has_acknowledged)) {
             self.phase = Phase::Resolve;
@@ -187,12 +188,14 @@ impl Round {
     /// may publish it as the gc safe point; collection starts once that is durable.
     pub fn report(&mut self, store: StoreId, mut report: Report, now: Moment) -> Option<u64> {
         let free = std::mem::take(&mut report.free);
+        // A range that was reported for another safe point proves nothing about this one.
         let is_of_round = self.phase == Phase::Resolve && report.resolved_to == self.target;
         let unfinished = self.stores.get(&store).filter(|_| report.regions_left > 0);
         let done_at = unfinished.map_or(now, |it| it.done_at);
         self.stores.insert(store, StoreProgress { report, at: now, done_at });
         if is_of_round {
             free.into_iter().for_each(|(start, end)| self.free.insert(start, &end));
+            // Only now may versions go: a lock in any region may need the commit record of its primary key in another.
             if self.free.is_everything() {
                 (self.phase, self.collectable) = (Phase::Collect, self.target);
                 return Some(self.target);
@@ -221,6 +224,7 @@ impl Round {
             safe_point: txn,
             lease: LEASE,
             resolve_to: if self.phase == Phase::Resolve { self.target } else { 0 },
+            // Nothing is dropped before the gc safe point that announces it is durable.
             collect_to: if gc >= self.collectable { self.collectable } else { 0 },
         }
     }

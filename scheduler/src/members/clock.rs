@@ -103,6 +103,7 @@ impl MajorityClock {
     pub fn on_report(&self, address: &str, report: NodeReport) {
         let (mut votes, at, offset) =
             (self.votes(), self.monotonic(), self.clock.offset_of(report.steady_ms));
+        // A restarted node may have had its clock set, so the offset of its previous process does not count.
         let earlier = votes.get(address).filter(|vote| vote.report.process == report.process);
         let offsets = [offset, earlier.map_or(offset, |vote| vote.offsets[0])];
         votes.insert(address.to_string(), Vote { report, at, offsets });
@@ -113,10 +114,12 @@ impl MajorityClock {
         let support = |wall_ms: u64| {
             let agreeing =
                 clocks.iter().filter(|(it, _)| it.abs_diff(wall_ms) <= CLOCK_TOLERANCE_MS);
+            // Count machines, not nodes: the nodes of one machine share its clock, right or wrong.
             BTreeSet::from_iter(agreeing.map(|(_, machine)| machine)).len()
         };
         let reported = self.clock.at_offset(offsets[0].max(offsets[1]));
         let (for_reported, for_current) = (support(reported), support(self.clock.wall_ms()));
+        // A tie changes nothing, and one machine alone never moves the time.
         if for_reported > for_current.max(1) {
             self.set(reported);
         }
@@ -138,6 +141,7 @@ impl MajorityClock {
         if is_open || self.is_agreed.load(Ordering::SeqCst) {
             return;
         }
+        // Prefer the earliest clock: time can be moved forward later, but timestamps cannot be taken back.
         let possible = clocks
             .iter()
             .map(|(wall_ms, _)| *wall_ms)

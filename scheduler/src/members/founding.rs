@@ -61,16 +61,19 @@ impl Known {
         answers: &BTreeMap<String, HelloMessage>,
     ) -> Verdict {
         let own_address = &own.address[..];
+        // Two processes with one address could both take themselves for the lowest.
         if answers
             .values()
             .any(|answer| answer.address == own_address && answer.process != own.process)
         {
             return Verdict::Wait(format!("another scheduler also advertises {own_address}"));
         }
+        // Learn first, so that an address from this round's answers must answer too.
         answers.values().for_each(|answer| self.learn(answer));
         if let Some((leader, _)) = answers.iter().find(|(_, answer)| answer.leads) {
             return Verdict::Join(leader.clone());
         }
+        // A cluster exists, so founding is ruled out even while it cannot be joined.
         if let Some(member) = answers.values().find(|answer| answer.identity.is_some()) {
             return Verdict::Wait(format!("the group of {} has no leader", member.address));
         }

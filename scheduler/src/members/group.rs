@@ -77,6 +77,7 @@ impl Group {
     pub async fn read_as_leader(&self) -> Result<(Term, Vec<Change>)> {
         let term = Term::new(self.report().ok_or(Error::NotLeader)?.term);
         planted!(OpenedEarly, return Ok((term, self.applied_rows()?)));
+        // Read through raft: a new leader may not have applied all that its predecessor committed.
         Ok((term, Layout::Group.load(&*self.view(term).await?.view)?))
     }
 

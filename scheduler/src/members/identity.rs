@@ -100,9 +100,11 @@ impl Recovery {
         let others = std::mem::take(&mut member_list.members).into_values();
         let dropped =
             others.map(|member| format!("{} at {}", member.name, member.address)).collect();
+        // A new generation shuts out the old members, should they come back. It rises even if the clock is behind.
         member_list.generation = now_ms.max(member_list.generation + 1);
         let bound =
             |row: &Change| if let Change::IdBound(bound) = row { Some(*bound) } else { None };
+        // This member may have missed the last writes, so ids and timestamps skip a margin.
         let id_bound = rows.iter().find_map(bound).unwrap_or(0) + IDS_UNSEEN;
         let limit_ms = persist::timestamp_limit(&rows).max(now_ms) + TIME_UNSEEN_MS;
         // A single scheduler would never update these.
@@ -114,6 +116,7 @@ impl Recovery {
             Change::IdBound(id_bound),
             Change::TimestampLimit(limit_ms),
         ]);
+        // It may have missed records of range deletions too.
         if rows.iter().any(|row| matches!(row, Change::Format(format::HISTORY..))) {
             rows.extend([unknown_before(limit_ms), Change::Watermark(limit_ms)]);
         }
@@ -123,6 +126,7 @@ impl Recovery {
     pub fn apply(&self, engine: &dyn Engine) -> Result<()> {
         let mut batch = Layout::Single.batch(&self.rows);
         Layout::Group.clear(&mut batch);
+        // Raftstore's state goes in the same batch, so that a later group does not inherit it.
         batch.delete_range(ColumnFamily::Raft, KeyRange::new(&b"\0"[..], KEY));
         batch.delete(ColumnFamily::Raft, KEY);
         Ok(engine.write(batch, Durability::Synced)?)

@@ -2,17 +2,17 @@
 //! scheduler. `docs/schedulers.md` describes their use.
 //!
 //! ```text
-//!   client ─► any member's gateway ─┬─ leads: Leader state ── rows, with its term ─► Group ─► raftstore, one region
+//!   client ─► any member's gateway ─┬─ leads: LeaderState ─── rows, with its term ─► Group ─► raftstore, one region
 //!                                   └─ does not: passes the call to the leader
 //! ```
 //!
 //! | file | purpose |
 //! | --- | --- |
 //! | [`group`] | writes and reads the rows through a raftstore of the member's own |
-//! | [`member_list`] | the list of members, and the raft changes that follow from it |
+//! | [`MemberList`] | the list of members, and the raft changes that follow from it |
 //! | [`founding`] | whether a process without data founds a cluster or joins one |
 //! | [`identity`] | a member's identity on disk; from a single scheduler to a group, and back |
-//! | [`clock`] | the median of the members' clocks |
+//! | [`clock`] | the cluster's time, by a majority of the machines' clocks |
 //!
 //! Nothing here needs a runtime, so the simulator runs all of it, together with [`crate::leader_state::LeaderState`].
 //! `kv/src/node/member/` adds the threads and the network.

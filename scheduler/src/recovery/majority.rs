@@ -112,6 +112,7 @@ impl<'a> Survey<'a> {
     pub fn plan(&self) -> Plan {
         let (mut plan, mut free) = (Plan::default(), Unclaimed::all());
         let mut dead: Vec<Found<'_>> = Vec::new();
+        // Living regions claim their keys first, so that no stale replica is rebuilt over them.
         for found in self.regions.values() {
             match newest(found) {
                 Some(region) if self.lives(region) => drop(free.take(region.bounds())),
@@ -124,12 +125,14 @@ impl<'a> Survey<'a> {
             dead.into_iter().partition(Found::is_tombstone);
         let unmarked = tombstones.iter().filter(|it| it.replica.state() == State::Tombstone);
         plan.burials = unmarked.map(|it| (it.store, it.region.region_id())).collect();
+        // The best first, because each takes the keys that are left. Within a version, logs compare as in an election.
         replicas.sort_by_key(|it| {
             Reverse((it.region.epoch().version, it.replica.last_term, it.replica.last_index))
         });
         planted!(OldestReplicaChosen, replicas.reverse());
         for found in replicas {
             let Found { store, replica, region } = found;
+            // Such a replica may still change, so its place in the order is not final.
             if replica.leads
                 || replica.state() == State::Installing
                 || self.awaits_living_target(found)
@@ -163,6 +166,7 @@ impl<'a> Survey<'a> {
     fn lives(&self, region: &Region) -> bool {
         let found = &self.regions[&region.region_id()];
         let is_left = |peer: &&Peer| {
+            // A higher peer id on the store, or a tombstone, shows that this voter was destroyed.
             let ends_it = |it: &Found<'_>| {
                 it.peer_id() > peer.id || it.is_tombstone() && it.peer_id() == peer.id
             };
@@ -179,6 +183,7 @@ impl<'a> Survey<'a> {
                 region.peers.iter().any(|peer| peer.id == it.peer_id() && !peer.is_learner());
             votes && matches!(it.replica.state(), State::Whole | State::Installing)
         };
+        // A joint configuration needs both majorities. Empty replicas can vote, but one with data must lead.
         has_majority(PeerRole::IncomingVoter)
             && has_majority(PeerRole::DemotingVoter)
             && found.iter().any(has_data)
@@ -256,6 +261,7 @@ impl Plan {
         let stage = |it: &Survivor| {
             (it.replica.merge.iter().any(|it| it.target().is_some()), it.provides.is_empty())
         };
+        // One stage at a time, so that replicas that provide nothing outlast those that are rebuilt before them.
         let kinds: Vec<(StoreId, order::Kind)> = match self.survivors.iter().map(stage).min() {
             _ if !self.restless.is_empty() => Vec::new(),
             Some(first) => {

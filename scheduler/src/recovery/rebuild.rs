@@ -70,6 +70,7 @@ pub fn rows(
     }
     let present: BTreeMap<u64, &Witness> =
         witnesses.iter().map(|witness| (witness.store.id, witness)).collect();
+    // A store that was not asked may know higher ids and timestamps than all others.
     let named = witnesses.iter().flat_map(|witness| witness.named.iter().copied());
     let missing: BTreeSet<u64> =
         named.filter(|id| !present.contains_key(id) && !lost.contains(id)).collect();
@@ -85,6 +86,7 @@ pub fn rows(
     let ids = highest(|witness| witness.id_max.max(witness.store.id)).max(lost_max) + IDS_UNSEEN;
     let witnessed_ms =
         highest(|witness| Ts::from(witness.timestamp).physical_ms().max(witness.wall_ms));
+    // The highest, because that store may have collected versions up to it.
     let safe_point = highest(|witness| witness.safe_point);
     let mut changes = vec![
         Change::ClusterId(ClusterId::new(first.cluster_id)),

@@ -86,11 +86,11 @@ impl<'a> ClusterView<'a> {
 
     /// How a region fits its placement rules, unless it is plain.
     pub fn fit(&self, record: &RegionRecord) -> Option<Fit<'a>> {
-        (!self.is_plain(record)).then(|| self.identity(record))
+        (!self.is_plain(record)).then(|| self.match_rules(record))
     }
 
     /// Matches the replicas that may stay to the rules at the region's start key.
-    pub fn identity(&self, record: &RegionRecord) -> Fit<'a> {
+    pub fn match_rules(&self, record: &RegionRecord) -> Fit<'a> {
         let staying = record.region.peers.iter().filter(|peer| !self.must_leave(record, peer));
         let replicas = staying.filter_map(|peer| {
             Some(Replica { store: self.stores.get(peer.store())?, votes: !peer.is_learner() })
@@ -218,6 +218,7 @@ impl<'a> ClusterView<'a> {
         let stats = &store.heartbeat.as_ref()?.stats;
         let (id, tally) = (store.id(), self.regions.on(store.id()));
         let begun = u64::try_from(self.operators.effect_on(id).coming_mib).unwrap_or(0);
+        // The store's last heartbeat shows none of these bytes yet.
         let coming =
             [begun, tally.pending_mib, store.intake.arrived_mib, more_mib].into_iter().sum::<u64>();
         (stats.capacity > 0).then(|| Disk {
@@ -260,6 +261,7 @@ impl<'a> ClusterView<'a> {
         let peer = match step {
             Step::AddLearner(peer) | Step::Promote(peer) | Step::Transfer(peer) => peer,
             Step::EnterJoint { promote, .. } => promote,
+            // These steps wait for no particular store.
             Step::Remove(_) | Step::LeaveJoint | Step::Split { .. } | Step::Merge(_) => {
                 return None;
             }

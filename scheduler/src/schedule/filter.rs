@@ -225,6 +225,7 @@ pub fn snapshot_sender(
     is_its_turn(view, record, Slot::Sender(store))?;
     let sending = view.stores.get(store).and_then(|record| record.heartbeat.as_ref());
     let sending = sending.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
+    // Heartbeats miss the operators that have just started, and operators miss the snapshots that raft sends by itself.
     let count = sending.max(counted(view.operators.effect_on(store).sending_snapshots));
     if count >= u64::from(view.settings.max_snapshot_count) {
         return Err(Reason::Snapshots(count));
@@ -335,6 +336,7 @@ fn takes_data(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), Reason>
     if store.intake.rests(view.now, arriving) {
         return Err(Reason::Fails(store.intake.failures));
     }
+    // The maximum, not the sum: a new learner is in both counts once its leader has reported it.
     let pending = arriving.max(reported);
     if pending >= u64::from(view.settings.max_pending_peer_count) {
         return Err(Reason::Pending(pending));

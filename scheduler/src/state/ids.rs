@@ -38,6 +38,7 @@ impl IdAllocator {
         self.last = self.last.checked_add(count).expect("2^64 ids outlast every cluster");
         let is_beyond = self.last > self.durable;
         planted!(IdBoundNotSaved if self.durable > 0, let is_beyond = false);
+        // Reserve a batch ahead, so that most requests need no write.
         let bound = is_beyond.then(|| self.last.saturating_add(self.batch));
         TakenIds { last: self.last, bound }
     }

@@ -56,7 +56,9 @@ impl MemberList {
         let id = self.last_id + 1;
         let before = self.members.iter().find(|(_, member)| member.address == address);
         let member = match before.map(|(id, member)| (*id, member.clone())) {
+            // A repeated request, whose response was lost.
             Some((old_id, old)) if old.process == process => return old_id,
+            // Another process at this address has lost the disk, and with it the votes of the old id.
             Some((old_id, old)) => {
                 planted!(MemberIdReused, return old_id);
                 self.members.remove(&old_id);
@@ -109,9 +111,11 @@ impl MemberList {
     /// Returns the next change that raft's configuration needs, if any.
     pub fn next_step(&self, report: &RegionReport) -> Option<Command> {
         let peers = &report.region.peers;
+        // A joint configuration blocks every other change.
         if is_joint(&report.region) {
             return Some(change(ConfChangeType::AddNode, &[]));
         }
+        // A removed leader hands over first, and its successor removes it from raft.
         if !self.members.contains_key(&report.leader.id) {
             return self.transfer(report, |_| true);
         }
@@ -125,6 +129,8 @@ impl MemberList {
         let ready: Vec<u64> = learners().filter(|id| is_healthy(report, *id)).collect();
         planted!(VoteBeforeData, let ready = learners().collect());
         let voters = self.voters(report).count();
+        // From an odd number, two learners are promoted in one joint change, so that the group never rests at an even
+        // one.
         let to_next_odd = 1 + voters % 2;
         let promoted = ready.get(..to_next_odd).filter(|_| voters < VOTERS_MAX)?;
         Some(change(ConfChangeType::AddNode, promoted))

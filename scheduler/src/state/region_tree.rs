@@ -251,6 +251,7 @@ impl RegionTree {
             self.renew(record);
             return Ok(Vec::new());
         }
+        // Check all overlaps before removing any, so that a refused record changes nothing.
         self.check(&record)?;
         let id = record.id();
         let mut replaced = Vec::new();
@@ -376,14 +377,17 @@ impl RegionTree {
         let (id, epoch) = (record.id(), record.region.epoch());
         if let Some(known) = self.by_id.get(&id) {
             let known_epoch = known.region.epoch();
+            // A deposed leader may report the current epoch. Only its term gives it away.
             if epoch.is_stale(&known_epoch) || (record.term > 0 && record.term < known.term) {
                 return Err(stale(record, known));
             }
+            // Every change of range raises the version, so one of the two records is wrong.
             let moved = record.region.bounds() != known.region.bounds();
             if moved && epoch.version == known_epoch.version && known.has_leader() {
                 return Err(stale(record, known));
             }
         }
+        // Versions of different regions are comparable where they overlap, because splits and merges raise them.
         for known in self.overlapping(record.region.bounds()) {
             let version = known.region.epoch().version;
             let must_give_way = version < epoch.version

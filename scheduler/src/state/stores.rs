@@ -139,6 +139,7 @@ impl StoreRecord {
         match self.silence(now) {
             silence if silence > patience.down => Liveness::Down,
             silence if silence > patience.disconnected => Liveness::Disconnected,
+            // A store that is known only from disk may be long dead, so it is not up before its first heartbeat.
             _ if self.heartbeat.is_none() => Liveness::Disconnected,
             _ => Liveness::Up,
         }
@@ -151,6 +152,7 @@ impl StoreRecord {
     /// Time since the last heartbeat (or since `known_since`), excluding pauses of the scheduler.
     pub fn silence(&self, now: Moment) -> Duration {
         let last = self.heartbeat.as_ref().map_or(self.known_since, |heartbeat| heartbeat.at);
+        // Add the time that earlier leaders saw, or every failover would restart the wait for a dead store.
         let since_ms = self.silent_since_ms.filter(|_| self.heartbeat.is_none());
         let inherited_ms = since_ms.map_or(0, |since_ms| last.wall_ms.saturating_sub(since_ms));
         now.since(last).saturating_sub(self.paused) + Duration::from_millis(inherited_ms)
@@ -249,6 +251,7 @@ impl Stores {
         self.check_addresses(&store)?;
         match known {
             Some(record) => {
+                // Otherwise a restart of the store would undo its removal.
                 store.state = record.store.state;
                 store.node_state = record.store.node_state;
                 store.physically_destroyed = record.store.physically_destroyed;
@@ -277,6 +280,7 @@ impl Stores {
                     // An operator has accepted an old copy, which counts from the start again.
                     record.report.generation = 0;
                 }
+                // Align the generation first, so that the comparison ignores it.
                 record.store.generation = store.generation;
                 std::mem::replace(&mut record.store, store) != record.store
             }
@@ -348,6 +352,7 @@ impl Stores {
         if let Some(mut report) = stats.report.take() {
             let led = BTreeSet::from_iter(std::mem::take(&mut report.led_regions));
             let unled = leaders.filter(|id| !led.contains(&id.get()));
+            // Keep the time of the first such heartbeat: only a lasting absence means that no successor was elected.
             record.unled = unled.map(|id| (id, *record.unled.get(&id).unwrap_or(&at))).collect();
             record.report = report;
         }

@@ -82,6 +82,7 @@ impl Oracle {
     pub fn restore(limit_ms: u64, window_ms: u64, now: Moment) -> Oracle {
         assert!(window_ms > 0, "without a window every timestamp would need a disk write");
         planted!(WindowForgotten, let limit_ms = 0);
+        // The previous oracle may have used any millisecond below the limit.
         let physical_ms = limit_ms;
         planted!(LimitOfOldTerm, let physical_ms = limit_ms.saturating_sub(window_ms));
         Oracle {
@@ -99,7 +100,9 @@ impl Oracle {
     pub fn allocate(&mut self, count: u32, now: Moment) -> Allocation {
         assert!((1..=LOGICAL_MAX).contains(&count), "{count} timestamps asked for at once");
         self.follow_clock(now);
+        // A response names only the largest timestamp, so a run cannot span two milliseconds.
         if self.logical + count > LOGICAL_MAX {
+            // Small requests may borrow more, so that they are still served when large ones have to wait.
             let borrowed_ms_max = BORROW_STEP_MS * u64::from(1 + (LOGICAL_MAX / count).ilog2());
             if self.borrowed_ms >= borrowed_ms_max
                 || self.physical_ms + 1 > now.wall_ms.saturating_add(self.window_ms)
@@ -109,6 +112,7 @@ impl Oracle {
             self.borrowed_ms += 1;
             self.move_to(self.physical_ms + 1, now);
         }
+        // A restart begins at the saved limit, and would issue a timestamp at or above it again.
         let is_beyond = self.physical_ms >= self.limit_ms;
         planted!(BeyondWindow, let is_beyond = false);
         if is_beyond {
@@ -128,6 +132,7 @@ impl Oracle {
         }
         let time = self.physical_ms.max(now.wall_ms);
         let ahead = now.wall_ms.saturating_add(self.window_ms);
+        // Ahead of the clock, add only a quarter of a window: each restart jumps to the limit, and so adds to the lead.
         let wanted = ahead.max(self.physical_ms.saturating_add(self.window_ms / 4));
         (starved || self.limit_ms < wanted - (wanted - time) / 3).then_some(wanted)
     }

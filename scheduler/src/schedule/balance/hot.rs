@@ -104,12 +104,14 @@ pub(super) fn plan(
         report.summary = format!(
             "balanced within the tolerance: {busy} serves {most} bytes a second, {idle} serves {least}"
         );
+        // Leaders can be balanced while the writes to followers are not.
         return move_written(view, &stores, report);
     }
     report.summary =
         format!("{busy} serves {most} bytes a second, and none of that load can go elsewhere");
     let hot = || busiest(view, &view.regions.on(busy).hot);
     let lasting = || hot().filter(|record| view.stays_hot(record));
+    // The cheapest remedy first: a transfer copies nothing.
     hot()
         .find_map(|record| transfer(view, record, &led, report))
         .or_else(|| move_written(view, &stores, report))
@@ -212,6 +214,7 @@ fn split(
         None => could_take_over(view, record, led.busy, to),
     };
     let has_taker = |rate| led.takers(rate, true).any(could_lead);
+    // If a store could take the whole load, a move will do. If none could take half, a split gains nothing.
     let helps = has_taker(rate / 2) && !has_taker(rate);
     if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(view, record) {
         return None;

@@ -45,6 +45,7 @@ pub(super) fn plan(
     };
     let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
     let begins_above = tolerance.max(LEADERS_MIN);
+    // At a difference of one leader, a transfer would only swap the two stores.
     if !hysteresis.is_worth(most.1 - fewest.1, begins_above, (tolerance * REST).max(1.0)) {
         report.summary = format!(
             "balanced: {} has leader score {:.0}, {} has {:.0}; moves start above a difference of {begins_above:.0}",
@@ -59,6 +60,7 @@ pub(super) fn plan(
             return Some(plan);
         }
     }
+    // The top store's regions may have no voter on a store with fewer leaders, so search from the other end.
     for _ in 0..TRIES {
         let picked = follows.replicas.pick(rng.draw());
         let Some(record) = pick(view, picked, report) else { continue };
@@ -66,6 +68,7 @@ pub(super) fn plan(
             return Some(plan);
         }
     }
+    // Rules may pin the leaders of both of these stores while others are still uneven.
     let has_rules = !view.rules.is_plain(KeyBounds::ALL);
     for (store, _) in scored.iter().skip(1).filter(|_| has_rules) {
         let picked = view.regions.on(*store).leaders.pick(rng.draw());
@@ -103,6 +106,7 @@ fn best_heir(
     if !view.is_up(source) {
         return None;
     }
+    // Compare the scores after the transfer: if the target overtook the source, the leader would be moved back.
     let after = view.leader_score(source, -1);
     let improves = |peer: &&Peer| {
         peer.store() != source

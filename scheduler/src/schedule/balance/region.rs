@@ -53,12 +53,14 @@ pub(super) fn plan(
         // The stores with a lower score, emptiest first.
         let targets: Vec<StoreId> =
             scored[place + 1..].iter().rev().map(|(target, _)| *target).collect();
+        // The sources are sorted, so none of the remaining ones is worth a move either.
         if score - emptiest.1 <= tolerance * REST {
             break;
         }
         for id in candidates(view, *source, rng) {
             let Some(record) = view.regions.get(id) else { continue };
             let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
+            // Compare the scores after the move: if the target overtook the source, the replica would be moved back.
             let after = view.region_score(*source, -size);
             let improves = |target: &&StoreId| {
                 after > view.region_score(**target, size)
@@ -73,6 +75,7 @@ pub(super) fn plan(
             }
         }
     }
+    // If a useful move was only refused, keep the lower threshold, so that balancing resumes when it is allowed.
     if is_possible {
         report.summary = "no useful move is possible now".to_string();
     } else {
@@ -120,6 +123,7 @@ pub(super) fn move_one(
         return None;
     }
     let leader = record.leader?.store();
+    // The leader sends the snapshot, whichever replica moves.
     let checks = [replica_source(view, record, source), snapshot_sender(view, record, leader)];
     for (store, check) in [source, leader].into_iter().zip(checks) {
         if let Err(reason) = check {

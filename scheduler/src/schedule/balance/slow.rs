@@ -49,11 +49,13 @@ impl SlowStore {
         };
         let score = view.slow_score(store);
         let is_there = matches!(view.liveness(store), Liveness::Up | Liveness::Disconnected);
+        // One bad score restarts the wait. A store that is not up has only a stale score.
         self.well_since = match score <= WELL && view.is_up(store) {
             true => self.well_since.or(Some(view.now)),
             false => None,
         };
         let has_recovered = self.well_since.is_some_and(|since| view.now.since(since) >= RECOVERY);
+        // A store that is down or leaving must not keep another slow one from being evicted.
         if has_recovered || !is_there {
             *self = SlowStore::default();
         }

@@ -63,6 +63,7 @@ fn is_small(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
 fn choose(view: &ClusterView<'_>, source: &RegionRecord) -> Result<Task, Obstacle> {
     is_at_rest(view, source)?;
     let Region { start_key, end_key, .. } = &source.region;
+    // An empty end key is unbounded. As a key it would find the first region.
     let right = view.regions.by_key(end_key).filter(|_| !end_key.is_empty());
     let mut neighbours: Vec<_> =
         view.regions.previous(start_key).into_iter().chain(right).collect();
@@ -138,6 +139,7 @@ pub fn task(
     if view.operators.is_busy(target.id()) {
         return Err(format!("{} is part of another operator", target.id()));
     }
+    // Each replica merges locally, so the source needs one on every store of the target.
     for peer in
         target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none())
     {

@@ -146,6 +146,7 @@ fn first_to_do(verdicts: impl Iterator<Item = Verdict>) -> Verdict {
         match verdict {
             Verdict::Well => {}
             verdict @ Verdict::Do(_) => return verdict,
+            // Keep looking: a repair that is stuck must not hold up one that is possible.
             verdict @ Verdict::Stuck(_) if stuck == Verdict::Well => stuck = verdict,
             Verdict::Stuck(_) => {}
         }

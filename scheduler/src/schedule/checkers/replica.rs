@@ -52,6 +52,7 @@ pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     if voters < wanted {
         return add_voter(view, record);
     }
+    // Dead voters go before those on a store that is being emptied, which still count for the quorum.
     let dead = record.voters().find(|peer| view.is_dead(record, peer));
     if let Some(peer) = dead {
         planted!(DeadReplicaDropped, return planted::drop_replica(record, peer));
@@ -60,6 +61,7 @@ pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     if let Some(peer) = leaving() {
         return replace(view, record, peer, "replace-offline-replica");
     }
+    // Only now, because the cases above may have a use for a learner.
     let is_unwanted = |peer: &&Peer| peer.is_learner() && !view.is_kept(record, peer);
     if let Some(learner) = record.region.peers.iter().find(is_unwanted) {
         let goal = Goal::unchanged(record).without(learner.store());
@@ -118,6 +120,7 @@ fn replace(
     leaving: &Peer,
     name: &'static str,
 ) -> Verdict {
+    // A learner that has the data saves a snapshot.
     let is_ready =
         |peer: &&Peer| peer.is_learner() && record.is_well(peer) && view.is_up(peer.store());
     let ready = record.region.peers.iter().find(is_ready).map(Peer::store);
@@ -142,6 +145,7 @@ fn misplaced(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     if view.settings.location_labels.is_empty() || view.is_heartbeat {
         return Verdict::Well;
     }
+    // As an optional move, it leaves reserved slots to repairs.
     let view = &ClusterView { is_optional: true, ..*view };
     let crowding = |store: &StoreRecord, leaves| {
         Crowding::of(store, &view.peer_stores(record, leaves), view.settings.into())
@@ -156,6 +160,7 @@ fn misplaced(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     match best_target(view, record, leaves) {
         Ok(better) => {
             let then = view.stores.get(better).map(|store| crowding(store, leaves));
+            // Only a strict gain counts, or a replica would move between equal stores for ever.
             if then.is_none_or(|then| then >= now) {
                 return Verdict::Well;
             }
@@ -168,6 +173,7 @@ fn misplaced(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
         }
         Err(refusals) => {
             let peer_stores = view.peer_stores(record, leaves);
+            // Crowding alone is no fault. Only a violated isolation level is reported as stuck.
             match broken_isolation(worst, &peer_stores, view.settings.into()) {
                 Some(place) => {
                     let wish = format!("move the replica on {} out of {place}", worst.id());
@@ -190,6 +196,7 @@ pub fn best_target(
         return Err(vec![Refusal { store: leader.store(), reason }]);
     }
     let peer_stores = view.peer_stores(record, leaves);
+    // Keep every refusal, so that a stuck repair can be explained and can reserve its slots.
     let mut refusals = Vec::new();
     let mut best: Option<(Crowding, f64, StoreId)> = None;
     for store in view.stores.iter().filter(|store| !store.is_tombstone()) {

@@ -35,6 +35,7 @@ pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     };
     let boundaries = view.rules.boundaries(record.region.bounds());
     let keys: Vec<_> = boundaries.take(SPLIT_KEYS_MAX).cloned().collect();
+    // The fit is that of the start key's rules, which are wrong for the rest of such a region.
     if !keys.is_empty() {
         let task = Task::Do(Step::Split { policy: CheckPolicy::Usekey, keys });
         let (name, kind, priority) = ("split-by-rule", Kind::Split, Priority::Repair);
@@ -68,6 +69,7 @@ impl<'a> Case<'a> {
         };
         let goal = Goal::unchanged(self.record).with(new.store.id(), new.votes);
         let after = self.fit.with(new);
+        // With the redundant voter in the same goal the two are swapped, and the number of voters stays constant.
         let Some(old) = self.spare(&after, |peer| new.votes && !peer.is_learner()) else {
             return Verdict::Do(self.plan("add-by-rule", goal));
         };
@@ -85,6 +87,7 @@ impl<'a> Case<'a> {
         for store in self.view.stores.iter().filter(|store| !store.is_tombstone()) {
             let new = Replica { store, votes };
             match self.try_replica(fit, &open, new) {
+                // A store that has a replica sorts first, because it needs no snapshot.
                 Ok(after) => able.push(((fit.on(store.id()).is_none(), after.closeness()), new)),
                 Err(reason) => refusals.push(Refusal { store: store.id(), reason }),
             }
@@ -189,6 +192,7 @@ impl<'a> Case<'a> {
     /// Whether a replica may be removed without replacement. See the module's invariant.
     fn may_go(&self, peer: &Peer) -> bool {
         let Case { view, record, leader, fit } = self;
+        // While a voter slot is free, even a misplaced replica is a copy that the region needs.
         if fit.lacking().any(Rule::votes) {
             return false;
         }
@@ -196,6 +200,7 @@ impl<'a> Case<'a> {
             return !view.is_kept(record, peer);
         }
         let has_heir = || heirs(view, record).iter().any(|heir| heir != leader);
+        // Removing a healthy voter beside an unhealthy one could cost the quorum.
         let keeps_majority = !record.is_well(peer) || record.voters().all(|it| record.is_well(it));
         keeps_majority && (peer.store() != *leader || has_heir())
     }
@@ -225,6 +230,7 @@ impl<'a> Case<'a> {
             (self.fit.moved(from, to).closeness(), view.region_score(to.id(), 0), from, to.id())
         });
         let best = judged.min_by(|a, b| a.0.cmp(&b.0).then(a.1.total_cmp(&b.1)));
+        // Only a strict gain counts, so that these moves end.
         if let Some((_, _, from, to)) = best.filter(|best| best.0 < self.fit.closeness()) {
             let plan =
                 self.plan("move-to-better-place", Goal::unchanged(self.record).moved(from, to));

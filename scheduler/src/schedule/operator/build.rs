@@ -108,6 +108,7 @@ struct Builder<'a> {
 impl Builder<'_> {
     fn build(&mut self, mut ids: impl Iterator<Item = u64>) -> Option<()> {
         let goal = self.goal;
+        // Additions come before removals, so that the number of voters does not dip on the way.
         for store in &goal.voters {
             match self.on(*store) {
                 Some(peer) if peer.is_learner() => self.give_vote(peer),
@@ -123,6 +124,7 @@ impl Builder<'_> {
                 self.add_learner(*store, ids.next()?);
             }
         }
+        // These voters had no new one to be swapped with.
         while let Some(leaving) = self.leaving() {
             if leaving.id == self.leader.id {
                 let heir = self.heir()?;
@@ -138,6 +140,7 @@ impl Builder<'_> {
         while let Some(learner) = self.peers.iter().find(unwanted).copied() {
             self.push(Step::Remove(learner));
         }
+        // Last, because the wanted leader may be one of the new voters.
         let wanted = goal.leader.and_then(|store| self.on(store));
         if let Some(leader) = wanted.filter(|wanted| wanted.id != self.leader.id) {
             self.transfer(leader);

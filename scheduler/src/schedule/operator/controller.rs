@@ -127,11 +127,13 @@ impl Operators {
         if steps.is_empty() {
             return None;
         }
+        // Only now, so that a plan without steps does not end the running operator.
         self.end(region, Ending::Replaced, now);
         let operator = Operator::new(plan, steps, record, now);
         *self.counts.entry(operator.kind).or_default() += 1;
         self.merge_targets.extend(operator.merge_target().map(Region::region_id));
         self.count_effects(&operator.effects, 1);
+        // Push the first step: the next heartbeat of an idle region may be a minute away.
         if let Some(leader) = record.leader {
             self.queue_step(region, leader.store());
         }
@@ -141,6 +143,7 @@ impl Operators {
     /// Advances or ends the region's operator after a heartbeat.
     pub fn on_report(&mut self, record: &RegionRecord, now: Moment) {
         let Some(mut operator) = self.by_region.remove(&record.id()) else { return };
+        // The report may show a part of the effect, which would then count twice in the stores' scores.
         self.count_effects(&operator.effects, -1);
         let progress = operator.progress(record, now);
         self.count_effects(&operator.effects, 1);

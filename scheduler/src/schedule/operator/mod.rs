@@ -243,6 +243,7 @@ impl Operator {
     /// The order for the leader, unless the current step is only waiting.
     pub fn order(&self, record: &RegionRecord) -> Option<Order> {
         let step = self.step().filter(|step| !self.is_waiting_for(step, record))?;
+        // The source has accepted the merge, and the stores finish it without further orders.
         let is_frozen = matches!(step, Step::Merge(_)) && self.versions_passed(record) > 0;
         (!is_frozen).then(|| step.order())
     }
@@ -266,6 +267,7 @@ impl Operator {
 
     /// Advances past the steps that `record` shows as done, then checks for conflicts and timeouts.
     fn progress(&mut self, record: &RegionRecord, now: Moment) -> Progress {
+        // One report may complete several steps.
         while let Some(step) = self.steps.get(self.done) {
             let is_done = step.is_done(record, &self.peers, self.version);
             planted!(PromoteBeforeData if self.is_waiting_for(step, record), let is_done = true);
@@ -282,6 +284,7 @@ impl Operator {
             planted!(DoneStays, return Progress::Running);
             return Progress::Over(Ending::Done);
         };
+        // The leader has done its part. From here the longer timeout for the snapshot counts.
         if !self.is_waiting && self.is_waiting_for(step, record) {
             self.is_waiting = true;
             self.step_since = now;
@@ -294,6 +297,7 @@ impl Operator {
             let reason = format!("the peers were changed outside this operator: {}", record.region);
             return Progress::Over(Ending::Cancelled(reason));
         }
+        // The steps assume another leader, and a leader is never demoted or removed.
         let leads = |peer: &Peer| record.leader.is_some_and(|leader| leader.id == peer.id);
         if step.loses_vote().is_some_and(leads) {
             let reason = format!("the replica being removed has become leader: {}", record.region);

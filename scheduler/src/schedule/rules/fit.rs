@@ -55,6 +55,7 @@ pub struct Fit<'a> {
 impl<'a> Fit<'a> {
     /// Assigns the replicas.
     pub fn new(rules: Vec<&'a Rule>, mut replicas: Vec<Replica<'a>>) -> Fit<'a> {
+        // The matching depends on the order, which must not be the accidental one of the region's peers.
         replicas.sort_by_key(|replica| replica.store.id());
         let mut fit = Fit { slots: vec![None; replicas.len()], rules, replicas };
         fit.assign_others(None);
@@ -158,6 +159,8 @@ impl<'a> Fit<'a> {
         let Some(replica) = self.replicas.iter().position(|it| it.store.id() == store) else {
             return Claim::None;
         };
+        // The present matching is one of several. Pin the replica to the rule, and see whether as many slots are
+        // filled.
         let can_take = |rule: &usize| {
             let mut other = Fit { slots: vec![None; self.slots.len()], ..self.clone() };
             other.slots[replica] = Some(*rule);

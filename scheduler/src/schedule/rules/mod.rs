@@ -70,6 +70,7 @@ impl Rules {
         if ordered.len().max(book.bundles().len()) > RULES_MAX {
             return Err(Error::InvalidValue(format!("more than {RULES_MAX} rules or groups")));
         }
+        // The empty key is always an edge, so that keys before the first rule are checked too.
         let mut edges: BTreeMap<Bytes, Vec<usize>> = [(Bytes::new(), Vec::new())].into();
         for (position, rule) in ordered.iter().enumerate() {
             edges.entry(rule.start_key.clone()).or_default().push(position);
@@ -86,6 +87,7 @@ impl Rules {
             let applied = applied(&ordered, &covering, &overriding).map_err(|problem| {
                 Error::InvalidValue(format!("keys from {:?} on {problem}", hexadecimal(&start)))
             })?;
+            // Regions are split where a span begins, so neighbours with the same rules must be one span.
             if spans.last().is_none_or(|last| last.applied != applied) {
                 spans.push(Span { start, applied });
             }
