@@ -290,7 +290,9 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
 
 fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
     let change = match key {
-        b"ci" => number(value).map(|id| Change::ClusterId(ClusterId::new(id))),
+        b"ci" => {
+            number(value).filter(|id| *id != 0).map(|id| Change::ClusterId(ClusterId::new(id)))
+        }
         b"cb" => serde_json::from_slice(value).ok().map(Change::Balancers),
         b"ce" => number(value).map(|it| Change::EtcdRevision(it.cast_signed())),
         // A newer format is not corruption, and needs another remedy.
@@ -473,7 +475,8 @@ mod tests {
 
     #[test]
     fn corrupted_rows_are_refused_by_name() {
-        let rows: [(&[u8], &[u8]); 5] = [
+        let rows: [(&[u8], &[u8]); 6] = [
+            (b"ci", &[0; 8]),
             (b"cr", b"[]"),
             (b"t", b"short"),
             (b"x", b""),

@@ -55,7 +55,9 @@ impl Cluster {
 
     /// Saves the temporary settings and pauses. Call it after changing one.
     pub fn save_temporary(&self, now: Moment) -> Decision<()> {
-        let end = |left: Duration| now.wall_ms + left.as_millis() as u64;
+        let end = |left: Duration| {
+            now.wall_ms.saturating_add(left.as_millis().try_into().unwrap_or(u64::MAX))
+        };
         let settings = self
             .schedule
             .temporary(now)

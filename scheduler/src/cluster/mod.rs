@@ -56,7 +56,7 @@ use crate::schedule::operator::Operators;
 use crate::schedule::operator::limits::StoreLimits;
 use crate::schedule::rules::Rules;
 use crate::schedule::waiting::RepairQueue;
-use crate::state::ids::IdAllocator;
+use crate::state::ids::{ID_MAX, IdAllocator};
 use crate::state::keyspace::{Keyspaces, default_keyspace};
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
@@ -401,6 +401,9 @@ impl Cluster {
     pub fn allocate_ids(&mut self, count: u64) -> Result<Decision<u64>> {
         if count > IDS_PER_REQUEST_MAX {
             return Err(invalid(format!("{count} ids are more than {IDS_PER_REQUEST_MAX}")));
+        }
+        if self.ids.bound() > ID_MAX {
+            return Err(invalid("all ids are in use"));
         }
         let taken = self.ids.take(count.max(1));
         let changes = taken.bound.map(Change::IdBound).into_iter().collect();

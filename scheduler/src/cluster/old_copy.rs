@@ -24,7 +24,8 @@ use super::{Cluster, Decision};
 use crate::persist::Change;
 use crate::planted::planted;
 use crate::recovery::rebuild::{IDS_UNSEEN, lost_keyspace};
-use crate::state::moment::Moment;
+use crate::state::ids::ID_MAX;
+use crate::state::moment::{Moment, WALL_MS_MAX};
 use crate::{Error, Result};
 
 const ALARM: &str = "old-scheduler";
@@ -56,6 +57,10 @@ impl Cluster {
     pub fn is_old_copy(&self, report: &StoreReport) -> bool {
         planted!(OldCopyBelieved, return false);
         let (own, seen) = (self.watermark(), report.watermark.unwrap_or_default());
+        // No scheduler has issued such values, and skipping past them would leave no ids or timestamps.
+        if report.id_max.max(seen.id_bound) > ID_MAX || seen.timestamp_limit_ms > WALL_MS_MAX {
+            return false;
+        }
         // The present limit may have passed that of an earlier leader state by now.
         let of_this_incarnation =
             if seen.incarnation == own.incarnation { own.timestamp_limit_ms } else { 0 };
@@ -131,7 +136,8 @@ impl Cluster {
     pub(super) fn generation_changes(&self) -> impl Iterator<Item = Change> {
         self.stores.iter().filter_map(|record| {
             let (saved, generation) = (record.store.generation, record.report.generation);
-            let is_due = generation > if saved == 0 { 0 } else { saved + GENERATIONS_UNSAVED };
+            let is_due =
+                generation > if saved == 0 { 0 } else { saved.saturating_add(GENERATIONS_UNSAVED) };
             is_due.then(|| Change::Store(Store { generation, ..record.store.clone() }))
         })
     }

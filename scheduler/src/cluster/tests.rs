@@ -544,6 +544,7 @@ fn parse_peer(text: &str) -> Peer {
 
 mod collection;
 mod coverage;
+mod extremes;
 mod merges;
 mod model;
 mod placement;

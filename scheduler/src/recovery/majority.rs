@@ -159,7 +159,7 @@ impl<'a> Survey<'a> {
     /// The version for new regions. `known` is the highest one that the scheduler has heard of.
     pub fn next_version(&self, known: u64) -> u64 {
         let versions = self.regions.values().flatten().map(|it| it.region.epoch().version);
-        versions.fold(known, u64::max) + VERSIONS_UNSEEN
+        versions.fold(known, u64::max).saturating_add(VERSIONS_UNSEEN)
     }
 
     /// Whether a majority is left. A voter that has not been created yet counts, because any candidate creates it.
@@ -303,6 +303,10 @@ impl Unclaimed {
 
     /// Removes and returns the parts that lie within `bounds`.
     fn take(&mut self, bounds: KeyBounds<'_>) -> Vec<KeyRange> {
+        // The bounds come from a store's disk, unchecked.
+        if bounds.is_empty() {
+            return Vec::new();
+        }
         let first = self.0.partition_point(|free| !free.end.is_empty() && free.end <= bounds.start);
         let count = self.0[first..]
             .partition_point(|free| bounds.end.is_empty() || free.start < bounds.end);

@@ -26,7 +26,9 @@ use skerry_proto::metapb::{Cluster, NodeState, Store, StoreState};
 use skerry_proto::types::{ClusterId, KeyspaceId, Ts};
 
 use crate::persist::{Change, Storage};
+use crate::state::ids::ID_MAX;
 use crate::state::keyspace::{DEFAULT_ID, default_keyspace};
+use crate::state::moment::WALL_MS_MAX;
 use crate::{Error, Result};
 
 /// Margin for ids that no store has seen: those issued to clients or reserved in a batch.
@@ -83,15 +85,18 @@ pub fn rows(
     }
     let highest = |of: fn(&Witness) -> u64| witnesses.iter().map(of).max().unwrap_or(0);
     let lost_max = lost.last().copied().unwrap_or(0);
-    let ids = highest(|witness| witness.id_max.max(witness.store.id)).max(lost_max) + IDS_UNSEEN;
+    let ids = highest(|witness| witness.id_max.max(witness.store.id)).max(lost_max);
     let witnessed_ms =
         highest(|witness| Ts::from(witness.timestamp).physical_ms().max(witness.wall_ms));
+    if first.cluster_id == 0 || ids > ID_MAX || witnessed_ms.max(now_ms) > WALL_MS_MAX {
+        return Err(refused("a cluster id, an id or a clock is out of range".to_string()));
+    }
     // The highest, because that store may have collected versions up to it.
     let safe_point = highest(|witness| witness.safe_point);
     let mut changes = vec![
         Change::ClusterId(ClusterId::new(first.cluster_id)),
         Change::Cluster(Cluster { id: first.cluster_id, max_peer_count: replicas_max }),
-        Change::IdBound(ids),
+        Change::IdBound(ids + IDS_UNSEEN),
         Change::TimestampLimit(witnessed_ms.max(now_ms) + TIME_UNSEEN_MS),
         Change::Keyspace(default_keyspace(now_ms)),
     ];

@@ -342,8 +342,9 @@ fn takes_data(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), Reason>
         return Err(Reason::Pending(pending));
     }
     let stats = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
-    let snapshots =
-        stats.map_or(0, |stats| u64::from(stats.receiving_snap_count + stats.applying_snap_count));
+    let snapshots = stats.map_or(0, |stats| {
+        u64::from(stats.receiving_snap_count) + u64::from(stats.applying_snap_count)
+    });
     let snapshots = snapshots.max(arriving);
     if snapshots >= u64::from(view.settings.max_snapshot_count) {
         return Err(Reason::Snapshots(snapshots));

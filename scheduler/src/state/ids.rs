@@ -3,6 +3,9 @@
 
 use crate::planted::planted;
 
+/// No cluster gets this far. A higher id is not believed, so that the sequence cannot overflow.
+pub const ID_MAX: u64 = 1 << 63;
+
 /// The sequence. Ids begin at 1.
 ///
 /// Invariant: every id that has left the process is at most the durable bound, and a restart continues above that

@@ -5,6 +5,9 @@ use std::time::Duration;
 
 use skerry_base::time::Clock;
 
+/// The year 4000. Timestamps end in 4199, which leaves space for every margin and jump that is added to a time.
+pub const WALL_MS_MAX: u64 = 64_060_588_800_000;
+
 /// Both readings of a [`Clock`], taken together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Moment {
@@ -15,9 +18,9 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// Reads `clock`.
+    /// Reads `clock`. Other nodes can set it, so it is capped at a time that fits into a timestamp.
     pub fn now(clock: &dyn Clock) -> Moment {
-        Moment { monotonic: clock.monotonic(), wall_ms: clock.wall_ms() }
+        Moment { monotonic: clock.monotonic(), wall_ms: clock.wall_ms().min(WALL_MS_MAX) }
     }
 
     /// The time elapsed since `earlier`.

@@ -39,6 +39,9 @@ use self::load::Load;
 use self::tally::Tallies;
 pub use self::tally::{Bag, HOT_RATE, Tally};
 
+/// Caps the MiB and the keys that a leader reports, so that sums over regions cannot overflow.
+const AMOUNT_MAX: u64 = 1 << 36;
+
 /// A region and its leader's latest report. Shared and immutable: each heartbeat creates a new record.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RegionRecord {
@@ -103,7 +106,9 @@ impl RegionRecord {
     ) -> RegionRecord {
         let (size_mib, keys) = match (report.approximate_size, report.approximate_keys) {
             (0, 0) => earlier.map_or((0, 0), |earlier| (earlier.size_mib, earlier.keys)),
-            (size, keys) => ((size >> 20).max(u64::from(size > 0)), keys),
+            (size, keys) => {
+                ((size >> 20).clamp(u64::from(size > 0), AMOUNT_MAX), keys.min(AMOUNT_MAX))
+            }
         };
         let term = match report.term {
             0 => earlier.map_or(0, |earlier| earlier.term),
@@ -225,7 +230,8 @@ impl RegionRecord {
 
     /// Whether `other` contributes the same to the stores' tallies.
     fn weighs_as(&self, other: &RegionRecord) -> bool {
-        self.leader.map(|leader| leader.id) == other.leader.map(|leader| leader.id)
+        let place = |leader: Peer| (leader.id, leader.store_id);
+        self.leader.map(place) == other.leader.map(place)
             && self.size_mib == other.size_mib
             && self.rate() == other.rate()
             && self.write_rate() == other.write_rate()

@@ -11,6 +11,8 @@ use crate::state::moment::Moment;
 
 /// The minimum weight of a key: 2,048 keys per second make a region hot.
 const KEY_BYTES_MIN: u64 = 128;
+/// Caps what leaders report, so that the sums over a store's regions cannot overflow.
+const WEIGHT_MAX: u64 = 1 << 40;
 /// The shortest time over which a rate is measured: reports come in bunches when something changes.
 const RATE_MS_MIN: u64 = 1_000;
 /// The heartbeat interval of a region that is awake and unchanged.
@@ -28,13 +30,13 @@ pub struct Flow {
 impl Flow {
     /// The write load, which falls on every replica.
     pub fn write_weight(&self) -> u64 {
-        self.bytes_written.max(self.keys_written.saturating_mul(KEY_BYTES_MIN))
+        self.bytes_written.max(self.keys_written.saturating_mul(KEY_BYTES_MIN)).min(WEIGHT_MAX)
     }
 
     /// The read and write load, which falls on the leader.
     pub fn weight(&self) -> u64 {
         let read = self.bytes_read.max(self.keys_read.saturating_mul(KEY_BYTES_MIN));
-        read.saturating_add(self.write_weight())
+        read.saturating_add(self.write_weight()).min(WEIGHT_MAX)
     }
 
     fn combined(self, other: Flow, combine: impl Fn(u64, u64) -> u64) -> Flow {
