@@ -27,7 +27,7 @@
 //! | [`server`] | gRPC and HTTP on one port; persists the cluster's decisions | everything |
 //!
 //! **Invariant.** A response is sent only once its changes are on disk. Heartbeat data is the exception, because later
-//! heartbeats repeat it.
+//! heartbeats repeat it. Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
 
 pub mod api;
 pub mod cluster;

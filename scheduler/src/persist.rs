@@ -43,9 +43,11 @@
 //! durable, and then the cluster installs them. Start-up installs the same changes, read back.
 //!
 //! **Invariant.** All changes of one decision are written in one atomic batch.
+//! Checked by `all_changes_of_a_decision_are_one_write`.
 //!
 //! **Invariant.** Every row but `r` is synced before the response is sent. Losing the last second of region rows is
 //! harmless: the next heartbeat has a newer epoch and replaces the old row.
+//! Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
 
 use std::sync::Arc;
 
@@ -460,6 +462,17 @@ mod tests {
         let storage = Storage::new(Arc::new(MemoryEngine::new()));
         storage.write(&everything(), Durability::Synced).expect("write");
         assert_eq!(storage.load().expect("load"), everything());
+    }
+
+    #[test]
+    fn the_batch_of_a_group_alone_yields_the_rows() {
+        let (follower, single) = (MemoryEngine::new(), Storage::new(Arc::new(MemoryEngine::new())));
+        follower.write(Layout::Group.batch(&everything()), Durability::Synced).expect("write");
+        single.write(&everything(), Durability::Synced).expect("write");
+        assert_eq!(
+            Layout::Group.load(&*follower.view()).expect("load"),
+            single.load().expect("load")
+        );
     }
 
     #[test]

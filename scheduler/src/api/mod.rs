@@ -15,8 +15,8 @@
 //! * HEAD on a path that has GET is 405: clients' readiness probes rely on it.
 //! * An unknown path gets 404 in JSON, or UNIMPLEMENTED for a gRPC request.
 //!
-//! **Invariant.** Only short strings are formatted under the cluster's mutex, and region lists are not built on threads
-//! that serve connections.
+//! To keep other requests fast, handlers format only short strings under the cluster's mutex, and build region lists
+//! off the threads that serve connections.
 
 mod absent;
 mod activity;

@@ -18,7 +18,7 @@ use skerry_proto::metapb::{Region, RegionEpoch};
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 use skerry_raftstore::region::is_joint;
 
-use super::store_life::{buried, changes_of, offline};
+use super::store_life::{changes_of, offline};
 use super::{Cluster, Decision, invalid};
 use crate::Result;
 use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
@@ -149,7 +149,7 @@ impl Cluster {
         let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
         // Every region has committed the removal, so no quorum counts on this data any more.
         if members.is_empty() {
-            let gone = buried(&offline(&known.store, true));
+            let gone = self.bury_emptied(&offline(&known.store, true));
             changes.extend(changes_of(&known, gone).into_iter().filter(|_| is_whole));
             return Ok(Decision { answer: Release::Done, changes });
         }

@@ -25,12 +25,14 @@
 //! Bootstrap creates one region over all keys, whatever the API version. The first store splits it at the
 //! boundaries that its version needs. The scheduler compares boundaries and never decodes them.
 //!
-//! # Invariants
+//! **Invariants.**
 //!
-//! * A decision is on disk before its answer is sent, so it survives a crash.
-//! * Before bootstrap there are no stores or regions, and queries about them fail.
-//! * A region has a leader only if a heartbeat has named one since the process started. Until then, clients get no
-//!   leader, or in a group the last one that was saved ([`failover`]).
+//! 1. A decision is on disk before its answer is sent, so it survives a crash.
+//!    Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
+//! 2. Before bootstrap there are no stores or regions, and queries about them fail. Checked by `bootstrap`.
+//! 3. A region has a leader only if a heartbeat has named one since the process started, for it or for the region that
+//!    it was split from. Until then, clients get no leader, or in a group the last one that was saved ([`failover`]).
+//!    Checked by `replicas_restart`.
 //!
 //! [`steps`] turns the plans of [`crate::schedule::checkers`] and [`crate::schedule::balance`] into instructions for
 //! leaders; [`explain`] gives the reasons.

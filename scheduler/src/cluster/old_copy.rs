@@ -9,6 +9,7 @@
 //! Raft has evidence of its own, which also covers the members of a group (`raftstore/src/peer/step.rs`).
 //!
 //! **Invariant.** Both sides report only what is durable, so a crash is never taken for an old copy.
+//! Checked by `governed_seeds_hold`.
 //!
 //! What it does not do: it misses a copy from within the last heartbeats, and copies of all directories at once.
 

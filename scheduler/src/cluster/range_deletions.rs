@@ -11,11 +11,12 @@
 //! The records are kept here and not in regions, because `UnsafeDestroyRange` bypasses raft, and because they then need
 //! not follow splits, merges and snapshots.
 //!
-//! **Invariant.** Every deletion is covered by a listed one with at least its range and its timestamp. Records that
-//! are dropped or lost are replaced by a wider one, so a reader may refuse needlessly, but never errs.
+//! **Invariant.** Every deletion is covered by a listed one with at least its range and its timestamp. Records that are
+//! dropped or lost are replaced by a wider one, so a reader may refuse needlessly, but never errs.
+//! Checked by `range_deletions_that_are_dropped_stay_covered`.
 //!
 //! **Invariant.** A record never grows across the bound of a limited client. So a flood of deletions by one client
-//! makes no other's keys count as deleted.
+//! makes no other's keys count as deleted. Checked by `a_flood_of_range_deletions_widens_no_record_of_another_client`.
 //!
 //! What it does not do: it does not know whether a recorded deletion took place.
 

@@ -11,8 +11,12 @@
 //! Every instruction carries the epoch it was based on, and a leader rejects it at any other. So at most one
 //! instruction per configuration takes effect, even across scheduler restarts. A forgotten operator only wastes an id.
 //!
-//! **Invariants.** An instruction goes only to a leader that has reported the region since the scheduler started, and
-//! never in response to a rejected report. Each heartbeat gets at most one instruction.
+//! **Invariants.**
+//!
+//! 1. An instruction goes only to a leader that has reported the region, or the one that it was split from, since the
+//!    scheduler started. Each heartbeat gets at most one. Checked by `replicas_restart`.
+//! 2. A rejected report gets an error instead of an instruction.
+//!    Checked by `a_heartbeat_is_seen_at_once_and_a_stale_one_is_refused_on_the_stream`.
 
 use std::time::Duration;
 

@@ -12,7 +12,7 @@
 //! disk destroyed. Until then, the error says what it is waiting for.
 //!
 //! **Invariant.** No store becomes a tombstone before enough regions have reported, unless an operator declares it
-//! lost: stale records may miss its replicas.
+//! lost: stale records may miss its replicas. Asserted in `bury_emptied`.
 
 use std::collections::BTreeMap;
 
@@ -257,7 +257,15 @@ impl Cluster {
         let empty =
             offline.into_iter().filter(|_| is_prepared).filter(|id| self.is_empty(*id, now));
         let records = empty.filter_map(|id| self.stores.get(id));
-        records.map(|record| Change::Store(buried(&record.store))).collect()
+        records.map(|record| Change::Store(self.bury_emptied(&record.store))).collect()
+    }
+
+    /// Returns the tombstone of a store that has no replicas by the scheduler's records.
+    pub(super) fn bury_emptied(&self, store: &metapb::Store) -> metapb::Store {
+        let is_buried =
+            self.stores.get(StoreId::new(store.id)).is_some_and(StoreRecord::is_tombstone);
+        assert!(self.is_prepared || is_buried, "store {} may have unreported replicas", store.id);
+        buried(store)
     }
 
     /// Whether the store has no replicas, by the scheduler's count and, unless the store is lost, by its own.
@@ -312,7 +320,7 @@ impl Cluster {
         }
         // A store with replicas stays offline until the checkers have replaced them.
         let old = match regions == 0 && self.is_prepared {
-            true => buried(&before.store),
+            true => self.bury_emptied(&before.store),
             false => offline(&before.store, true),
         };
         // Admit against a copy in which the address is free: the real list may change only after the write.
@@ -374,7 +382,7 @@ pub(super) fn offline(store: &metapb::Store, destroyed: bool) -> metapb::Store {
     }
 }
 
-pub(super) fn buried(store: &metapb::Store) -> metapb::Store {
+fn buried(store: &metapb::Store) -> metapb::Store {
     metapb::Store {
         state: StoreState::Tombstone.into(),
         node_state: NodeState::Removed.into(),

@@ -545,6 +545,7 @@ fn parse_peer(text: &str) -> Peer {
 mod collection;
 mod coverage;
 mod extremes;
+mod invariants;
 mod merges;
 mod model;
 mod placement;

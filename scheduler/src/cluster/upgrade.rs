@@ -7,6 +7,7 @@
 //!    the new format are used only on stores that have done so.
 //!
 //! **Invariant.** No store that is registered, or registers later, reads less than the cluster's format.
+//! Checked by `no_store_reads_less_than_the_format_of_the_cluster`.
 
 use serde_json::{Map, Value};
 use skerry_proto::gcpb::RangeDeletion;

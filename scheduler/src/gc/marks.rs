@@ -96,6 +96,7 @@ impl Barrier {
 }
 
 /// Safe points and barriers. **Invariant.** The gc safe point is never above the txn safe point, and neither falls.
+/// Checked by `raising_one_mark_takes_the_other_along`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
     txn: u64,
@@ -127,7 +128,8 @@ impl Marks {
 
     /// Applies a keyspace's persisted safe points.
     pub fn install_points(&mut self, keyspace: u32, points: Points) {
-        self.keyspaces.insert(keyspace, points);
+        let old = self.keyspaces.insert(keyspace, points).unwrap_or_default();
+        assert!(points.txn >= old.txn && points.gc >= old.gc, "{old:?} go back to {points:?}");
     }
 
     /// The txn safe point. No transaction that began at or below it may read or lock.

@@ -35,7 +35,12 @@
 //! client that drives a keyspace, and they follow once those of all keyspaces have risen. So the keyspace that retains
 //! the most decides when disk space is reclaimed.
 //!
-//! **Invariant.** Safe points never decrease, and a round collects nothing above the lowest barrier at its start.
+//! **Invariants.**
+//!
+//! 1. The cluster's safe points never decrease. Asserted in `install_gc`.
+//! 2. Nor do those of a keyspace. Asserted in `install_points`.
+//! 3. A round collects nothing above the lowest barrier at its start.
+//!    Checked by `a_barrier_holds_it_back_until_it_falls`.
 
 pub mod marks;
 pub mod ranges;

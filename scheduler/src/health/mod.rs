@@ -7,8 +7,8 @@
 //! The cluster is *healthy* if no finding is a [fault](Level::Fault).
 //!
 //! **Invariant.** If the verdict has been healthy for a minute, every key can be read and, within its quota, written,
-//! and the newest scheduled backup could be restored when it was checked. *Checked by* the simulator. `docs/faults.md`
-//! lists what leaves no evidence.
+//! and the newest scheduled backup could be restored when it was checked. `docs/faults.md` lists what leaves no
+//! evidence. Checked by `lasting_seeds_hold`.
 //!
 //! What it does not do: it probes nothing, and so does not know whether a client can reach the stores.
 

@@ -13,6 +13,7 @@
 //!
 //! **Invariant.** A process opens its next leader state only after [`LeaderState::close`], so no write of the old one
 //! can land after the new one has read the rows, even if both belong to the same term.
+//! Checked by `no_write_lands_after_a_leader_state_is_closed`.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

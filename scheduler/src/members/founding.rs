@@ -5,7 +5,7 @@
 //! that they have none does the lowest address found one.
 //!
 //! **Invariant.** Two processes whose lists overlap do not both found a cluster. Hello messages carry the lists in both
-//! directions, so at least one of the two learns of the other and must ask it.
+//! directions, so at least one of the two learns of the other and must ask it. Checked by `member_seeds_hold`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

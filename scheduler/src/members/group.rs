@@ -1,6 +1,6 @@
 //! A member's raftstore, as the scheduler uses it: one region whose data are the scheduler's rows.
 //!
-//! **Invariant.** Every command names a term, and raftstore refuses it in any other.
+//! **Invariant.** Every command names a term, and raftstore refuses it in any other. Checked by `member_seeds_hold`.
 
 use std::sync::{Arc, Mutex};
 

@@ -7,6 +7,7 @@
 //! | an identity | a member |
 //!
 //! **Invariant.** The identity and the layout of the rows change in one synced batch, so a crash leaves no other state.
+//! Checked by `member_seeds_hold`.
 
 use prost::Message as _;
 use skerry_proto::memberpb::{HelloMessage, MemberIdentity};

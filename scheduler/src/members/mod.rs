@@ -18,9 +18,10 @@
 //! `kv/src/node/member/` adds the threads and the network.
 //!
 //! **Invariant.** The leader decides and the followers copy rows. Nothing is computed when an entry is applied, so
-//! members cannot diverge.
+//! members cannot diverge. Checked by `the_batch_of_a_group_alone_yields_the_rows`.
 //!
 //! **Invariant.** A member id belongs to one disk. A wiped member has forgotten its votes, so it gets a new id.
+//! Checked by `a_wiped_member_keeps_its_name_but_not_its_id`.
 
 pub mod clock;
 pub mod founding;

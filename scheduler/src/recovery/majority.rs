@@ -9,9 +9,11 @@
 //! 4. Keys that no replica has get an empty region, if the operator asks for that.
 //! 5. Last, the tombstones are marked, so that they end any replica on a lost store that comes back.
 //!
-//! **Invariants.** No replica is destroyed while a better use for its data is pending, so the recovery can be
-//! interrupted anywhere. The caller acts only on a plan that two surveys in a row have produced: stores are not listed
-//! at the same moment, and raft may still be finishing what it can.
+//! **Invariant.** No replica is destroyed while a better use for its data is pending, so the recovery can be
+//! interrupted anywhere. Checked by `recovery_seeds_hold`.
+//!
+//! The caller must act only on a plan that two surveys in a row have produced: stores are not listed at the same
+//! moment, and raft may still be finishing what it can.
 //!
 //! What it does not do: it cannot know which writes the lost stores alone had. A transaction whose keys were in several
 //! regions may be left half committed.

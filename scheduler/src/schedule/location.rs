@@ -5,6 +5,7 @@
 //! are compared from the top level down, and lower is better.
 //!
 //! **Invariant.** Without location labels all stores are equivalent.
+//! Checked by `without_location_labels_no_store_is_closer_than_another`.
 
 use crate::config::settings::Settings;
 use crate::state::stores::StoreRecord;

@@ -11,6 +11,7 @@
 //! only by the leader.
 //!
 //! **Invariant.** A request is passed on only once, and only to a member: no header can choose the target.
+//! Checked by `a_request_is_passed_on_only_once_and_only_to_the_leader`.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex};

@@ -20,11 +20,14 @@
 //! A member of a group uses the same two parts directly: one [`Gateway`], and a [`LeaderState`] for each term that it
 //! leads.
 //!
-//! # Invariants
+//! **Invariants.**
 //!
-//! * No mutex is held across an await, and no disk is touched under one.
-//! * A failed write ends the process, or in a group the [`LeaderState`], before any client sees its result.
-//! * Every `pdpb` response has a header with the cluster id, including errors and stream messages.
+//! 1. No mutex is held across an await, which clippy denies, and no disk is touched under one.
+//!    Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
+//! 2. A failed write ends the process, or in a group the [`LeaderState`], before any client sees its result.
+//!    Checked by `member_seeds_hold`.
+//! 3. Every `pdpb` response has a header with the cluster id, including errors and stream messages.
+//!    Checked by `every_answer_has_a_header_with_the_cluster_id_also_a_refusal`.
 //!
 //! What it does not do: the methods that `proto/proto/pdpb/service.proto` lists
 //! beyond those in `placement.rs`.

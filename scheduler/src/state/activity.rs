@@ -6,6 +6,7 @@
 //! 3. A finished step becomes a [`Sample`]. Its percentiles are those of all stores' requests together.
 //!
 //! **Invariant.** Memory is bounded by the number of stores, whatever they send.
+//! Checked by `an_absurd_heartbeat_is_cut_down`.
 //!
 //! What it does not do: no decision depends on it, and it is not persisted. A new leader begins a new history.
 

@@ -8,8 +8,8 @@ pub const ID_MAX: u64 = 1 << 63;
 
 /// The sequence. Ids begin at 1.
 ///
-/// Invariant: every id that has left the process is at most the durable bound, and a restart continues above that
-/// bound. A crash wastes the rest of the batch.
+/// **Invariant.** Every id that has left the process is at most the durable bound, and a restart continues above that
+/// bound. A crash wastes the rest of the batch. Checked by `replicas_restart`.
 #[derive(Debug)]
 pub struct IdAllocator {
     /// The newest id taken.

@@ -3,9 +3,10 @@
 //! work.
 //!
 //! **Invariant.** A member gets a vote only once it has the rows.
+//! Checked by `a_group_grows_to_an_odd_number_of_at_most_five_voters`.
 //!
 //! **Invariant.** Growing leads to 1, 3 or 5 voters. Two voters fail twice as often as one, so the second member stays
-//! a learner until there is a third.
+//! a learner until there is a third. Checked by `a_group_grows_to_an_odd_number_of_at_most_five_voters`.
 
 use std::collections::BTreeMap;
 

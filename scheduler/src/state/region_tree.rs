@@ -11,8 +11,8 @@
 //!
 //! 4. A heartbeat that repeats range, epoch and peers, as nearly all do, costs two look-ups.
 //!
-//! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of
-//! stores ([`tally`]) match them.
+//! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of stores
+//! ([`tally`]) match them. Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 //!
 //! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores.
 

@@ -206,7 +206,8 @@ impl StoreRecord {
 
 /// All stores, by id.
 ///
-/// Invariant: addresses are unique, except for tombstones and destroyed stores.
+/// **Invariant.** Addresses are unique, except for tombstones and destroyed stores.
+/// Checked by `stores_that_cannot_be_do_not_join`.
 #[derive(Clone, Debug, Default)]
 pub struct Stores {
     records: BTreeMap<StoreId, StoreRecord>,

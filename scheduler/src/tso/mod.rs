@@ -22,11 +22,11 @@
 //!    milliseconds it may *borrow* like this. So a client that takes timestamps in bulk leaves room for smaller
 //!    requests, and cannot make locks expire much before their time.
 //!
-//! **Invariant.** Every timestamp is above all that were handed out before it, by this oracle or by one
-//! that was restored from the same limit.
+//! **Invariant.** Every timestamp is above all that were handed out before it, by this oracle or by one that was
+//! restored from the same limit. Checked by `timestamps_only_ascend`.
 //!
-//! **Invariant.** A physical part leads the wall clock by more than a window only if a restart, a clock
-//! set back or a restore ([`Oracle::raise_above`]) has put it there.
+//! **Invariant.** A physical part leads the wall clock by more than a window only if a restart, a clock set back or a
+//! restore ([`Oracle::raise_above`]) has put it there. Checked by `timestamps_only_ascend`.
 //!
 //! What it does not do: it reads no clock, writes nothing and knows no clients.
 

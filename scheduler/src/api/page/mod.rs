@@ -11,6 +11,7 @@
 //! the terminal only draw them, so they cannot disagree.
 //!
 //! **Invariant.** No response contains a key unless the request has `?keys=show`.
+//! Checked by `keys_are_sent_only_on_request`.
 //!
 //! What it does not do: change anything, or keep its shapes stable between versions. Scripts should use `/pd/api/v1`.
 

@@ -9,10 +9,12 @@
 //! The last three cost a copy or cannot be undone, so they are only for regions that stay hot
 //! ([`ClusterView::stays_hot`]).
 //!
-//! **Invariants.** Each move narrows the gap in write load between two stores, or narrows the gap in leader load
-//! without widening that in write load, so balancing terminates. A split halves the size, and is not requested below
-//! [`SPLIT_MIB_MIN`] or if the last split did not shrink the region. So one hot key, or the tail of a queue, causes
-//! only a few splits.
+//! **Invariants.**
+//!
+//! 1. Each move narrows the gap in write load between two stores, or narrows the gap in leader load without widening
+//!    that in write load, so balancing terminates. Checked by `scripts_of_placement`.
+//! 2. A split halves the size, and is not requested below [`SPLIT_MIB_MIN`] or if the last split did not shrink the
+//!    region. So one hot key, or the tail of a queue, causes only a few splits. Checked by `hot_one_key`.
 //!
 //! What it does not do: it does not know which keys of a region are hot, and does not count reads at followers.
 

@@ -11,11 +11,16 @@
 //! | `grant-leader` | moves all possible leaders to the given stores | no |
 //! | `shuffle-leader`, `shuffle-region` | makes random moves, for tests | no |
 //!
-//! **Invariants.** A balancer never touches a region that has an operator. It moves replicas only in fully replicated,
-//! healthy regions, and leadership only if every replica is healthy or dead. Each move improves the balance even with
-//! all running operators counted as done, so balancing terminates; it resumes only at a significant difference
-//! ([`Hysteresis`]). No balancer undoes another's work, and balancing moves a busy region's leadership at most once a
-//! minute.
+//! **Invariants.**
+//!
+//! 1. A balancer never touches a region that has an operator. It moves a replica only in a fully replicated region
+//!    whose other replicas are healthy. Asserted in `assert_may_balance`.
+//! 2. Unless it evicts or grants leaders, it moves leadership only if every replica is healthy or dead.
+//!    Checked by `balance_hot_read`.
+//! 3. Each move improves the balance even with all running operators counted as done, and no balancer undoes another's
+//!    work. So balancing terminates; it resumes only at a significant difference ([`Hysteresis`]).
+//!    Checked by `scripts_of_placement`.
+//! 4. Balancing moves a busy region's leadership at most once a minute. Checked by `balance_hot_rest`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -24,8 +29,9 @@ use serde::{Deserialize, Serialize};
 use skerry_base::time::splitmix64;
 use skerry_proto::types::{RegionId, StoreId};
 
+use crate::schedule::checkers::replica::is_whole;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::operator::{Kind, Plan};
+use crate::schedule::operator::{Kind, Plan, Task};
 use crate::state::moment::Moment;
 use crate::state::region_tree::{HOT_RATE, RegionRecord};
 use crate::{Error, Result};
@@ -340,11 +346,22 @@ impl Balancers {
         if self.slow_store.store() != slow_before {
             self.note_evictions();
         }
-        plan
+        plan.inspect(|plan| assert_may_balance(view, plan))
     }
 
     fn specs_of(&self, name: Name) -> impl Iterator<Item = &Spec> {
         self.on.iter().map(|balancer| &balancer.spec).filter(move |spec| spec.name == name)
+    }
+}
+
+/// Every balancer has checked both conditions on the same view, so no report can make them fail.
+fn assert_may_balance(view: &ClusterView<'_>, plan: &Plan) {
+    let Plan { region, name, task, .. } = plan;
+    assert!(is_free(view, *region), "{name} has chosen {region}, which has an operator");
+    if let (Task::Reach(goal), Some(record)) = (task, view.regions.get(*region)) {
+        let mut stores = record.region.peers.iter().map(|peer| peer.store());
+        let leaves = stores.find(|it| !goal.voters.contains(it) && !goal.learners.contains(it));
+        assert!(is_whole(view, record, leaves), "{name} has chosen {region}, which is unhealthy");
     }
 }
 

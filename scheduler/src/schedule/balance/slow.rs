@@ -9,7 +9,7 @@
 //!    [`RECOVERY`]. Then `balance-leader` brings leaders back.
 //!
 //! **Invariant.** At most one store is evicted at a time. Other slow stores keep their leaders, but get no new ones
-//! ([`crate::schedule::filter`]).
+//! ([`crate::schedule::filter`]). Checked by `balance_slow_store`.
 
 use std::time::Duration;
 

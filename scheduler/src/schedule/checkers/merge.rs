@@ -5,8 +5,13 @@
 //! 3. The operator moves the source's replicas to the target's stores, then tells its leader to merge
 //!    (`raftstore/src/peer/merge.rs`). Balancers leave the target alone meanwhile.
 //!
-//! **Invariants.** No merge removes a boundary of the API version, of a keyspace or of a placement rule. None starts
-//! unless every store of both regions has marked its directory with a format that has merges.
+//! **Invariants.**
+//!
+//! 1. No merge removes a boundary of the API version or of a keyspace.
+//!    Checked by `no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace`.
+//! 2. Nor that of a placement rule. Checked by `checker_merge_boundaries`.
+//! 3. None starts unless every store of both regions has marked its directory with a format that has merges.
+//!    Checked by `merge_seeds_hold`.
 
 use std::time::Duration;
 

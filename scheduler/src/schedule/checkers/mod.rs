@@ -11,6 +11,7 @@
 //!
 //! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
 //! [`ClusterView::is_prepared`]; otherwise they would take the first store that reports for the only one.
+//! Checked by `replicas_restart`.
 
 use std::fmt;
 

@@ -11,6 +11,7 @@
 //!
 //! **Invariant.** A voter is removed without replacement only when all voter slots are filled, and a healthy voter only
 //! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
+//! Checked by `rule_shortage`.
 
 use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::CheckPolicy;

@@ -129,6 +129,7 @@ impl Operators {
         }
         // Only now, so that a plan without steps does not end the running operator.
         self.end(region, Ending::Replaced, now);
+        assert!(!self.by_region.contains_key(&region), "{region} would have two operators");
         let operator = Operator::new(plan, steps, record, now);
         *self.counts.entry(operator.kind).or_default() += 1;
         self.merge_targets.extend(operator.merge_target().map(Region::region_id));

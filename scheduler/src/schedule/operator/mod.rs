@@ -14,8 +14,11 @@
 //! Store scores count a running operator as if it had finished ([`Effect`]). Otherwise concurrent decisions would all
 //! choose the same store.
 //!
-//! **Invariants.** A region has at most one operator. Operators are in memory only: a scheduler restart drops them, and
-//! half-finished work is detected from the regions' state.
+//! **Invariants.**
+//!
+//! 1. A region has at most one operator. Asserted in `start`.
+//! 2. Operators are in memory only: a scheduler restart drops them, and half-finished work is detected from the
+//!    regions' state. Checked by `replicas_restart`.
 
 use std::fmt;
 use std::time::Duration;

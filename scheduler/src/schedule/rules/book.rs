@@ -52,6 +52,7 @@ pub enum Edit {
 }
 
 /// All groups. **Invariant.** Groups and rules are sorted in order of application, and no group is [`Bundle::empty`].
+/// Checked by `edits_leave_the_rules_sorted_and_no_group_empty`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Book(Vec<Bundle>);
 

@@ -5,7 +5,7 @@
 //! augmenting paths. Checkers and filters judge a change by comparing the fits before and after it.
 //!
 //! **Invariant.** A fit depends on the rules and on the set of replicas alone, not on the leader or on any history. So
-//! a series of improvements cannot cycle.
+//! a series of improvements cannot cycle. Checked by `a_fit_does_not_depend_on_the_order_of_its_replicas`.
 //!
 //! What it does not do: where several rules admit the same stores, it does not look for the matching that keeps the
 //! replicas of each farthest apart.

@@ -14,6 +14,7 @@
 //! *plain*: [`crate::schedule::checkers::replica`] checks it, and no fit is computed.
 //!
 //! **Invariant.** Every key has a rule for a replica that may lead, and at most one for a leader.
+//! Checked by `every_key_needs_a_rule_that_may_lead_and_at_most_one_that_must`.
 //!
 //! What it does not do: witnesses, and labels that reserve a store for the rules that name them (PD's `engine`).
 

@@ -80,9 +80,8 @@ async fn a_browser_reads_only_under_names_that_cannot_be_rebound() {
     }
 }
 
-#[tokio::test]
-async fn a_follower_checks_a_browser_and_the_leader_does_not_check_it_again() {
-    let served = start().await;
+/// Starts a gateway that follows `served`, and returns its address.
+async fn follower_of(served: &Served) -> std::net::SocketAddr {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address = listener.local_addr().expect("bound");
     let follower = Gateway::new(
@@ -96,6 +95,24 @@ async fn a_follower_checks_a_browser_and_the_leader_does_not_check_it_again() {
             .serve(Security::default().accept(listener), Routes::default(), std::future::pending())
             .await
     });
+    address
+}
+
+#[tokio::test]
+async fn a_request_is_passed_on_only_once_and_only_to_the_leader() {
+    let served = start().await;
+    let address = follower_of(&served).await;
+    assert_eq!(
+        status(address, "Host: 127.0.0.1:1; Pd-Forwarded-Host: http://127.0.0.1:1", "").await,
+        200
+    );
+    assert_eq!(status(address, "Host: 127.0.0.1:1; Skerry-Passed-On: 1", "").await, 421);
+}
+
+#[tokio::test]
+async fn a_follower_checks_a_browser_and_the_leader_does_not_check_it_again() {
+    let served = start().await;
+    let address = follower_of(&served).await;
     let own = "Host: scheduler-2.internal:2379; Origin: http://scheduler-2.internal:2379; User-Agent: Mozilla/5.0";
     assert_eq!(status(address, own, "").await, 200);
     let foreign = "Host: 127.0.0.1:2379; Origin: https://evil.example";

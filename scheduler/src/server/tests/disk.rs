@@ -182,6 +182,32 @@ async fn nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it() {
     assert!(inside.on_disk().contains(&Change::SafePoint(50)));
 }
 
+#[tokio::test]
+async fn all_changes_of_a_decision_are_one_write() {
+    let inside = Inside::with(SchedulerConfig::default());
+    let raised = inside.leader_state.decide(|cluster, now| cluster.raise_safe_point(None, 50, now));
+    within_patience(raised).await.expect("it may rise");
+    // The safe point, and the client's target.
+    assert_eq!(inside.on_disk().len(), 2);
+    assert_eq!(*inside.engine.begun.borrow(), 1);
+}
+
+#[tokio::test]
+async fn no_write_lands_after_a_leader_state_is_closed() {
+    let inside = Inside::with(SchedulerConfig::default());
+    let disk = inside.engine.hold();
+    let _writing = inside.register(store(4));
+    inside.engine.is_written_to().await;
+    let leader_state = Arc::clone(&inside.leader_state);
+    let closed = tokio::spawn(async move { leader_state.close().await });
+    rest().await;
+    assert!(!closed.is_finished());
+    drop(disk);
+    within_patience(closed).await.expect("no panic");
+    within_patience(inside.register(store(5))).await.expect("no panic").expect_err("it is closed");
+    assert_eq!(inside.on_disk().len(), 1);
+}
+
 /// A write is installed before the next decision, even if its caller disconnects.
 #[tokio::test]
 async fn of_two_stores_that_want_one_address_at_once_the_first_gets_it() {

@@ -1,8 +1,9 @@
 //! Per-store totals, maintained incrementally so that scoring a store or picking one of its regions at random is cheap
 //! however many regions there are. Owned by the tree.
 //!
-//! **Invariant.** The tallies are those of the regions in the tree: every change is one `Tallies::remove` of the
-//! old record and one `Tallies::add` of the new one.
+//! **Invariant.** The tallies are those of the regions in the tree: every change is one `Tallies::remove` of the old
+//! record and one `Tallies::add` of the new one.
+//! Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,0 +1,98 @@
+//! Checks the invariants of module headers that no golden script shows.
+
+use skerry_proto::codec::{V1_LAST_CUT, encode_bytes};
+
+use super::rules::parse_edit;
+use super::world::World;
+use super::*;
+use crate::schedule::checkers::merge;
+use crate::schedule::location::{Crowding, Topology, broken_isolation};
+use crate::schedule::rules::{Book, Fit, Replica};
+use crate::state::keyspace::VERSION_LABEL;
+
+fn three_stores() -> World {
+    let mut world = World::new();
+    world.begin(3, 1, "1 2 3", 1, [false, false]).expect("a cluster");
+    world
+}
+
+fn book(edits: &[(&str, &str)]) -> Book {
+    let edits = edits.iter().map(|(name, text)| parse_edit(name, text));
+    Book::default().edited(edits.collect()).expect("each rule is valid")
+}
+
+#[test]
+fn no_store_reads_less_than_the_format_of_the_cluster() {
+    let mut world = three_stores();
+    world.upgrade(&[1, 2]).expect_err("store 3 is behind");
+    world.upgrade(&[3]).unwrap();
+    for id in [3, 4] {
+        let refused =
+            world.cluster.put_store(Some(new_store(id, None, None)), world.now()).unwrap_err();
+        assert!(refused.to_string().contains("reads only data format"), "{refused}");
+    }
+}
+
+#[test]
+fn no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace() {
+    let cases: [(&str, &[u8], bool); 4] = [
+        ("1", &V1_LAST_CUT, true),
+        ("1", b"x\0\0\x07", false),
+        ("2", b"x\0\0\x07", true),
+        ("2", b"x\0\0\x07a", false),
+    ];
+    for (version, key, is_fixed) in cases {
+        let mut world = three_stores();
+        let labels = vec![StoreLabel { key: VERSION_LABEL.into(), value: version.into() }];
+        world.register(Store { labels, ..new_store(1, None, None) }).unwrap();
+        let [mut left, mut right] = ["r1 c1v1 [,) p3@s1", "r2 c1v1 [,) p4@s1"]
+            .map(|it| RegionRecord::silent(parse_region(it)));
+        left.region.end_key = encode_bytes(key).into();
+        right.region.start_key = left.region.end_key.clone();
+        // Neither has a leader, but the boundary is checked first.
+        let obstacle = merge::task(&world.cluster.view(world.now()), &left, &right).unwrap_err();
+        assert_eq!(obstacle.contains("across a boundary"), is_fixed, "{key:?}: {obstacle}");
+    }
+}
+
+#[test]
+fn without_location_labels_no_store_is_closer_than_another() {
+    let mut world = three_stores();
+    world.zones(&["a", "a", "b"].map(String::from)).unwrap();
+    let stores = Vec::from_iter(world.cluster.stores.iter());
+    let places = Topology { labels: &[], isolation_level: "" };
+    for store in &stores {
+        assert_eq!(Crowding::of(store, &stores, places), Crowding::of(store, &[], places));
+        assert_eq!(broken_isolation(store, &stores, places), None);
+    }
+}
+
+#[test]
+fn a_fit_does_not_depend_on_the_order_of_its_replicas() {
+    let (world, book) = (three_stores(), book(&[("pd/more", "1 follower")]));
+    let stores = Vec::from_iter(world.cluster.stores.iter());
+    let served = |order: [usize; 3]| {
+        let replicas = order.map(|it| Replica { store: stores[it], votes: true });
+        let fit = Fit::new(book.rules().collect(), replicas.to_vec());
+        Vec::from_iter(fit.served().map(|(_, stores)| stores[0].id()))
+    };
+    for order in [[0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        assert_eq!(served(order), served([0, 1, 2]));
+    }
+}
+
+#[test]
+fn every_key_needs_a_rule_that_may_lead_and_at_most_one_that_must() {
+    let is_valid = |edits: &[(&str, &str)]| Rules::new(book(edits)).is_ok();
+    assert!(!is_valid(&[("pd/default", "3 voter from:k")]));
+    assert!(!is_valid(&[("pd/a", "3 follower from:k index:1 override")]));
+    assert!(!is_valid(&[("pd/a", "1 leader to:m"), ("pd/b", "1 leader from:k")]));
+    assert!(is_valid(&[("pd/a", "1 leader to:k"), ("pd/b", "1 leader from:k")]));
+}
+
+#[test]
+fn edits_leave_the_rules_sorted_and_no_group_empty() {
+    let book = book(&[("a/x", "1 voter index:1"), ("a/y", "1 voter"), ("b/z", "delete")]);
+    assert_eq!(Vec::from_iter(book.rules().map(|rule| &rule.id[..])), ["y", "x", "default"]);
+    assert_eq!(book.bundles().len(), 2);
+}
