@@ -130,8 +130,7 @@ impl MemberList {
         let ready: Vec<u64> = learners().filter(|id| is_healthy(report, *id)).collect();
         planted!(VoteBeforeData, let ready = learners().collect());
         let voters = self.voters(report).count();
-        // From an odd number, two learners are promoted in one joint change, so that the group never rests at an even
-        // one.
+        // From an odd number, two learners are promoted in one joint change, to skip the even number.
         let to_next_odd = 1 + voters % 2;
         let promoted = ready.get(..to_next_odd).filter(|_| voters < VOTERS_MAX)?;
         Some(change(ConfChangeType::AddNode, promoted))

@@ -16,7 +16,7 @@
 //! 1. A balancer never touches a region that has an operator. It moves a replica only in a fully replicated region
 //!    whose other replicas are healthy. Asserted in `assert_may_balance`.
 //! 2. Unless it evicts or grants leaders, it moves leadership only if every replica is healthy or dead.
-//!    Checked by `balance_hot_read`.
+//!    Asserted in `assert_may_balance`.
 //! 3. Each move improves the balance even with all running operators counted as done, and no balancer undoes another's
 //!    work. So balancing terminates; it resumes only at a significant difference ([`Hysteresis`]).
 //!    Checked by `scripts_of_placement`.
@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use skerry_base::time::splitmix64;
 use skerry_proto::types::{RegionId, StoreId};
 
-use crate::schedule::checkers::replica::is_whole;
+use crate::schedule::checkers::replica::{is_steady, is_whole};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{Kind, Plan, Task};
 use crate::state::moment::Moment;
@@ -346,7 +346,7 @@ impl Balancers {
         if self.slow_store.store() != slow_before {
             self.note_evictions();
         }
-        plan.inspect(|plan| assert_may_balance(view, plan))
+        plan.inspect(|plan| assert_may_balance(name, view, plan))
     }
 
     fn specs_of(&self, name: Name) -> impl Iterator<Item = &Spec> {
@@ -354,15 +354,19 @@ impl Balancers {
     }
 }
 
-/// Every balancer has checked both conditions on the same view, so no report can make them fail.
-fn assert_may_balance(view: &ClusterView<'_>, plan: &Plan) {
-    let Plan { region, name, task, .. } = plan;
-    assert!(is_free(view, *region), "{name} has chosen {region}, which has an operator");
-    if let (Task::Reach(goal), Some(record)) = (task, view.regions.get(*region)) {
-        let mut stores = record.region.peers.iter().map(|peer| peer.store());
-        let leaves = stores.find(|it| !goal.voters.contains(it) && !goal.learners.contains(it));
-        assert!(is_whole(view, record, leaves), "{name} has chosen {region}, which is unhealthy");
-    }
+/// The balancer has checked these conditions on the same view, so no report can make them fail.
+fn assert_may_balance(name: Name, view: &ClusterView<'_>, plan: &Plan) {
+    let region = plan.region;
+    assert!(is_free(view, region), "{name:?} has chosen {region}, which has an operator");
+    let is_healthy = view.regions.get(region).is_some_and(|record| match &plan.task {
+        Task::Reach(goal) => {
+            let mut stores = record.region.peers.iter().map(|peer| peer.store());
+            let leaves = stores.find(|it| !goal.voters.contains(it) && !goal.learners.contains(it));
+            is_whole(view, record, leaves)
+        }
+        _ => name.has_stores() || name == Name::EvictSlowStore || is_steady(view, record),
+    });
+    assert!(is_healthy, "{name:?} has chosen {region}, which is unhealthy");
 }
 
 /// How many operators of a kind may run.
