@@ -43,9 +43,11 @@
 //! durable, and then the cluster installs them. Start-up installs the same changes, read back.
 //!
 //! **Invariant.** All changes of one decision are written in one atomic batch.
+//! Checked by `all_changes_of_a_decision_are_one_write`.
 //!
 //! **Invariant.** Every row but `r` is synced before the response is sent. Losing the last second of region rows is
 //! harmless: the next heartbeat has a newer epoch and replaces the old row.
+//! Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
 
 use std::sync::Arc;
 
@@ -289,9 +291,12 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
 
 fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
     let change = match key {
-        b"ci" => number(value).map(|id| Change::ClusterId(ClusterId::new(id))),
+        b"ci" => {
+            number(value).filter(|id| *id != 0).map(|id| Change::ClusterId(ClusterId::new(id)))
+        }
         b"cb" => serde_json::from_slice(value).ok().map(Change::Balancers),
         b"ce" => number(value).map(|it| Change::EtcdRevision(it.cast_signed())),
+        // A newer format is not corruption, and needs another remedy.
         b"cf" if number(value) > Some(format::NEWEST.into()) => {
             return Err(
                 EngineError::NewerVersion { what: "the scheduler's data".to_string() }.into()
@@ -302,6 +307,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         b"cm" => message(value).map(Change::Cluster),
         b"cr" => {
             let book: Option<Book> = serde_json::from_slice(value).ok();
+            // Validate here, because `Cluster::install` cannot refuse a row.
             book.filter(|book| Rules::new(book.clone()).is_ok()).map(Change::Rules)
         }
         b"cs" => serde_json::from_slice(value).ok().map(Change::Settings),
@@ -465,6 +471,17 @@ mod tests {
     }
 
     #[test]
+    fn the_batch_of_a_group_alone_yields_the_rows() {
+        let (follower, single) = (MemoryEngine::new(), Storage::new(Arc::new(MemoryEngine::new())));
+        follower.write(Layout::Group.batch(&everything()), Durability::Synced).expect("write");
+        single.write(&everything(), Durability::Synced).expect("write");
+        assert_eq!(
+            Layout::Group.load(&*follower.view()).expect("load"),
+            single.load().expect("load")
+        );
+    }
+
+    #[test]
     fn a_region_that_is_gone_leaves_no_row() {
         let storage = Storage::new(Arc::new(MemoryEngine::new()));
         storage.write(&everything(), Durability::Synced).expect("write");
@@ -477,7 +494,8 @@ mod tests {
 
     #[test]
     fn corrupted_rows_are_refused_by_name() {
-        let rows: [(&[u8], &[u8]); 5] = [
+        let rows: [(&[u8], &[u8]); 6] = [
+            (b"ci", &[0; 8]),
             (b"cr", b"[]"),
             (b"t", b"short"),
             (b"x", b""),

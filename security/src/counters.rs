@@ -23,7 +23,7 @@ pub(crate) enum Reason {
     Revoked,
     Name,
     Protocol,
-    Silent,
+    Timeout,
     SlowReader,
     Backlog,
     TooMany,
@@ -36,7 +36,7 @@ pub(crate) enum Reason {
 #[rustfmt::skip]
 const LABELS: [&str; Reason::Path as usize + 1] = [
     "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
-    "silent", "slow-reader", "backlog", "too-many", "role", "keys", "path",
+    "timeout", "slow-reader", "backlog", "too-many", "role", "keys", "path",
 ];
 
 /// One value of `/metrics`. Readings with the same name are adjacent.

@@ -51,7 +51,7 @@ skerry_base::section! {
         requests_in_flight_size_max: ByteSize = ByteSize::mib(256),
         /// Requests that one connection may have open at a time; further ones wait at the client.
         streams_per_connection_max: u32 = 1_024,
-        /// Seconds of silence on a connection after which the server pings the client.
+        /// Seconds without traffic on a connection after which the server pings the client.
         keepalive_interval_seconds: u32 = 60,
         /// Seconds a client has to answer a ping before its connection is closed.
         keepalive_timeout_seconds: u32 = 20,

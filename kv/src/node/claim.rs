@@ -55,8 +55,12 @@ pub async fn claim(
         Err(failure) => {
             check_old_copy(&failure)?;
             let advice = advice(&failure, before.is_some());
+            let cause = match &failure {
+                Failure::Refused(error) => error.message.clone(),
+                other => other.to_string(),
+            };
             let reason =
-                format!("the scheduler refuses this store as store {id} at {address}: {failure}");
+                format!("the scheduler refuses this store as store {id} at {address}: {cause}");
             if matches!(&failure, Failure::Refused(error) if error.r#type() == ErrorType::DuplicatedEntry)
             {
                 return Err(Error::AddressTaken(reason));
@@ -122,7 +126,7 @@ mod tests {
         let client = scheduler.client().await;
         let time = StoppedTime::now();
         tokio::select! {
-            claimed = claim(CLUSTER, store("here:1"), &client) => assert!(claimed.expect("the old address is silent")),
+            claimed = claim(CLUSTER, store("here:1"), &client) => assert!(claimed.expect("the old address is not responding")),
             () = time.pass(Duration::from_secs(8)) => panic!("its regions lack a replica"),
         }
         assert_eq!(scheduler.knows().stores[&1].address, "here:1");

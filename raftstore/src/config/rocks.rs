@@ -71,7 +71,8 @@ skerry_base::section! {
         wal_bytes_per_sync: ByteSize = ByteSize::kib(512),
         /// Size of all write-ahead logs, which bounds how much a restart has to replay. At least `write-buffer-size`.
         wal_total_size_max: ByteSize = ByteSize::mib(256),
-        /// Keeps transactional values of 32 KiB or more out of compactions. See [large values](../operate/sizing.md#large-values).
+        /// Keeps transactional values of 32 KiB or more out of compactions. See [large
+        /// values](../operate/sizing.md#large-values).
         enable_blob_files: bool = false,
     }
     without keys {

@@ -100,7 +100,9 @@ impl Peer {
         }
         match self.region().peers.iter().all(|peer| self.keeps_up(peer)) {
             true => Ok(()),
-            false => Err(Refusal::Busy("a merge needs every replica, and one lags or is silent")),
+            false => {
+                Err(Refusal::Busy("a merge needs every replica, and one lags or is not responding"))
+            }
         }
     }
 
@@ -277,7 +279,7 @@ impl Peer {
     /// Adopts an applied step.
     pub(super) fn merge_applied(&mut self, region: Arc<Region>, step: Step, effects: &mut Effects) {
         let (kind, other) = (step.kind(), step.other.clone().unwrap_or_default());
-        info!(self.environment.logger, "a merge has taken a step"; "step" => ?kind, "region" => %region,
+        info!(self.environment.logger, "a merge has taken a step"; "step" => ?kind, "region" => region.id,
             "other" => %other);
         self.raft_group.mut_store().set_region(region.clone());
         self.environment.meta.lock().expect("no holder panics").grow(region, self.peer.peer_id());

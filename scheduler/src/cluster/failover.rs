@@ -38,6 +38,7 @@ impl Cluster {
             let is_silent = silence > self.disconnected && !store.is_tombstone();
             let since_ms =
                 is_silent.then(|| now.wall_ms.saturating_sub(silence.as_millis() as u64));
+            // Write only when the state flips, not at every tick.
             (is_silent != store.silent_since_ms.is_some())
                 .then(|| Change::SilentSince(store.id(), since_ms))
         })
@@ -45,7 +46,9 @@ impl Cluster {
 
     /// Saves the temporary settings and pauses. Call it after changing one.
     pub fn save_temporary(&self, now: Moment) -> Decision<()> {
-        let end = |left: Duration| now.wall_ms + left.as_millis() as u64;
+        let end = |left: Duration| {
+            now.wall_ms.saturating_add(left.as_millis().try_into().unwrap_or(u64::MAX))
+        };
         let settings = self
             .schedule
             .temporary(now)

@@ -25,12 +25,14 @@
 //! Bootstrap creates one region over all keys, whatever the API version. The first store splits it at the
 //! boundaries that its version needs. The scheduler compares boundaries and never decodes them.
 //!
-//! # Invariants
+//! **Invariants.**
 //!
-//! * A decision is on disk before its answer is sent, so it survives a crash.
-//! * Before bootstrap there are no stores or regions, and queries about them fail.
-//! * A region has a leader only if a heartbeat has named one since the process started. Until then, clients get no
-//!   leader, or in a group the last one that was saved ([`failover`]).
+//! 1. A decision is on disk before its answer is sent, so it survives a crash.
+//!    Checked by `nothing_is_told_or_seen_before_a_loss_of_power_would_leave_it`.
+//! 2. Before bootstrap there are no stores or regions, and queries about them fail. Checked by `bootstrap`.
+//! 3. A region has a leader only if a heartbeat has named one since the process started, for it or for the region that
+//!    it was split from. Until then, clients get no leader, or in a group the last one that was saved ([`failover`]).
+//!    Checked by `replicas_restart`.
 //!
 //! [`steps`] turns the plans of [`crate::schedule::checkers`] and [`crate::schedule::balance`] into instructions for
 //! leaders; [`explain`] gives the reasons.
@@ -56,7 +58,7 @@ use crate::schedule::operator::Operators;
 use crate::schedule::operator::limits::StoreLimits;
 use crate::schedule::rules::Rules;
 use crate::schedule::waiting::RepairQueue;
-use crate::state::ids::IdAllocator;
+use crate::state::ids::{ID_MAX, IdAllocator};
 use crate::state::keyspace::{Keyspaces, default_keyspace};
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
@@ -153,7 +155,7 @@ pub struct Cluster {
     groups: scatter::Groups,
     /// Regions whose row on disk is out of date.
     unsaved: BTreeSet<RegionId>,
-    /// The oracle's limit (see `tso.rs`), in Unix milliseconds. All timestamps are below it.
+    /// The oracle's limit ([`crate::tso`]), in Unix milliseconds. All timestamps are below it.
     timestamps_ms: u64,
     /// The limit that stores are told, if it has a row, and the highest that an earlier leader state can have told
     /// them. See [`old_copy`].
@@ -220,8 +222,10 @@ impl Cluster {
             corruptions: BTreeMap::new(),
         };
         cluster.install(rows, now);
+        // The previous process may have issued any id up to the bound.
         cluster.ids.skip_to_bound();
         cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
+        // In this format range deletions have no rows, so those before the restart are unknown.
         if cluster.format < format::HISTORY {
             cluster.install(vec![range_deletions::unknown_before(cluster.timestamps_ms)], now);
         }
@@ -399,6 +403,9 @@ impl Cluster {
         if count > IDS_PER_REQUEST_MAX {
             return Err(invalid(format!("{count} ids are more than {IDS_PER_REQUEST_MAX}")));
         }
+        if self.ids.bound() > ID_MAX {
+            return Err(invalid("all ids are in use"));
+        }
         let taken = self.ids.take(count.max(1));
         let changes = taken.bound.map(Change::IdBound).into_iter().collect();
         Ok(Decision { answer: taken.last, changes })
@@ -441,6 +448,7 @@ impl Cluster {
         self.stores.expect_not_forgotten(StoreId::new(store.id))?;
         self.check_format(&store)?;
         self.check_generation(&store)?;
+        // Before `admit`, which would refuse the address as taken.
         if let Some(changes) = self.succession(&store, now)? {
             return Ok(Decision { answer: (), changes });
         }
@@ -522,6 +530,7 @@ impl Cluster {
         if let Some(known) = known {
             self.note_arrivals(&known, &record);
         }
+        // Only an accepted report may advance an operator: a stale one would look like a foreign change of peers.
         self.operators.on_report(&record, now);
         self.forget_learners(&record);
         Ok(())
@@ -619,8 +628,10 @@ impl Cluster {
     fn accept(&mut self, mut record: RegionRecord, now: Moment) -> Result<()> {
         let id = record.id();
         let known = self.regions.get(id);
+        // A region that has lost no keys keeps its age, which the merge checker waits for.
         let unsplit = known.filter(|known| record.region.bounds().encloses(&known.region.bounds()));
         record.split_at = unsplit.map_or(now, |known| known.split_at);
+        // Most heartbeats change only statistics, which have no row.
         let saved = known.is_some_and(|known| {
             known.region == record.region
                 && (!self.is_group() || known.likely_leader() == record.likely_leader())

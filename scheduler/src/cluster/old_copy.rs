@@ -9,6 +9,7 @@
 //! Raft has evidence of its own, which also covers the members of a group (`raftstore/src/peer/step.rs`).
 //!
 //! **Invariant.** Both sides report only what is durable, so a crash is never taken for an old copy.
+//! Checked by `governed_seeds_hold`.
 //!
 //! What it does not do: it misses a copy from within the last heartbeats, and copies of all directories at once.
 
@@ -24,7 +25,8 @@ use super::{Cluster, Decision};
 use crate::persist::Change;
 use crate::planted::planted;
 use crate::recovery::rebuild::{IDS_UNSEEN, lost_keyspace};
-use crate::state::moment::Moment;
+use crate::state::ids::ID_MAX;
+use crate::state::moment::{Moment, WALL_MS_MAX};
 use crate::{Error, Result};
 
 const ALARM: &str = "old-scheduler";
@@ -56,6 +58,10 @@ impl Cluster {
     pub fn is_old_copy(&self, report: &StoreReport) -> bool {
         planted!(OldCopyBelieved, return false);
         let (own, seen) = (self.watermark(), report.watermark.unwrap_or_default());
+        // No scheduler has issued such values, and skipping past them would leave no ids or timestamps.
+        if report.id_max.max(seen.id_bound) > ID_MAX || seen.timestamp_limit_ms > WALL_MS_MAX {
+            return false;
+        }
         // The present limit may have passed that of an earlier leader state by now.
         let of_this_incarnation =
             if seen.incarnation == own.incarnation { own.timestamp_limit_ms } else { 0 };
@@ -74,9 +80,11 @@ impl Cluster {
         store: StoreId,
         report: &StoreReport,
     ) -> Result<Decision<Option<Alarm>>> {
+        // Several stores may bring the same evidence. Only the first has to be acted on.
         if !self.is_old_copy(report) {
             return Ok(Decision { answer: None, changes: vec![] });
         }
+        // Otherwise the store's next heartbeat would count as new evidence.
         self.inherited_watermark_ms =
             self.inherited_watermark_ms.max(self.timestamp_floor_ms(report));
         let alarm = Alarm {
@@ -89,9 +97,11 @@ impl Cluster {
                 store.get()
             ),
         };
+        // The records of range deletions since the copy are lost.
         let mut changes = self.history_rows(vec![unknown_before(self.timestamp_floor_ms(report))]);
         let id_max = report.id_max.max(report.watermark.unwrap_or_default().id_bound);
         changes.push(Change::IdBound(self.ids.skip_to(id_max.saturating_add(IDS_UNSEEN))));
+        // Stores may have collected versions up to their safe point.
         if report.safe_point > self.collection.marks.txn() {
             changes.push(Change::TxnSafePoint(report.safe_point));
         }
@@ -116,6 +126,7 @@ impl Cluster {
     pub(super) fn check_generation(&self, store: &Store) -> Result<()> {
         let record = self.stores.get(StoreId::new(store.id)).filter(|it| !it.is_tombstone());
         let known = record.map_or(0, |it| it.store.generation.max(it.report.generation));
+        // Generation 0 passes: it is how an operator accepts an old copy.
         match (1..known).contains(&store.generation) {
             true => Err(Error::OldCopy { store: store.id, known, found: store.generation }),
             false => Ok(()),
@@ -126,7 +137,8 @@ impl Cluster {
     pub(super) fn generation_changes(&self) -> impl Iterator<Item = Change> {
         self.stores.iter().filter_map(|record| {
             let (saved, generation) = (record.store.generation, record.report.generation);
-            let is_due = generation > if saved == 0 { 0 } else { saved + GENERATIONS_UNSAVED };
+            let is_due =
+                generation > if saved == 0 { 0 } else { saved.saturating_add(GENERATIONS_UNSAVED) };
             is_due.then(|| Change::Store(Store { generation, ..record.store.clone() }))
         })
     }

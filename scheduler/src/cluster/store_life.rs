@@ -12,7 +12,7 @@
 //! disk destroyed. Until then, the error says what it is waiting for.
 //!
 //! **Invariant.** No store becomes a tombstone before enough regions have reported, unless an operator declares it
-//! lost: stale records may miss its replicas.
+//! lost: stale records may miss its replicas. Asserted in `bury_emptied`.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ pub struct DrainProgress {
     pub reasons: BTreeMap<String, usize>,
 }
 
-/// `37 of 412 regions left, 3 stuck: s2 has a replica already, s4 is down`.
+/// `37 of 412 regions left, 3 stuck: store 2 has a replica already, store 4 is down`.
 impl std::fmt::Display for DrainProgress {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(formatter, "{} of {} regions left", self.left, self.at_first)?;
@@ -85,7 +85,7 @@ impl Cluster {
         if !record.is_tombstone() && self.view(now).is_reachable(id) {
             let (silent, patience) = (record.silence(now).as_secs(), self.disconnected.as_secs());
             return Err(invalid(format!(
-                "{id} was heard from {silent} s ago; a store counts as lost after {patience} s of silence"
+                "{id} was heard from {silent} s ago; a store counts as lost after {patience} s without a heartbeat"
             )));
         }
         let store = buried(&offline(&record.store, true));
@@ -252,11 +252,20 @@ impl Cluster {
             let at_first = self.leaving.entry(*id).or_default();
             *at_first = left.max(*at_first);
         }
+        // Until enough regions have reported, the records may miss replicas on the store.
         let is_prepared = self.is_prepared;
         let empty =
             offline.into_iter().filter(|_| is_prepared).filter(|id| self.is_empty(*id, now));
         let records = empty.filter_map(|id| self.stores.get(id));
-        records.map(|record| Change::Store(buried(&record.store))).collect()
+        records.map(|record| Change::Store(self.bury_emptied(&record.store))).collect()
+    }
+
+    /// Returns the tombstone of a store that has no replicas by the scheduler's records.
+    pub(super) fn bury_emptied(&self, store: &metapb::Store) -> metapb::Store {
+        let is_buried =
+            self.stores.get(StoreId::new(store.id)).is_some_and(StoreRecord::is_tombstone);
+        assert!(self.is_prepared || is_buried, "store {} may have unreported replicas", store.id);
+        buried(store)
     }
 
     /// Whether the store has no replicas, by the scheduler's count and, unless the store is lost, by its own.
@@ -266,6 +275,7 @@ impl Cluster {
         let is_lost =
             record.store.physically_destroyed || record.silence(now) > self.patience().down;
         planted!(BuriedEarly, return true);
+        // A running operator may be adding a replica that no heartbeat shows yet.
         self.regions.replicas_on(id) == 0
             && self.operators.effect_on(id).regions <= 0
             && (by_itself == Some(0) || is_lost)
@@ -289,6 +299,7 @@ impl Cluster {
             .min_by_key(|record| record.store.physically_destroyed);
         let Some(before) = before else { return Ok(None) };
         let (silence, regions) = (before.silence(now), self.regions.replicas_on(before.id()));
+        // The old store may still be running, or only restarting.
         if silence <= patience.disconnected {
             return Err(Error::AddressOfSpeakingStore {
                 store: before.store.id,
@@ -297,6 +308,7 @@ impl Cluster {
                 patience_seconds: patience.disconnected.as_secs(),
             });
         }
+        // A takeover is final, so it must not cost a region its majority unless an operator accepts that.
         let needed = self.regions_that_need(before.id(), now);
         if needed > 0 && !before.store.physically_destroyed {
             return Err(Error::AddressOfSilentStore {
@@ -306,10 +318,12 @@ impl Cluster {
                 regions: needed,
             });
         }
+        // A store with replicas stays offline until the checkers have replaced them.
         let old = match regions == 0 && self.is_prepared {
-            true => buried(&before.store),
+            true => self.bury_emptied(&before.store),
             false => offline(&before.store, true),
         };
+        // Admit against a copy in which the address is free: the real list may change only after the write.
         let mut stores = self.stores.clone();
         stores.install(old.clone(), now);
         let mut changes = changes_of(before, old);
@@ -368,7 +382,7 @@ pub(super) fn offline(store: &metapb::Store, destroyed: bool) -> metapb::Store {
     }
 }
 
-pub(super) fn buried(store: &metapb::Store) -> metapb::Store {
+fn buried(store: &metapb::Store) -> metapb::Store {
     metapb::Store {
         state: StoreState::Tombstone.into(),
         node_state: NodeState::Removed.into(),

@@ -5,7 +5,7 @@
 //! that they have none does the lowest address found one.
 //!
 //! **Invariant.** Two processes whose lists overlap do not both found a cluster. Hello messages carry the lists in both
-//! directions, so at least one of the two learns of the other and must ask it.
+//! directions, so at least one of the two learns of the other and must ask it. Checked by `member_seeds_hold`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -61,16 +61,19 @@ impl Known {
         answers: &BTreeMap<String, HelloMessage>,
     ) -> Verdict {
         let own_address = &own.address[..];
+        // Two processes with one address could both take themselves for the lowest.
         if answers
             .values()
             .any(|answer| answer.address == own_address && answer.process != own.process)
         {
             return Verdict::Wait(format!("another scheduler also advertises {own_address}"));
         }
+        // Learn first, so that an address from this round's answers must answer too.
         answers.values().for_each(|answer| self.learn(answer));
         if let Some((leader, _)) = answers.iter().find(|(_, answer)| answer.leads) {
             return Verdict::Join(leader.clone());
         }
+        // A cluster exists, so founding is ruled out even while it cannot be joined.
         if let Some(member) = answers.values().find(|answer| answer.identity.is_some()) {
             return Verdict::Wait(format!("the group of {} has no leader", member.address));
         }
@@ -81,7 +84,7 @@ impl Known {
         planted!(FoundedTwice, let silent = None);
         if let Some(silent) = silent {
             return Verdict::Wait(format!(
-                "{silent} does not answer, and may have a cluster already; if that address was a mistake, \
+                "{silent} is not responding, and may have a cluster already; if that address was a mistake, \
                  stop all schedulers before starting them again"
             ));
         }

@@ -9,9 +9,11 @@
 //! 4. Keys that no replica has get an empty region, if the operator asks for that.
 //! 5. Last, the tombstones are marked, so that they end any replica on a lost store that comes back.
 //!
-//! **Invariants.** No replica is destroyed while a better use for its data is pending, so the recovery can be
-//! interrupted anywhere. The caller acts only on a plan that two surveys in a row have produced: stores are not listed
-//! at the same moment, and raft may still be finishing what it can.
+//! **Invariant.** No replica is destroyed while a better use for its data is pending, so the recovery can be
+//! interrupted anywhere. Checked by `recovery_seeds_hold`.
+//!
+//! The caller must act only on a plan that two surveys in a row have produced: stores are not listed at the same
+//! moment, and raft may still be finishing what it can.
 //!
 //! What it does not do: it cannot know which writes the lost stores alone had. A transaction whose keys were in several
 //! regions may be left half committed.
@@ -112,6 +114,7 @@ impl<'a> Survey<'a> {
     pub fn plan(&self) -> Plan {
         let (mut plan, mut free) = (Plan::default(), Unclaimed::all());
         let mut dead: Vec<Found<'_>> = Vec::new();
+        // Living regions claim their keys first, so that no stale replica is rebuilt over them.
         for found in self.regions.values() {
             match newest(found) {
                 Some(region) if self.lives(region) => drop(free.take(region.bounds())),
@@ -124,12 +127,14 @@ impl<'a> Survey<'a> {
             dead.into_iter().partition(Found::is_tombstone);
         let unmarked = tombstones.iter().filter(|it| it.replica.state() == State::Tombstone);
         plan.burials = unmarked.map(|it| (it.store, it.region.region_id())).collect();
+        // The best first, because each takes the keys that are left. Within a version, logs compare as in an election.
         replicas.sort_by_key(|it| {
             Reverse((it.region.epoch().version, it.replica.last_term, it.replica.last_index))
         });
         planted!(OldestReplicaChosen, replicas.reverse());
         for found in replicas {
             let Found { store, replica, region } = found;
+            // Such a replica may still change, so its place in the order is not final.
             if replica.leads
                 || replica.state() == State::Installing
                 || self.awaits_living_target(found)
@@ -156,13 +161,14 @@ impl<'a> Survey<'a> {
     /// The version for new regions. `known` is the highest one that the scheduler has heard of.
     pub fn next_version(&self, known: u64) -> u64 {
         let versions = self.regions.values().flatten().map(|it| it.region.epoch().version);
-        versions.fold(known, u64::max) + VERSIONS_UNSEEN
+        versions.fold(known, u64::max).saturating_add(VERSIONS_UNSEEN)
     }
 
     /// Whether a majority is left. A voter that has not been created yet counts, because any candidate creates it.
     fn lives(&self, region: &Region) -> bool {
         let found = &self.regions[&region.region_id()];
         let is_left = |peer: &&Peer| {
+            // A higher peer id on the store, or a tombstone, shows that this voter was destroyed.
             let ends_it = |it: &Found<'_>| {
                 it.peer_id() > peer.id || it.is_tombstone() && it.peer_id() == peer.id
             };
@@ -179,6 +185,7 @@ impl<'a> Survey<'a> {
                 region.peers.iter().any(|peer| peer.id == it.peer_id() && !peer.is_learner());
             votes && matches!(it.replica.state(), State::Whole | State::Installing)
         };
+        // A joint configuration needs both majorities. Empty replicas can vote, but one with data must lead.
         has_majority(PeerRole::IncomingVoter)
             && has_majority(PeerRole::DemotingVoter)
             && found.iter().any(has_data)
@@ -256,6 +263,7 @@ impl Plan {
         let stage = |it: &Survivor| {
             (it.replica.merge.iter().any(|it| it.target().is_some()), it.provides.is_empty())
         };
+        // One stage at a time, so that replicas that provide nothing outlast those that are rebuilt before them.
         let kinds: Vec<(StoreId, order::Kind)> = match self.survivors.iter().map(stage).min() {
             _ if !self.restless.is_empty() => Vec::new(),
             Some(first) => {
@@ -297,6 +305,10 @@ impl Unclaimed {
 
     /// Removes and returns the parts that lie within `bounds`.
     fn take(&mut self, bounds: KeyBounds<'_>) -> Vec<KeyRange> {
+        // The bounds come from a store's disk, unchecked.
+        if bounds.is_empty() {
+            return Vec::new();
+        }
         let first = self.0.partition_point(|free| !free.end.is_empty() && free.end <= bounds.start);
         let count = self.0[first..]
             .partition_point(|free| bounds.end.is_empty() || free.start < bounds.end);

@@ -86,11 +86,11 @@ impl<'a> ClusterView<'a> {
 
     /// How a region fits its placement rules, unless it is plain.
     pub fn fit(&self, record: &RegionRecord) -> Option<Fit<'a>> {
-        (!self.is_plain(record)).then(|| self.identity(record))
+        (!self.is_plain(record)).then(|| self.match_rules(record))
     }
 
     /// Matches the replicas that may stay to the rules at the region's start key.
-    pub fn identity(&self, record: &RegionRecord) -> Fit<'a> {
+    pub fn match_rules(&self, record: &RegionRecord) -> Fit<'a> {
         let staying = record.region.peers.iter().filter(|peer| !self.must_leave(record, peer));
         let replicas = staying.filter_map(|peer| {
             Some(Replica { store: self.stores.get(peer.store())?, votes: !peer.is_learner() })
@@ -218,6 +218,7 @@ impl<'a> ClusterView<'a> {
         let stats = &store.heartbeat.as_ref()?.stats;
         let (id, tally) = (store.id(), self.regions.on(store.id()));
         let begun = u64::try_from(self.operators.effect_on(id).coming_mib).unwrap_or(0);
+        // The store's last heartbeat shows none of these bytes yet.
         let coming =
             [begun, tally.pending_mib, store.intake.arrived_mib, more_mib].into_iter().sum::<u64>();
         (stats.capacity > 0).then(|| Disk {
@@ -251,7 +252,7 @@ impl<'a> ClusterView<'a> {
     /// Returns the reason if the operator can no longer finish, or is no longer needed.
     pub fn cancel_reason(&self, operator: &Operator, record: &RegionRecord) -> Option<String> {
         if let Some(peer) = self.revived(operator, record) {
-            return Some(format!("{} speaks again", peer.store()));
+            return Some(format!("{} is responding again", peer.store()));
         }
         if let Some(reason) = merge::cancel_reason(self, operator, record) {
             return Some(reason);
@@ -260,6 +261,7 @@ impl<'a> ClusterView<'a> {
         let peer = match step {
             Step::AddLearner(peer) | Step::Promote(peer) | Step::Transfer(peer) => peer,
             Step::EnterJoint { promote, .. } => promote,
+            // These steps wait for no particular store.
             Step::Remove(_) | Step::LeaveJoint | Step::Split { .. } | Step::Merge(_) => {
                 return None;
             }
@@ -267,7 +269,7 @@ impl<'a> ClusterView<'a> {
         let (store, has_begun) = (peer.store(), step.is_waiting(record));
         match self.liveness(store) {
             Liveness::Up if matches!(step, Step::Transfer(_)) && self.is_silent(store) => {
-                return Some(format!("{store} does not respond"));
+                return Some(format!("{store} is not responding"));
             }
             Liveness::Up => {}
             // The store may come back, and keeps the data it has received.
@@ -275,6 +277,6 @@ impl<'a> ClusterView<'a> {
             state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
         }
         let is_missed = record.silence_of(peer) > self.patience.down;
-        is_missed.then(|| format!("{}@{store} does not answer its leader", peer.peer_id()))
+        is_missed.then(|| format!("{} on {store} is not responding to its leader", peer.peer_id()))
     }
 }

@@ -117,12 +117,12 @@ impl fmt::Display for Reason {
             }
             Reason::EvictsLeaders => formatter.write_str("must not lead"),
             Reason::NoVote => formatter.write_str("has a replica without a vote"),
-            Reason::Unwell => formatter.write_str("has a replica that lags or is silent"),
+            Reason::Unwell => formatter.write_str("has a replica that lags or is not responding"),
         }
     }
 }
 
-/// A store that was not chosen, and why: `s4 is down`.
+/// A store that was not chosen, and why: `store 4 is down`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     pub store: StoreId,
@@ -225,6 +225,7 @@ pub fn snapshot_sender(
     is_its_turn(view, record, Slot::Sender(store))?;
     let sending = view.stores.get(store).and_then(|record| record.heartbeat.as_ref());
     let sending = sending.map_or(0, |heartbeat| u64::from(heartbeat.stats.sending_snap_count));
+    // Heartbeats miss the operators that have just started, and operators miss the snapshots that raft sends by itself.
     let count = sending.max(counted(view.operators.effect_on(store).sending_snapshots));
     if count >= u64::from(view.settings.max_snapshot_count) {
         return Err(Reason::Snapshots(count));
@@ -335,13 +336,15 @@ fn takes_data(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), Reason>
     if store.intake.rests(view.now, arriving) {
         return Err(Reason::Fails(store.intake.failures));
     }
+    // The maximum, not the sum: a new learner is in both counts once its leader has reported it.
     let pending = arriving.max(reported);
     if pending >= u64::from(view.settings.max_pending_peer_count) {
         return Err(Reason::Pending(pending));
     }
     let stats = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats);
-    let snapshots =
-        stats.map_or(0, |stats| u64::from(stats.receiving_snap_count + stats.applying_snap_count));
+    let snapshots = stats.map_or(0, |stats| {
+        u64::from(stats.receiving_snap_count) + u64::from(stats.applying_snap_count)
+    });
     let snapshots = snapshots.max(arriving);
     if snapshots >= u64::from(view.settings.max_snapshot_count) {
         return Err(Reason::Snapshots(snapshots));

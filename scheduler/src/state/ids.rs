@@ -3,10 +3,13 @@
 
 use crate::planted::planted;
 
+/// No cluster gets this far. A higher id is not believed, so that the sequence cannot overflow.
+pub const ID_MAX: u64 = 1 << 63;
+
 /// The sequence. Ids begin at 1.
 ///
-/// Invariant: every id that has left the process is at most the durable bound, and a restart continues above that
-/// bound. A crash wastes the rest of the batch.
+/// **Invariant.** Every id that has left the process is at most the durable bound, and a restart continues above that
+/// bound. A crash wastes the rest of the batch. Checked by `replicas_restart`.
 #[derive(Debug)]
 pub struct IdAllocator {
     /// The newest id taken.
@@ -38,6 +41,7 @@ impl IdAllocator {
         self.last = self.last.checked_add(count).expect("2^64 ids outlast every cluster");
         let is_beyond = self.last > self.durable;
         planted!(IdBoundNotSaved if self.durable > 0, let is_beyond = false);
+        // Reserve a batch ahead, so that most requests need no write.
         let bound = is_beyond.then(|| self.last.saturating_add(self.batch));
         TakenIds { last: self.last, bound }
     }

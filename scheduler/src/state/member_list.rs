@@ -3,9 +3,10 @@
 //! work.
 //!
 //! **Invariant.** A member gets a vote only once it has the rows.
+//! Checked by `a_group_grows_to_an_odd_number_of_at_most_five_voters`.
 //!
 //! **Invariant.** Growing leads to 1, 3 or 5 voters. Two voters fail twice as often as one, so the second member stays
-//! a learner until there is a third.
+//! a learner until there is a third. Checked by `a_group_grows_to_an_odd_number_of_at_most_five_voters`.
 
 use std::collections::BTreeMap;
 
@@ -56,7 +57,9 @@ impl MemberList {
         let id = self.last_id + 1;
         let before = self.members.iter().find(|(_, member)| member.address == address);
         let member = match before.map(|(id, member)| (*id, member.clone())) {
+            // A repeated request, whose response was lost.
             Some((old_id, old)) if old.process == process => return old_id,
+            // Another process at this address has lost the disk, and with it the votes of the old id.
             Some((old_id, old)) => {
                 planted!(MemberIdReused, return old_id);
                 self.members.remove(&old_id);
@@ -109,9 +112,11 @@ impl MemberList {
     /// Returns the next change that raft's configuration needs, if any.
     pub fn next_step(&self, report: &RegionReport) -> Option<Command> {
         let peers = &report.region.peers;
+        // A joint configuration blocks every other change.
         if is_joint(&report.region) {
             return Some(change(ConfChangeType::AddNode, &[]));
         }
+        // A removed leader hands over first, and its successor removes it from raft.
         if !self.members.contains_key(&report.leader.id) {
             return self.transfer(report, |_| true);
         }
@@ -125,6 +130,7 @@ impl MemberList {
         let ready: Vec<u64> = learners().filter(|id| is_healthy(report, *id)).collect();
         planted!(VoteBeforeData, let ready = learners().collect());
         let voters = self.voters(report).count();
+        // From an odd number, two learners are promoted in one joint change, to skip the even number.
         let to_next_odd = 1 + voters % 2;
         let promoted = ready.get(..to_next_odd).filter(|_| voters < VOTERS_MAX)?;
         Some(change(ConfChangeType::AddNode, promoted))

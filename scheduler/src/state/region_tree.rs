@@ -11,8 +11,8 @@
 //!
 //! 4. A heartbeat that repeats range, epoch and peers, as nearly all do, costs two look-ups.
 //!
-//! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of
-//! stores ([`tally`]) match them.
+//! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of stores
+//! ([`tally`]) match them. Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 //!
 //! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores.
 
@@ -38,6 +38,9 @@ pub use self::load::Flow;
 use self::load::Load;
 use self::tally::Tallies;
 pub use self::tally::{Bag, HOT_RATE, Tally};
+
+/// Caps the MiB and the keys that a leader reports, so that sums over regions cannot overflow.
+const AMOUNT_MAX: u64 = 1 << 36;
 
 /// A region and its leader's latest report. Shared and immutable: each heartbeat creates a new record.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -103,7 +106,9 @@ impl RegionRecord {
     ) -> RegionRecord {
         let (size_mib, keys) = match (report.approximate_size, report.approximate_keys) {
             (0, 0) => earlier.map_or((0, 0), |earlier| (earlier.size_mib, earlier.keys)),
-            (size, keys) => ((size >> 20).max(u64::from(size > 0)), keys),
+            (size, keys) => {
+                ((size >> 20).clamp(u64::from(size > 0), AMOUNT_MAX), keys.min(AMOUNT_MAX))
+            }
         };
         let term = match report.term {
             0 => earlier.map_or(0, |earlier| earlier.term),
@@ -225,7 +230,8 @@ impl RegionRecord {
 
     /// Whether `other` contributes the same to the stores' tallies.
     fn weighs_as(&self, other: &RegionRecord) -> bool {
-        self.leader.map(|leader| leader.id) == other.leader.map(|leader| leader.id)
+        let place = |leader: Peer| (leader.id, leader.store_id);
+        self.leader.map(place) == other.leader.map(place)
             && self.size_mib == other.size_mib
             && self.rate() == other.rate()
             && self.write_rate() == other.write_rate()
@@ -251,6 +257,7 @@ impl RegionTree {
             self.renew(record);
             return Ok(Vec::new());
         }
+        // Check all overlaps before removing any, so that a refused record changes nothing.
         self.check(&record)?;
         let id = record.id();
         let mut replaced = Vec::new();
@@ -376,14 +383,17 @@ impl RegionTree {
         let (id, epoch) = (record.id(), record.region.epoch());
         if let Some(known) = self.by_id.get(&id) {
             let known_epoch = known.region.epoch();
+            // A deposed leader may report the current epoch. Only its term gives it away.
             if epoch.is_stale(&known_epoch) || (record.term > 0 && record.term < known.term) {
                 return Err(stale(record, known));
             }
+            // Every change of range raises the version, so one of the two records is wrong.
             let moved = record.region.bounds() != known.region.bounds();
             if moved && epoch.version == known_epoch.version && known.has_leader() {
                 return Err(stale(record, known));
             }
         }
+        // Versions of different regions are comparable where they overlap, because splits and merges raise them.
         for known in self.overlapping(record.region.bounds()) {
             let version = known.region.epoch().version;
             let must_give_way = version < epoch.version

@@ -9,10 +9,12 @@
 //! The last three cost a copy or cannot be undone, so they are only for regions that stay hot
 //! ([`ClusterView::stays_hot`]).
 //!
-//! **Invariants.** Each move narrows the gap in write load between two stores, or narrows the gap in leader load
-//! without widening that in write load, so balancing terminates. A split halves the size, and is not requested below
-//! [`SPLIT_MIB_MIN`] or if the last split did not shrink the region. So one hot key, or the tail of a queue, causes
-//! only a few splits.
+//! **Invariants.**
+//!
+//! 1. Each move narrows the gap in write load between two stores, or narrows the gap in leader load without widening
+//!    that in write load, so balancing terminates. Checked by `scripts_of_placement`.
+//! 2. A split halves the size, and is not requested below [`SPLIT_MIB_MIN`] or if the last split did not shrink the
+//!    region. So one hot key, or the tail of a queue, causes only a few splits. Checked by `hot_one_key`.
 //!
 //! What it does not do: it does not know which keys of a region are hot, and does not count reads at followers.
 
@@ -101,14 +103,17 @@ pub(super) fn plan(
     };
     let (busy, most, (least, idle)) = (led.busy, led.most, led.stores[0]);
     if led.is_even() {
-        report.summary =
-            format!("even: {busy} serves {most} bytes a second, {idle} serves {least}");
+        report.summary = format!(
+            "balanced within the tolerance: {busy} serves {most} bytes a second, {idle} serves {least}"
+        );
+        // Leaders can be balanced while the writes to followers are not.
         return move_written(view, &stores, report);
     }
     report.summary =
         format!("{busy} serves {most} bytes a second, and none of that load can go elsewhere");
     let hot = || busiest(view, &view.regions.on(busy).hot);
     let lasting = || hot().filter(|record| view.stays_hot(record));
+    // The cheapest remedy first: a transfer copies nothing.
     hot()
         .find_map(|record| transfer(view, record, &led, report))
         .or_else(|| move_written(view, &stores, report))
@@ -211,6 +216,7 @@ fn split(
         None => could_take_over(view, record, led.busy, to),
     };
     let has_taker = |rate| led.takers(rate, true).any(could_lead);
+    // If a store could take the whole load, a move will do. If none could take half, a split gains nothing.
     let helps = has_taker(rate / 2) && !has_taker(rate);
     if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(view, record) {
         return None;

@@ -9,7 +9,7 @@
 //!    [`RECOVERY`]. Then `balance-leader` brings leaders back.
 //!
 //! **Invariant.** At most one store is evicted at a time. Other slow stores keep their leaders, but get no new ones
-//! ([`crate::schedule::filter`]).
+//! ([`crate::schedule::filter`]). Checked by `balance_slow_store`.
 
 use std::time::Duration;
 
@@ -50,11 +50,13 @@ impl SlowStore {
         };
         let score = view.slow_score(store);
         let is_there = matches!(view.liveness(store), Liveness::Up | Liveness::Disconnected);
+        // One bad score restarts the wait. A store that is not up has only a stale score.
         self.well_since = match score <= WELL && view.is_up(store) {
             true => self.well_since.or(Some(view.now)),
             false => None,
         };
         let has_recovered = self.well_since.is_some_and(|since| view.now.since(since) >= RECOVERY);
+        // A store that is down or leaving must not keep another slow one from being evicted.
         if has_recovered || !is_there {
             *self = SlowStore::default();
         }
@@ -78,7 +80,11 @@ pub(super) fn plan(
 ) -> Option<Plan> {
     slow_store.look(view);
     let Some(store) = slow_store.store else {
-        report.summary = "no store is slow, or most are".to_string();
+        let all = stores_up(view);
+        report.summary = match all.iter().filter(|id| view.slow_score(**id) >= SLOW).count() {
+            0 => "no store is slow".to_string(),
+            slow => format!("{slow} of {} stores are slow; none is being evicted", all.len()),
+        };
         return None;
     };
     let plan = stores::evict(view, &[store], "evict-slow-store", rng, report);

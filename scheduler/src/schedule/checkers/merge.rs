@@ -5,8 +5,13 @@
 //! 3. The operator moves the source's replicas to the target's stores, then tells its leader to merge
 //!    (`raftstore/src/peer/merge.rs`). Balancers leave the target alone meanwhile.
 //!
-//! **Invariants.** No merge removes a boundary of the API version, of a keyspace or of a placement rule. None starts
-//! unless every store of both regions has marked its directory with a format that has merges.
+//! **Invariants.**
+//!
+//! 1. No merge removes a boundary of the API version or of a keyspace.
+//!    Checked by `no_merge_crosses_a_boundary_of_the_api_version_or_a_keyspace`.
+//! 2. Nor that of a placement rule. Checked by `checker_merge_boundaries`.
+//! 3. None starts unless every store of both regions has marked its directory with a format that has merges.
+//!    Checked by `merge_seeds_hold`.
 
 use std::time::Duration;
 
@@ -63,6 +68,7 @@ fn is_small(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
 fn choose(view: &ClusterView<'_>, source: &RegionRecord) -> Result<Task, Obstacle> {
     is_at_rest(view, source)?;
     let Region { start_key, end_key, .. } = &source.region;
+    // An empty end key is unbounded. As a key it would find the first region.
     let right = view.regions.by_key(end_key).filter(|_| !end_key.is_empty());
     let mut neighbours: Vec<_> =
         view.regions.previous(start_key).into_iter().chain(right).collect();
@@ -138,6 +144,7 @@ pub fn task(
     if view.operators.is_busy(target.id()) {
         return Err(format!("{} is part of another operator", target.id()));
     }
+    // Each replica merges locally, so the source needs one on every store of the target.
     for peer in
         target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none())
     {

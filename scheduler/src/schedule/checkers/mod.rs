@@ -11,6 +11,7 @@
 //!
 //! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
 //! [`ClusterView::is_prepared`]; otherwise they would take the first store that reports for the only one.
+//! Checked by `replicas_restart`.
 
 use std::fmt;
 
@@ -120,7 +121,7 @@ impl Blocked {
     }
 }
 
-/// `replace p3@s1 (its store is down): s2 has a replica already, s4 is down`.
+/// `replace peer 3 on store 1 (its store is down): store 2 has a replica already, store 4 is down`.
 impl fmt::Display for Blocked {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}: {}", self.wish, self.reason())
@@ -146,6 +147,7 @@ fn first_to_do(verdicts: impl Iterator<Item = Verdict>) -> Verdict {
         match verdict {
             Verdict::Well => {}
             verdict @ Verdict::Do(_) => return verdict,
+            // Keep looking: a repair that is stuck must not hold up one that is possible.
             verdict @ Verdict::Stuck(_) if stuck == Verdict::Well => stuck = verdict,
             Verdict::Stuck(_) => {}
         }

@@ -14,6 +14,7 @@
 //! *plain*: [`crate::schedule::checkers::replica`] checks it, and no fit is computed.
 //!
 //! **Invariant.** Every key has a rule for a replica that may lead, and at most one for a leader.
+//! Checked by `every_key_needs_a_rule_that_may_lead_and_at_most_one_that_must`.
 //!
 //! What it does not do: witnesses, and labels that reserve a store for the rules that name them (PD's `engine`).
 
@@ -70,6 +71,7 @@ impl Rules {
         if ordered.len().max(book.bundles().len()) > RULES_MAX {
             return Err(Error::InvalidValue(format!("more than {RULES_MAX} rules or groups")));
         }
+        // The empty key is always an edge, so that keys before the first rule are checked too.
         let mut edges: BTreeMap<Bytes, Vec<usize>> = [(Bytes::new(), Vec::new())].into();
         for (position, rule) in ordered.iter().enumerate() {
             edges.entry(rule.start_key.clone()).or_default().push(position);
@@ -86,6 +88,7 @@ impl Rules {
             let applied = applied(&ordered, &covering, &overriding).map_err(|problem| {
                 Error::InvalidValue(format!("keys from {:?} on {problem}", hexadecimal(&start)))
             })?;
+            // Regions are split where a span begins, so neighbours with the same rules must be one span.
             if spans.last().is_none_or(|last| last.applied != applied) {
                 spans.push(Span { start, applied });
             }
