@@ -10,6 +10,7 @@
 //! | `hex` | keys as hexadecimal text |
 //! | `planted` | the mechanism of the bugs that a test plants |
 //! | `config` | what all sections of the configuration are made of |
+//! | `size` | sizes as text for people |
 //! | `metrics` | the parts of `/metrics` that stores and schedulers share |
 
 pub mod config;
@@ -18,4 +19,5 @@ pub mod metrics;
 pub mod planted;
 pub mod random;
 pub mod rate;
+pub mod size;
 pub mod time;

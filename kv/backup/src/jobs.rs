@@ -222,7 +222,6 @@ pub(crate) fn in_turns<T, G: Ord>(work: Vec<T>, group_of: impl Fn(&T) -> G) -> V
     work.into_iter().map(|(_, it)| it).collect()
 }
 
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

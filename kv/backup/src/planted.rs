@@ -11,6 +11,7 @@ thread_local! {
 /// Marks the site of a planted bug.
 macro_rules! planted {
     ($($site:tt)+) => {
+        #[cfg(feature = "planted-bugs")]
         skerry_base::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
     };
 }

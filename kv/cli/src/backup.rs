@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
-use serde_json::json;
+use serde_json::{Value, json};
 use skerry_backup::Repository;
 use skerry_backup::create::Cluster;
 use skerry_backup::jobs::Workers;
-use skerry_backup::manifest::About;
+use skerry_backup::manifest::{About, KeyspaceSettings};
 use skerry_backup::target::WallClock;
 use skerry_base::time::{Clock, ClusterClock, SystemClock};
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
@@ -19,6 +19,9 @@ use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use skerry_raftstore::engine::format;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::NewKeyspace;
+use skerry_scheduler::api::shapes::{KeyspaceShape, KeyspacesShape, StatusShape};
 use skerry_security::Dialer;
 
 use crate::error::{Error, Result};
@@ -52,10 +55,10 @@ impl Connected {
         let client = Client::over_grpc(Arc::clone(&scheduler), GrpcOptions::CALLS).await?;
         let id = scheduler.cluster_id().await?;
         let clock = Arc::new(ClusterClock::new(Arc::new(SystemClock)));
-        let status = http.get("/status").await?;
-        let format = serde_json::from_value(status["format"].clone()).unwrap_or(0);
+        let status: StatusShape = http.get(paths::STATUS).await?;
+        let format = status.format;
         // A PD does not tell the time.
-        if let Some(now_ms) = status["now_ms"].as_u64() {
+        if let Some(now_ms) = status.now_ms {
             clock.set(now_ms);
         }
         Ok(Connected { client: client.with_options(options), scheduler, http, id, format, clock })
@@ -80,20 +83,21 @@ impl Connected {
         if self.client.keyspace().is_none() {
             return Ok(about);
         }
-        let listed = self.http.keyspaces("GET", "", None).await?;
-        for it in listed["keyspaces"].as_array().into_iter().flatten() {
-            let Some((name, id)) = it["name"].as_str().zip(keyspace_id(it)) else { continue };
-            about.keyspaces.insert(name.to_string(), id.get());
-            about.keyspace_settings.insert(name.to_string(), serde_json::from_value(it.clone())?);
+        let listed: KeyspacesShape = self.http.of_keyspaces(paths::KEYSPACES).await?;
+        for KeyspaceShape { id, name, state, config, .. } in listed.keyspaces {
+            let Some(id) = keyspace_id(id) else { continue };
+            about.keyspaces.insert(name.clone(), id.get());
+            about.keyspace_settings.insert(name, KeyspaceSettings { state, config });
         }
         Ok(about)
     }
 
     /// Returns a client of the keyspace with this name.
     pub(crate) async fn in_keyspace(&self, name: &str) -> Result<Client> {
-        let found = self.http.keyspaces("GET", &format!("/{name}"), None).await?;
+        let found: KeyspaceShape =
+            self.http.of_keyspaces(&paths::with(paths::KEYSPACE, name)).await?;
         let id =
-            keyspace_id(&found).ok_or_else(|| Error(format!("there is no keyspace {name}")))?;
+            keyspace_id(found.id).ok_or_else(|| Error(format!("there is no keyspace {name}")))?;
         Ok(self.client.in_keyspace(Some(id)))
     }
 
@@ -105,20 +109,21 @@ impl Connected {
             return Err(Error(format!("this cluster has API V1, and so no keyspace {name}")));
         }
         if !self.keyspaces().await?.keyspaces.contains_key(name) {
-            self.http.keyspaces("POST", "", Some(&json!({ "name": name }))).await?;
+            let new = NewKeyspace { name: name.into(), config: None };
+            self.http.change_keyspace("POST", paths::KEYSPACES, &new).await?;
         }
         self.in_keyspace(name).await
     }
 
     async fn describe(&self) -> Result<About> {
-        let (config, rules) =
-            (self.http.get("/config").await?, self.http.get("/config/rules").await?);
-        let status = self.http.get("/status").await?;
+        let (config, rules): (Value, Value) =
+            (self.http.get(paths::CONFIG).await?, self.http.get(paths::RULES).await?);
+        let status: StatusShape = self.http.get(paths::STATUS).await?;
         let now = self.client.timestamp().await?;
         Ok(About {
             clock_lead_ms: now.physical_ms().saturating_sub(self.clock.wall_ms()),
             lacks_deletion_records: self.format < format::HISTORY,
-            timestamp_lead: serde_json::from_value(status["timestamp_lead"].clone())?,
+            timestamp_lead: status.timestamp_lead,
 
             settings: json!({ "config": config, "rules": rules }),
             ..self.keyspaces().await?
@@ -176,8 +181,8 @@ pub(crate) fn on_blocking_thread(work: Box<dyn FnOnce() + Send>) -> BoxFuture<'s
     Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
 }
 
-fn keyspace_id(keyspace: &serde_json::Value) -> Option<KeyspaceId> {
-    u32::try_from(keyspace["id"].as_u64()?).ok()?.try_into().ok()
+fn keyspace_id(id: Option<u32>) -> Option<KeyspaceId> {
+    id?.try_into().ok()
 }
 
 /// Formats a time as `2026-12-25T22:30:00.123Z`.

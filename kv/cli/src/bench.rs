@@ -6,64 +6,57 @@
 //! 3. Each workload runs with closed-loop clients or at a fixed rate ([`run`]). At a fixed rate, latency counts from
 //!    when an operation was due, not when it was sent: otherwise a stall would hide the operations queued behind it.
 //! 4. Progress goes to stderr every second. The results are printed as a table or as JSON.
-//! 5. Keys written to an existing cluster are removed ([`removal`]), unless they are kept for a later run.
+//! 5. Keys written to an existing cluster are removed ([`pairs`]), unless they are kept for a later run.
 //!
 //! `skerry bench scenario` measures events instead of rates ([`scenario`]).
 //!
 //! The run ends early on an interrupt or if one of its servers exits; the results so far are printed and marked as
-//! partial. If this process is killed, the kernel kills the servers ([`super::guarded`]).
+//! partial. If this process is killed, the kernel kills the servers ([`crate::supervisor`]).
 //!
 //! What it does not do: interpret results. Rates from a shared machine mean little alone; `make bench WHAT=compare`
 //! adds other systems and baselines from the same run (`docs/benchmarks.md`).
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use bytes::Bytes;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use skerry_base::time::{Clock, SystemClock};
-use tokio::task::JoinSet;
 
 use self::bank::{Bank, Verdict};
-use self::keys::{Distribution, Rng, key_at, key_bytes, value_bytes};
+use self::keys::{Distribution, key_at};
+use self::pairs::load;
 use self::record::Outcome;
 use self::run::Run;
-use self::servers::{ServerSpec, Servers};
-use self::target::{ClientOptions, System, Target};
-use self::workload::Workload;
-use super::text::table;
-use super::{SCHEDULER_VARIABLE, StopSignals, say, schedulers};
+use self::servers::commands::ServerSpec;
+use self::servers::{Servers, interrupted_early, read, start};
+use self::target::{System, Target};
+use self::workload::{BATCH_SIZE_MAX, REQUEST_BYTES_MAX, RunParams, Workload};
 use crate::cluster::Api;
 use crate::error::{Error, Result};
-use crate::{peers, security};
+use crate::flags::{SCHEDULER_VARIABLE, schedulers};
+use crate::peers::{self, ClientOptions};
+use crate::process::{StopSignals, say};
+use crate::security;
+use crate::text::table;
 
 mod bank;
 pub(super) mod keys;
+mod pairs;
 mod record;
 mod regions;
-mod removal;
 mod resource_usage;
 mod run;
 mod scenario;
 mod servers;
-pub(super) mod target;
+mod target;
 mod workload;
 
 /// Default number of stores.
 const STORES: u16 = 3;
-/// Maximum keys per request while loading.
-const LOAD_BATCH: u64 = 256;
-/// Maximum keys per request. etcd is configured to accept as many.
-const BATCH_SIZE_MAX: u64 = 1_024;
-/// Maximum key and value bytes per batch request: below the limit of every measured system.
-const REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// Keys sampled to find out whether the key space spans several regions.
 const PLACES: u32 = 64;
-/// Concurrent requests while loading.
-const LOADERS: usize = 8;
 
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -77,7 +70,7 @@ pub(super) struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Events {
     /// Measure an event: a dead store, a split, a restart...
-    Scenario(scenario::Arguments),
+    Scenario(scenario::scene::Arguments),
 }
 
 #[derive(Debug, Args)]
@@ -181,27 +174,6 @@ struct LoadArguments {
     json: bool,
 }
 
-/// Parameters of a run, common to all workloads.
-#[derive(Clone, Debug)]
-struct RunParams {
-    clients: usize,
-    /// Keys per operation, for workloads that support batches.
-    batch_size: usize,
-    keys: u64,
-    key_size: usize,
-    value_size: usize,
-    distribution: Option<Distribution>,
-    reads: u64,
-    scan_length: u32,
-    warm_up: Duration,
-    time: Duration,
-    operations: Option<u64>,
-    rate: Option<u64>,
-    seed: u64,
-    /// Suppresses progress output.
-    is_quiet: bool,
-}
-
 impl LoadArguments {
     fn params(&self) -> RunParams {
         RunParams {
@@ -234,7 +206,7 @@ impl LoadArguments {
         if is_given || is_own || has_place {
             return self;
         }
-        self.scheduler_addr = super::schedulers_in_environment();
+        self.scheduler_addr = crate::flags::schedulers_in_environment();
         if let Some(addresses) = &self.scheduler_addr {
             eprintln!("measuring the cluster of {addresses}, named by {SCHEDULER_VARIABLE}");
         }
@@ -324,23 +296,6 @@ impl LoadArguments {
     }
 }
 
-impl RunParams {
-    /// Bytes of a key and its value.
-    fn pair_bytes(&self) -> u64 {
-        (self.key_size + self.value_size) as u64
-    }
-
-    /// Keys per request while loading.
-    fn load_batch(&self) -> u64 {
-        (REQUEST_BYTES_MAX / self.pair_bytes()).clamp(1, LOAD_BATCH)
-    }
-}
-
-fn read(path: &Path) -> Result<String> {
-    std::fs::read_to_string(path)
-        .map_err(|error| Error(format!("{} cannot be read: {error}", path.display())))
-}
-
 /// Rejects a data set that would fill the disk: each store holds all keys, some twice during compaction.
 fn fits(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result<()> {
     let place = spec.scratch.display();
@@ -363,7 +318,7 @@ fn fits(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
-    let runtime = super::runtime(0)?;
+    let runtime = crate::process::runtime(0)?;
     match arguments.events {
         Some(Events::Scenario(scenario)) => runtime.block_on(scenario::run(scenario)),
         None => runtime.block_on(run_load(&arguments.load.in_environment())),
@@ -434,28 +389,6 @@ fn named_columns(rows: Vec<Vec<(&str, String)>>) -> String {
     table(&names.into_iter().chain(cells).collect::<Vec<_>>())
 }
 
-/// Starts the servers and waits until they are ready.
-async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Servers> {
-    let mut servers = Servers::start(spec)?;
-    let addresses = servers.addresses().join(",");
-    match spec.system {
-        System::Skerry if spec.is_separate => {
-            eprintln!("starting {} stores, scheduler {addresses}", spec.stores);
-        }
-        System::Skerry => eprintln!("starting a playground, scheduler {addresses}"),
-        peer => eprintln!("starting {}, {addresses}", peer.name()),
-    }
-    tokio::select! {
-        ready = servers.ready() => ready?,
-        () = signals.next() => return Err(interrupted_early()),
-    }
-    Ok(servers)
-}
-
-fn interrupted_early() -> Error {
-    Error("interrupted before it began".to_string())
-}
-
 /// Runs all workloads. Returns their outcomes, with an error if the run ended early.
 async fn measure(
     arguments: &LoadArguments,
@@ -504,7 +437,7 @@ async fn measure(
         true => Err(Error("interrupted; the results are partial".to_string())),
     };
     if arguments.scheduler_addr.is_some() && !arguments.keep && !arguments.no_load {
-        removal::remove(target.own()?, &interrupted).await;
+        pairs::remove(target.own()?, &interrupted).await;
     }
     Ok((outcomes, ended))
 }
@@ -533,53 +466,4 @@ async fn prepared(arguments: &LoadArguments, addresses: &[String]) -> Result<Arc
         }
     }
     Ok(Arc::new(target))
-}
-
-/// Writes every key once, from number `first` on.
-async fn load(
-    params: &RunParams,
-    first: u64,
-    target: &Arc<Target>,
-    interrupted: &Arc<AtomicBool>,
-) -> Result<()> {
-    let (clock, keys) = (SystemClock, params.keys);
-    let began = clock.monotonic();
-    let mut printed_at = began;
-    let mut tasks = JoinSet::new();
-    let (mut next, batch) = (first, params.load_batch());
-    while next < keys && !interrupted.load(Ordering::Relaxed) {
-        while tasks.len() < LOADERS && next < keys {
-            let end = keys.min(next + batch);
-            let (target, params, numbers) = (target.clone(), params.clone(), next..end);
-            let mut rng = Rng::new(params.seed ^ next);
-            let mut pair = move |number| {
-                let value = value_bytes(&mut rng, params.value_size);
-                (key_bytes(number, params.key_size), Bytes::from(value))
-            };
-            let pairs: Vec<_> = numbers.map(&mut pair).collect();
-            let loader = (next / batch) as usize;
-            tasks.spawn(async move { target.put_many(loader, pairs).await });
-            next = end;
-        }
-        joined(tasks.join_next().await)?;
-        let now = clock.monotonic();
-        if now - printed_at >= Duration::from_secs(1) {
-            printed_at = now;
-            eprintln!("loading: {next} of {keys} keys, {:.0}%", next as f64 * 100.0 / keys as f64);
-        }
-    }
-    while let Some(done) = tasks.join_next().await {
-        joined(Some(done))?;
-    }
-    let took = (clock.monotonic() - began).as_secs_f64();
-    eprintln!("loaded {} keys in {took:.1} s", next - first);
-    Ok(())
-}
-
-fn joined(done: Option<std::result::Result<Result<()>, tokio::task::JoinError>>) -> Result<()> {
-    match done {
-        None => Ok(()),
-        Some(Ok(done)) => done.map_err(|error| Error(format!("loading keys: {error}"))),
-        Some(Err(error)) => Err(Error(format!("a client failed: {error}"))),
-    }
 }

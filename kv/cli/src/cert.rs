@@ -7,10 +7,10 @@ use clap::{Args, Subcommand};
 use skerry_kv::config::address::{host_of, plain};
 use skerry_security::authority::{ADMIN, Authority, CLIENT, Folder, METRICS, NODE, Subject};
 
-use crate::ctl::SCHEDULER_PORT;
 use crate::error::{Error, Result};
+use crate::flags::SCHEDULER_PORT;
+use crate::process::say;
 use crate::ready_file::quoted;
-use crate::say;
 
 /// How long a certificate is valid by default.
 pub(crate) const DAYS: u64 = 365;

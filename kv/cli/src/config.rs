@@ -5,8 +5,8 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use skerry_kv::config::{load, reference};
 
-use super::say;
 use crate::error::{Error, Result};
+use crate::process::say;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {

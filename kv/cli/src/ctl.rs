@@ -15,12 +15,16 @@ use skerry_kv::scheduler_client::SchedulerClient;
 use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
 
-use super::http::{self, Http};
-use super::text::{escape, escape_briefly, in_json, table, unescape};
-use super::{SCHEDULER_VARIABLE, say, schedulers};
+use self::answer::Answer;
+use self::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
+use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, schedulers};
+use crate::http::Http;
+use crate::process::say;
 use crate::security::{self, CERTS_VARIABLE, dialer};
+use crate::text::{escape, escape_briefly, table};
 
+mod answer;
 mod answering;
 mod backup;
 mod balancer;
@@ -29,8 +33,7 @@ mod checkpoint;
 mod gauge;
 mod gc;
 mod health;
-mod load;
-pub(crate) mod members;
+mod members;
 mod named;
 mod operator;
 mod pairs;
@@ -44,14 +47,6 @@ mod top;
 mod transfer;
 mod txn;
 mod upgrade;
-
-pub(super) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
-
-/// Appended to a scheduler address that has no port.
-pub(super) const SCHEDULER_PORT: &str = ":2379";
-
-/// Maximum number of regions listed.
-const REGIONS_MAX: i32 = 100_000;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -142,16 +137,10 @@ enum List {
     List,
 }
 
-/// A command's output in both formats. [`run`] chooses which to print.
-struct Answer {
-    text: String,
-    json: Value,
-}
-
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let addresses = schedulers(&arguments.scheduler_addr)?;
     security::dial_with_folder(arguments.certs.as_deref())?;
-    let runtime = super::runtime(1)?;
+    let runtime = crate::process::runtime(1)?;
     let is_json = arguments.json;
     let mut verdict = Ok(());
     let answer = runtime.block_on(async {
@@ -191,24 +180,6 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     })?;
     say(&if arguments.json { format!("{}\n", answer.json) } else { answer.text });
     verdict
-}
-
-/// Passes the scheduler's response through as the command's output.
-fn passed_through(answer: Value) -> Answer {
-    Answer { text: shown(&answer) + "\n", json: answer }
-}
-
-/// Formats a table cell: strings without quotes, null as empty.
-fn shown(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::String(text) => text.clone(),
-        other => other.to_string(),
-    }
-}
-
-fn titled(heading: &[&str]) -> Vec<String> {
-    heading.iter().map(ToString::to_string).collect()
 }
 
 async fn regions(scheduler: &SchedulerClient, wanted: Option<u64>) -> Result<Answer> {

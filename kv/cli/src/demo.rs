@@ -12,8 +12,8 @@ use clap::{Args, ValueEnum};
 
 use self::director::{Director, Stop};
 use self::screen::Screen;
-use super::say;
 use crate::error::{Error, Result};
+use crate::process::say;
 
 mod balance;
 mod cluster_view;
@@ -25,9 +25,6 @@ mod scheduler_failover;
 pub(crate) mod screen;
 mod split;
 mod stage;
-
-/// The default number of replicas per region.
-const REPLICAS: usize = 3;
 
 /// Configuration of every demo: frequent heartbeats keep the display current.
 const COMMON: &str =
@@ -90,7 +87,7 @@ impl Scenario {
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
-    let runtime = super::runtime(0)?;
+    let runtime = crate::process::runtime(0)?;
     let shown = runtime.block_on(show(&arguments));
     // By now the terminal is restored and the cluster stopped.
     match shown {

@@ -32,13 +32,14 @@ use skerry_raftstore::Error as StoreError;
 use skerry_raftstore::corruption::{DIVERGED, raise_alarm, set_alarm};
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose, owner_of};
 use skerry_raftstore::engine::files::replace_file;
+use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::alarms::Alarm;
 use skerry_scheduler::cluster::corruption::{CorruptedReplica, Release, Request};
 use slog::{Logger, error, warn};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
-use crate::http::Http;
+use crate::http::{Http, decoded};
 
 /// Holds the text of the error.
 const NOTE: &str = "DAMAGED";
@@ -182,9 +183,9 @@ impl Healer<'_> {
                 "Another store was probably started from an old copy, and this one has stopped. {advice}"
             ),
         };
-        let (http, body) = (Http::new(self.config.server.schedulers()), serde_json::json!(alarm));
+        let http = Http::new(self.config.server.schedulers());
         let raise = async {
-            while http.post("/alarms", &body).await.is_err() {
+            while http.post(paths::ALARMS, &alarm).await.is_err() {
                 tokio::time::sleep(PAUSE).await;
             }
         };
@@ -202,13 +203,12 @@ impl Healer<'_> {
     ) -> Result<()> {
         let (http, path) = (
             Http::new(self.config.server.schedulers()),
-            format!("/store/{}/corruption", store_id.get()),
+            paths::with(paths::STORE_CORRUPTION, store_id.get()),
         );
-        let body = serde_json::to_value(request).expect("numbers and strings");
         let (mut fewest, mut since) = (usize::MAX, SystemClock.monotonic());
         let reason = loop {
-            let answer = tokio::time::timeout(PATIENCE, http.post(&path, &body)).await;
-            let (left, reason) = match answer.map(|answer| answer.map(serde_json::from_value)) {
+            let answer = tokio::time::timeout(PATIENCE, http.post(&path, &request)).await;
+            let (left, reason) = match answer.map(|answer| answer.map(decoded)) {
                 Ok(Ok(Ok(Release::Done))) => return Ok(()),
                 Ok(Ok(Ok(Release::Refused(reason)))) => break reason,
                 Ok(Ok(Ok(Release::Waiting { left, reason }))) => (left, reason),

@@ -7,14 +7,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use serde_json::Value;
+use serde::de::{self, DeserializeOwned};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Value, json};
+use skerry_scheduler::api::paths::{self, PREFIX, PREFIX_OF_KEYSPACES};
+use skerry_scheduler::api::requests::Split;
+use skerry_scheduler::api::shapes::{
+    ErrorShape, MemberHealth, SplitOutcome, StoreShape, StoresShape,
+};
 use skerry_security::{Connection, Dialer};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
-const API: &str = "/pd/api/v1";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// A query that has no answer after this time is also sent to the next scheduler.
 const NEXT_AFTER: Duration = Duration::from_secs(1);
@@ -27,6 +33,41 @@ pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
     connection.read_to_string(&mut answer).await?;
     let body = answer.split_once("\r\n\r\n").map(|(_, body)| body.to_string());
     Ok(body.unwrap_or_default())
+}
+
+/// A response together with its JSON, so that `--json` also prints the fields that this release does not know.
+#[derive(Default, Serialize)]
+#[serde(transparent)]
+pub(crate) struct WithJson<T> {
+    #[serde(skip)]
+    pub(crate) shape: T,
+    pub(crate) json: Value,
+}
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> std::result::Result<Self, D::Error> {
+        let json = Value::deserialize(from)?;
+        Ok(WithJson { shape: decoded(json.clone()).map_err(de::Error::custom)?, json })
+    }
+}
+
+/// Reads a response as its type. A field that is null counts as missing: PD writes an empty list so.
+pub(crate) fn decoded<T: DeserializeOwned>(mut json: Value) -> Result<T> {
+    T::deserialize(&json).or_else(|_| {
+        remove_nulls(&mut json);
+        Ok(T::deserialize(&json)?)
+    })
+}
+
+fn remove_nulls(json: &mut Value) {
+    match json {
+        Value::Object(fields) => {
+            fields.retain(|_, value| !value.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        _ => {}
+    }
 }
 
 /// The JSON interface of the schedulers at these addresses.
@@ -48,38 +89,53 @@ impl Http {
         Http { dialer, ..self }
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Result<Value> {
-        self.send("GET", &format!("{API}{path}"), None).await
+    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        decoded(self.query(&format!("{PREFIX}{path}")).await?)
     }
 
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Value> {
-        self.send("POST", &format!("{API}{path}"), Some(body)).await
+    /// Most changes return a sentence. Other responses are for [`decoded`].
+    pub(crate) async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
+        self.change("POST", &format!("{PREFIX}{path}"), Some(&json!(body))).await
     }
 
     pub(crate) async fn delete(&self, path: &str) -> Result<Value> {
-        self.send("DELETE", &format!("{API}{path}"), None).await
+        self.change("DELETE", &format!("{PREFIX}{path}"), None).await
     }
 
-    /// Sends a request about keyspaces, which are in version 2 of the API.
-    pub(crate) async fn keyspaces(
+    /// Like [`Http::get`], for the paths of keyspaces, which are in version 2 of the API.
+    pub(crate) async fn of_keyspaces<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        decoded(self.query(&format!("{PREFIX_OF_KEYSPACES}{path}")).await?)
+    }
+
+    pub(crate) async fn change_keyspace(
         &self,
         method: &str,
         path: &str,
-        body: Option<&Value>,
-    ) -> Result<Value> {
-        self.send(method, &format!("/pd/api/v2/keyspaces{path}"), body).await
+        body: &impl Serialize,
+    ) -> Result<()> {
+        self.change(method, &format!("{PREFIX_OF_KEYSPACES}{path}"), Some(&json!(body)))
+            .await
+            .map(drop)
     }
 
     /// Returns a part of the data behind the scheduler's page.
-    pub(crate) async fn of_page(&self, part: &str) -> Result<Value> {
-        self.send("GET", &format!("/page/{part}"), None).await
+    pub(crate) async fn of_page<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        decoded(self.query(path).await?)
     }
 
-    async fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
-        match method {
-            "GET" => self.query(path).await,
-            _ => parsed(&Http::exchange(self.connect().await?, method, path, body).await?),
-        }
+    /// Returns the stores, including tombstones.
+    pub(crate) async fn all_stores(&self) -> Result<Vec<StoreShape>> {
+        let path = format!("{}?state=0&state=1&state=2", paths::STORES);
+        Ok(self.get::<StoresShape>(&path).await?.stores)
+    }
+
+    /// Splits regions at hexadecimal keys, and waits as long as the scheduler allows.
+    pub(crate) async fn split(&self, split_keys: Vec<String>) -> Result<WithJson<SplitOutcome>> {
+        decoded(self.post(paths::REGIONS_SPLIT, &Split { split_keys, retry_limit: 100 }).await?)
+    }
+
+    async fn change(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
+        parsed(&Http::exchange(self.connect().await?, method, path, body).await?)
     }
 
     /// Asks one scheduler after the other, without waiting long for one that is frozen or cut off from the leader.
@@ -188,13 +244,38 @@ fn parsed(answer: &[u8]) -> Result<Value> {
     if status == 404 && json.is_err() {
         return Err(no_scheduler());
     }
-    let sentence = json.ok().and_then(|json| Some(json["error"].as_str()?.to_string()));
+    let sentence = json.ok().and_then(|json| Some(decoded::<ErrorShape>(json).ok()?.error));
     Err(Error(sentence.unwrap_or_else(|| format!("the scheduler answers {status}: {body}"))))
+}
+
+/// Describes what is missing for a healthy group of `count` members, if anything.
+pub(crate) async fn missing_members(http: &Http, count: usize) -> Option<String> {
+    let members: Vec<MemberHealth> = http.get(paths::HEALTH).await.unwrap_or_default();
+    let healthy = || members.iter().filter(|member| member.health);
+    let (all, voters) =
+        (healthy().count(), healthy().filter(|member| member.role != "learner").count());
+    // Of an even number, one stays a learner.
+    (all < count || voters + 1 < count + count % 2)
+        .then(|| format!("{all} of {count} schedulers are healthy, and {voters} vote"))
+}
+
+/// Returns a member's `host:port`.
+pub(crate) fn address(client_urls: &[String]) -> String {
+    skerry_kv::config::address::plain(client_urls.first().map_or("", String::as_str))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn fields_may_be_missing_null_or_unknown() {
+        let store = json!({ "store": { "id": 4, "labels": null, "new": 1 } });
+        let found: StoresShape<WithJson<StoreShape>> =
+            decoded(json!({ "stores": [store] })).unwrap();
+        assert_eq!((found.count, found.stores[0].shape.store.id), (0, 4));
+        assert_eq!(json!(found.stores), json!([store]));
+    }
 
     #[test]
     fn answers_are_json_or_a_reason() {

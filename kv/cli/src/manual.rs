@@ -2,12 +2,12 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::{Args, CommandFactory};
+use clap::{Args, Command};
 use clap_complete::Shell;
 use clap_mangen::Man;
 
-use super::{CommandLine, say};
 use crate::error::{Error, Result};
+use crate::process::say;
 
 #[derive(Debug, Args)]
 pub(super) struct Completions {
@@ -23,23 +23,23 @@ pub(super) struct Manual {
 }
 
 /// Prints the completion script.
-pub(super) fn completions(arguments: Completions) -> Result<()> {
+pub(super) fn completions(arguments: Completions, mut grammar: Command) -> Result<()> {
     let mut script = Vec::new();
-    clap_complete::generate(arguments.shell, &mut CommandLine::command(), "skerry", &mut script);
+    clap_complete::generate(arguments.shell, &mut grammar, "skerry", &mut script);
     say(&String::from_utf8_lossy(&script));
     Ok(())
 }
 
 /// Prints the page about the whole program, or writes all pages.
-pub(super) fn manual(arguments: Manual) -> Result<()> {
+pub(super) fn manual(arguments: Manual, grammar: Command) -> Result<()> {
     match arguments.directory {
-        Some(directory) => write_pages(&directory).map_err(|error| {
+        Some(directory) => write_pages(&directory, grammar).map_err(|error| {
             let directory = directory.display();
             Error(format!("the manual cannot be written into {directory}: {error}"))
         }),
         None => {
             let mut page = Vec::new();
-            let rendered = Man::new(CommandLine::command()).render(&mut page);
+            let rendered = Man::new(grammar).render(&mut page);
             rendered.expect("writing to memory cannot fail");
             say(&String::from_utf8_lossy(&page));
             Ok(())
@@ -47,7 +47,7 @@ pub(super) fn manual(arguments: Manual) -> Result<()> {
     }
 }
 
-fn write_pages(directory: &Path) -> std::io::Result<()> {
+fn write_pages(directory: &Path, grammar: Command) -> std::io::Result<()> {
     std::fs::create_dir_all(directory)?;
-    clap_mangen::generate_to(CommandLine::command(), directory)
+    clap_mangen::generate_to(grammar, directory)
 }

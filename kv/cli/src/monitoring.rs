@@ -3,8 +3,8 @@
 
 use clap::Subcommand;
 
-use super::say;
 use crate::error::{Error, Result};
+use crate::process::say;
 
 mod dashboard;
 

@@ -21,15 +21,14 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
-use super::ready_file::{ReadyFile, ReadyInfo};
-use super::scheduler::Beside;
-use super::server::status_beside;
-use super::{
-    Common, StopSignals, checked, data_directory, say, schedulers, serve, set, wanted_version,
-};
 use crate::error::{Error, Result};
+use crate::flags::{Common, checked, data_directory, schedulers, set, wanted_version};
 use crate::heal;
+use crate::process::{StopSignals, say, serve};
+use crate::ready_file::{ReadyFile, ReadyInfo};
+use crate::scheduler::Beside;
 use crate::security::{self, check_ports, scheme};
+use crate::server::status_beside;
 
 /// The pause before a store with a new disk asks again for the place of the old one.
 const TAKEOVER_PAUSE: Duration = Duration::from_secs(2);
@@ -71,7 +70,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
-    crate::fit(&mut loaded);
+    crate::flags::fit(&mut loaded);
     let wanted =
         wanted_version(&mut loaded, arguments.api_version).and_then(ApiVersion::from_number);
     let ready_file = ReadyFile::at(arguments.ready_file.clone())?;

@@ -2,10 +2,11 @@
 //! `benches/`, installs them.
 
 use std::sync::OnceLock;
+use std::time::Duration;
 
 use bytes::Bytes;
 
-pub use crate::bench::target::ClientOptions;
+use crate::cluster::Api;
 pub use crate::error::{Error, Result};
 
 /// A client of a system that Skerry is compared with. `client` is the number of the benchmark's client that calls.
@@ -33,7 +34,7 @@ pub trait Peers: Sync {
 
 static INSTALLED: OnceLock<&'static dyn Peers> = OnceLock::new();
 
-/// Enables `--target`. Call it before [`crate::main`].
+/// Enables `--target`. Call it before `skerry_cli::main`.
 pub fn install(peers: &'static dyn Peers) {
     INSTALLED.get_or_init(|| peers);
 }
@@ -41,4 +42,18 @@ pub fn install(peers: &'static dyn Peers) {
 pub(crate) fn installed() -> Result<&'static dyn Peers> {
     let missing = "this program has no clients for etcd and Redis; skerry-peers has them (docs/benchmarks.md)";
     INSTALLED.get().copied().ok_or_else(|| Error(missing.to_string()))
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct ClientOptions {
+    pub(crate) api: Api,
+    /// Connections to each server that all clients share.
+    pub connections: usize,
+    /// For Redis, which gets one connection per client.
+    pub clients: usize,
+    pub patience: Duration,
+    /// Spreads Skerry's gets over all replicas.
+    pub(crate) replica_read: bool,
+    /// How long an attempt at etcd may take (its client says why).
+    pub attempt: Duration,
 }

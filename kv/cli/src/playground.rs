@@ -9,30 +9,28 @@
 
 use std::path::{Path, PathBuf};
 
-use clap::Args;
 use skerry_kv::config::address::from_here;
 use skerry_kv::node::opened::Opened;
 use skerry_kv::node::together::{self, Member, StartOptions};
-use skerry_kv::node::{Link, Listeners, Node, PortFlags};
-use skerry_kv::node::{member, scheduler};
+use skerry_kv::node::{Link, Listeners, Node, PortFlags, member, scheduler};
 use skerry_security::Security;
 use skerry_security::authority::Folder;
 use slog::Logger;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use super::ready_file::{ReadyFile, ReadyInfo};
-use super::scheduler::Beside;
-use super::{Common, StopSignals, say, serve};
+use self::plan::Arguments;
 use crate::error::{Error, Result};
+use crate::process::{StopSignals, say, serve};
+use crate::ready_file::{ReadyFile, ReadyInfo};
+use crate::scheduler::Beside;
 use crate::security::{self, check_ports};
 
 mod invitation;
-mod plan;
-mod reach;
+pub(crate) mod plan;
 mod ready;
 
-use plan::{Plan, STORES_MAX};
+use plan::Plan;
 
 /// The hint shown when the port of this flag is in use.
 macro_rules! instead_of {
@@ -47,52 +45,6 @@ macro_rules! instead_of {
 const SCHEDULER_PORT: &str = instead_of!("--scheduler-addr");
 const STORE_PORT: &str = instead_of!("--store-addr");
 const STATUS_PORT: &str = instead_of!("--status-addr");
-
-#[derive(Debug, Args)]
-pub(super) struct Arguments {
-    #[command(flatten)]
-    common: Common,
-    /// How many stores; default 3, or as many as the data directory has. Each region has a replica on three of them,
-    /// or on all if there are fewer
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=i64::from(STORES_MAX)))]
-    stores: Option<u16>,
-    /// How many schedulers, on consecutive ports; default 1, or as many as the data directory has
-    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=5))]
-    schedulers: Option<u16>,
-    /// Where the scheduler listens; port 0 picks a free port, here and below
-    #[arg(long, value_name = "HOST:PORT")]
-    scheduler_addr: Option<String>,
-    /// Where the first store serves clients; the others use the following ports
-    #[arg(long, value_name = "HOST:PORT")]
-    store_addr: Option<String>,
-    /// Where the first store serves /metrics, /status and /config
-    #[arg(long, value_name = "HOST:PORT")]
-    status_addr: Option<String>,
-    /// Add this to every port
-    #[arg(long, default_value_t = 0, value_name = "NUMBER")]
-    port_offset: u16,
-    /// Pick free ports unless another flag sets them; the `Ready:` line shows which
-    #[arg(long, conflicts_with = "port_offset")]
-    any_port: bool,
-    /// Accept remote clients, which reach this machine by this name or address; `auto` detects the address
-    #[arg(long, env = "SKERRY_ADVERTISE_HOST", value_name = "HOST")]
-    advertise_host: Option<String>,
-    /// Keep data below this directory; default `./data`
-    #[arg(long, value_name = "DIR", conflicts_with = "ephemeral")]
-    data_dir: Option<PathBuf>,
-    /// Keep data in a temporary directory that is removed at the end
-    #[arg(long)]
-    ephemeral: bool,
-    /// Require TLS, with certificates that are made in `certs` below the data directory
-    #[arg(long, conflicts_with = "certs")]
-    tls: bool,
-    /// 1 or 2; fixed when the data directory is made
-    #[arg(long, value_name = "VERSION")]
-    api_version: Option<u32>,
-    /// Write this file when ready: name=value lines for scripts. Removed on exit
-    #[arg(long, value_name = "FILE")]
-    ready_file: Option<PathBuf>,
-}
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let temporary = match arguments.ephemeral {

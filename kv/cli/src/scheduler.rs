@@ -11,10 +11,12 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::ready_file::{ReadyFile, ReadyInfo};
-use super::{Common, StopSignals, checked, data_directory, recover, say, serve, set};
 use crate::backup::schedule;
 use crate::error::Result;
+use crate::flags::{Common, checked, data_directory, set};
+use crate::process::{StopSignals, say, serve};
+use crate::ready_file::{ReadyFile, ReadyInfo};
+use crate::recover;
 use crate::security::{self, check_ports};
 
 #[derive(Debug, Args)]
@@ -57,7 +59,10 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut config = arguments.common.load()?.config;
     set(&mut config.scheduler.addr, arguments.addr);
     set(&mut config.scheduler.advertise_addr, arguments.advertise_addr);
-    set(&mut config.scheduler.join, arguments.join.as_deref().map(super::schedulers).transpose()?);
+    set(
+        &mut config.scheduler.join,
+        arguments.join.as_deref().map(crate::flags::schedulers).transpose()?,
+    );
     set(&mut config.scheduler.name, arguments.name);
     let mut config = checked(config)?;
     let ready_file = ReadyFile::at(arguments.ready_file)?;

@@ -1,21 +1,18 @@
-//! The flags for TLS, the refusal of unprotected ports, and the dialer of this process.
+//! The TLS of this process: its dialer, and the refusal of unprotected ports.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use clap::builder::BoolishValueParser;
-use clap::{Args, ValueEnum};
 use skerry_kv::config::Config;
 use skerry_kv::node::limits::raise_open_files;
 use skerry_raftstore::engine::directory::MANIFEST;
-use skerry_security::authority::{Folder, NODE};
 use skerry_security::{Dialer, Mode, Security, SecurityConfig};
 use slog::{Logger, warn};
 use tokio::net::TcpListener;
 
+use crate::cert;
 use crate::error::{Error, Result};
-use crate::{cert, set};
 
 /// The environment variable that supplies the default for a client's `--certs`.
 pub(crate) const CERTS_VARIABLE: &str = "SKERRY_CERTS";
@@ -25,49 +22,6 @@ const SCRATCH_CERTS: &str = "certs";
 
 /// A command talks to one cluster at a time, and sets this before it does.
 static DIALER: Mutex<Option<Dialer>> = Mutex::new(None);
-
-#[derive(Debug, Args)]
-pub(crate) struct ServerFlags {
-    /// Use TLS, with this folder of `skerry cert create`
-    #[arg(long, value_name = "DIR")]
-    certs: Option<PathBuf>,
-    /// With --certs: whether plain connections still work; default `require`
-    #[arg(long, value_enum, value_name = "MODE", requires = "certs")]
-    tls_mode: Option<ModeFlag>,
-    /// Serve a new data directory beyond loopback without requiring TLS
-    #[arg(long, env = "SKERRY_INSECURE", value_parser = BoolishValueParser::new())]
-    insecure: bool,
-}
-
-/// The values of `--tls-mode`.
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum ModeFlag {
-    /// Take plain connections and TLS; dial plain.
-    Accept,
-    /// Take both; dial TLS.
-    Prefer,
-    /// Take and dial only TLS.
-    Require,
-}
-
-impl ServerFlags {
-    pub(crate) fn folder(&self) -> Option<Folder> {
-        self.certs.as_deref().map(Folder::at)
-    }
-
-    pub(crate) fn apply(&self, config: &mut SecurityConfig) {
-        if let Some(folder) = self.folder() {
-            config.use_folder(&folder, NODE.file);
-        }
-        let mode = self.tls_mode.map(|flag| match flag {
-            ModeFlag::Accept => Mode::Accept,
-            ModeFlag::Prefer => Mode::Prefer,
-            ModeFlag::Require => Mode::Require,
-        });
-        set(&mut config.mode, mode);
-        config.insecure |= self.insecure;
-    }
-}
 
 /// Opens the security of a server process, which from now on dials as a node. Others dial it at `advertised`.
 pub(crate) fn open(config: &Config, advertised: &[&str], logger: &Logger) -> Result<Security> {

@@ -7,13 +7,11 @@ use skerry_kv::node::{Link, Listeners, PortFlags};
 use skerry_kv::storage::ApiVersion;
 use tokio::sync::watch;
 
-use super::ready_file::{ReadyFile, ReadyInfo};
-use super::{
-    Common, SCHEDULER_VARIABLE, StopSignals, checked, data_directory, say, serve, set,
-    wanted_version,
-};
 use crate::error::Result;
+use crate::flags::{Common, SCHEDULER_VARIABLE, checked, data_directory, set, wanted_version};
 use crate::heal;
+use crate::process::{StopSignals, say, serve};
+use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::security::{self, check_ports, scheme};
 
 /// The default offset from a store's port to its status port.
@@ -48,7 +46,7 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut loaded = arguments.common.load()?;
-    crate::fit(&mut loaded);
+    crate::flags::fit(&mut loaded);
     let wanted = wanted_version(&mut loaded, arguments.api_version);
     let mut config = loaded.config;
     set(&mut config.server.addr, arguments.addr);

@@ -65,7 +65,7 @@ skerry_base::section! {
         region_size_max: ByteSize = ByteSize::mib(144),
         /// Target number of commit records per part when a region is split for having too many.
         split_keys: u64 = 960_000,
-        /// Number of transaction commit records above which a region is split. Raw pairs do not count: they are split
+        /// Number of transaction commit records above which a region is split. Raw keys do not count: they are split
         /// by size alone. At least `split-keys`.
         region_keys_max: u64 = 1_440_000,
         /// Whether the right part of a split keeps the region's id; otherwise the left part does.

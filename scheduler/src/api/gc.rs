@@ -5,13 +5,15 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::routing::{delete, get, post};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
+use super::handler::{Answer, Api, Json, sorted};
 use super::input::parsed;
+use super::paths;
+use super::requests::NewBarrier;
+use super::shapes::{GcBarrier, GcRound, GcShape, GcStore};
 use super::text::hexadecimal;
-use super::{Answer, Api, Json};
 use crate::Error;
 use crate::cluster::Decision;
 use crate::gc::round::StoreProgress;
@@ -23,9 +25,9 @@ pub(super) fn router() -> Router<Api> {
     Router::new()
         .route("/gc/safepoint", get(safe_point))
         .route("/gc/safepoint/{service}", delete(remove))
-        .route("/gc/status", get(status))
-        .route("/gc/run", post(run))
-        .route("/gc/barrier/{name}", post(put_up).delete(remove))
+        .route(paths::GC_STATUS, get(status))
+        .route(paths::GC_RUN, post(run))
+        .route(paths::GC_BARRIER, post(put_up).delete(remove))
 }
 
 /// PD's format, in which barriers are service safe points.
@@ -50,47 +52,47 @@ async fn status(State(api): State<Api>) -> Answer<Value> {
     let gc = api.leader_state.cluster().gc_status(now)?;
     let barrier = |(name, barrier): (&BarrierName, &Barrier)| {
         let left = barrier.expires_ms.map(|_| barrier.seconds_left(now.wall_ms));
-        json!({
-            "name": name.to_string(), "global": name.is_global, "ts": barrier.ts,
-            "seconds_left": left,
-        })
+        GcBarrier {
+            name: name.to_string(),
+            global: name.is_global,
+            ts: barrier.ts,
+            seconds_left: left,
+        }
     };
-    let last = gc.last.map(|last| {
-        json!({
-            "safe_point": last.safe_point,
-            "took_ms": last.took.as_millis() as u64,
-            "ended_seconds_ago": now.wall_ms.saturating_sub(last.wall_ms) / 1_000,
-        })
+    let last = gc.last.map(|last| GcRound {
+        safe_point: last.safe_point,
+        took_ms: last.took.as_millis() as u64,
+        ended_seconds_ago: now.wall_ms.saturating_sub(last.wall_ms) / 1_000,
     });
     let stores = gc.stores.iter().map(|(id, standing)| store(*id, standing, now));
-    Ok(Json(json!({
-        "phase": gc.phase.name(),
-        "round_safe_point": gc.target,
-        "round_age_ms": gc.age.as_millis() as u64,
-        "txn_safe_point": gc.marks.txn(),
-        "gc_safe_point": gc.marks.gc(),
-        "life_time_ms": gc.gc_schedule.life_time.as_millis() as u64,
-        "interval_ms": gc.gc_schedule.interval.as_millis() as u64,
-        "held_back_by": gc.obstacle,
-        "first_unresolved_key": gc.unresolved.map(|key| hexadecimal(&key)),
-        "barriers": gc.marks.barriers(now.wall_ms).map(barrier).collect::<Vec<_>>(),
-        "last_round": last,
-        "stores": stores.collect::<Vec<_>>(),
+    Ok(Json(sorted(GcShape {
+        phase: gc.phase.name().into(),
+        round_safe_point: gc.target,
+        round_age_ms: gc.age.as_millis() as u64,
+        txn_safe_point: gc.marks.txn(),
+        gc_safe_point: gc.marks.gc(),
+        life_time_ms: gc.gc_schedule.life_time.as_millis() as u64,
+        interval_ms: gc.gc_schedule.interval.as_millis() as u64,
+        held_back_by: gc.obstacle,
+        first_unresolved_key: gc.unresolved.map(|key| hexadecimal(&key)),
+        barriers: gc.marks.barriers(now.wall_ms).map(barrier).collect(),
+        last_round: last,
+        stores: stores.collect(),
     })))
 }
 
-fn store(id: StoreId, standing: &StoreProgress, now: Moment) -> Value {
+fn store(id: StoreId, standing: &StoreProgress, now: Moment) -> GcStore {
     let report = &standing.report;
-    json!({
-        "store_id": id.get(),
-        "keeps": report.enforced,
-        "collecting_to": report.collecting_to,
-        "regions": report.regions,
-        "regions_left": report.regions_left,
-        "records_dropped": report.dropped,
-        "obstacle": report.obstacle,
-        "silent_ms": now.since(standing.at).as_millis() as u64,
-    })
+    GcStore {
+        store_id: id.get(),
+        keeps: report.enforced,
+        collecting_to: report.collecting_to,
+        regions: report.regions,
+        regions_left: report.regions_left,
+        records_dropped: report.dropped,
+        obstacle: report.obstacle.clone(),
+        silent_ms: now.since(standing.at).as_millis() as u64,
+    }
 }
 
 /// Begins a round as soon as none is under way, without waiting for the interval to pass.
@@ -99,20 +101,12 @@ async fn run(State(api): State<Api>) -> Answer<&'static str> {
     Ok(Json("a round of garbage collection begins"))
 }
 
-#[derive(Deserialize)]
-struct Wanted {
-    /// The oldest timestamp that is needed.
-    ts: u64,
-    /// The barrier never expires if this is omitted.
-    ttl_seconds: Option<i64>,
-}
-
 async fn put_up(
     State(api): State<Api>,
     Path(name): Path<String>,
     body: Bytes,
 ) -> Answer<&'static str> {
-    let Wanted { ts, ttl_seconds } = parsed(&body)?;
+    let NewBarrier { ts, ttl_seconds } = parsed(&body)?;
     let (name, ttl) = (BarrierName::of(&name), ttl_seconds.unwrap_or(i64::MAX));
     api.leader_state.decide(|cluster, now| cluster.set_barrier(name, ts, ttl, now)).await?;
     Ok(Json("the barrier stands"))

@@ -12,8 +12,8 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
+use super::handler::{Answer, Api, Json, Refusal};
 use super::input::{Parameters, store_id};
-use super::{Answer, Api, Json, Refusal};
 use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {

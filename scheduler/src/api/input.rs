@@ -6,15 +6,12 @@ use std::time::Duration;
 
 use axum::body::Bytes;
 use axum::http::{StatusCode, Uri};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use skerry_proto::types::{RegionId, StoreId};
-use tokio::task::spawn_blocking;
 
+use super::handler::Refusal;
 use super::text::{from_hexadecimal, percent_decoded};
-use super::{Answer, Json, Refusal};
-use crate::Error;
 
 /// Parses a body that is a JSON object.
 pub(super) fn parsed<T: DeserializeOwned>(body: &Bytes) -> Result<T, Refusal> {
@@ -113,13 +110,4 @@ pub(super) fn keys(texts: &[String]) -> Result<Vec<bytes::Bytes>, Refusal> {
 pub(super) fn key(text: &str) -> Result<bytes::Bytes, Refusal> {
     let wrong = || refused(format!("{text:?} is not a key in hexadecimal"));
     from_hexadecimal(text).map(bytes::Bytes::from).ok_or_else(wrong)
-}
-
-/// Builds a large response on the blocking thread pool.
-pub(super) async fn build_blocking<T: Serialize + Send + 'static>(
-    make: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Answer<T> {
-    let made = spawn_blocking(make).await;
-    let stopped = |_| Refusal(StatusCode::SERVICE_UNAVAILABLE, "stopping".to_string());
-    Ok(Json(made.map_err(stopped)??))
 }

@@ -1,53 +1,45 @@
 //! `/pd/api/v2/keyspaces`: the tenants of a cluster of API version 2.
+//! `/quotas`, which is Skerry's own: what each tenant stores, and may store.
 //!
 //! Regions are split at a keyspace's bounds before it is created, because a client scanning the whole keyspace stops
 //! only at a region boundary.
-
-use std::collections::BTreeMap;
 
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
 use axum::routing::{get, patch, put};
-use serde::{Deserialize, Serialize};
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use skerry_proto::types::KeyspaceId;
 
+use super::handler::{Answer, Api, Json, Refusal};
 use super::input::{Parameters, parsed, refused};
-use super::{Answer, Api, Json, Refusal};
+use super::paths;
+use super::requests::{KeyspaceConfig, NewKeyspace, NewState, Quota};
+use super::shapes::{KeyspaceShape, KeyspacesShape};
+use super::text::size;
 use crate::cluster::Cluster;
-use crate::server::moves;
+use crate::cluster::quotas::TenantUsage;
+use crate::leader_state::moves;
 
 /// How many times to poll for the splits.
 const LOOKS: u64 = 100;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/keyspaces", get(list).post(create))
+        .route(paths::KEYSPACES, get(list).post(create))
         .route("/keyspaces/id/{id}", get(by_id))
-        .route("/keyspaces/{name}", get(by_name))
-        .route("/keyspaces/{name}/config", patch(configure))
-        .route("/keyspaces/{name}/state", put(set_state))
+        .route(paths::KEYSPACE, get(by_name))
+        .route(paths::KEYSPACE_CONFIG, patch(configure))
+        .route(paths::KEYSPACE_STATE, put(set_state))
 }
 
-/// A keyspace as PD writes it.
-#[derive(Serialize)]
-struct Shape {
-    id: u32,
-    name: String,
-    state: &'static str,
-    created_at: i64,
-    state_changed_at: i64,
-    config: BTreeMap<String, String>,
-}
-
-impl Shape {
-    fn new(keyspace: KeyspaceMeta) -> Json<Shape> {
-        Json(Shape {
-            id: keyspace.id.unwrap_or_default(),
-            state: keyspace.state().as_str_name(),
+impl KeyspaceShape {
+    fn new(keyspace: KeyspaceMeta) -> Json<KeyspaceShape> {
+        Json(KeyspaceShape {
+            id: Some(keyspace.id.unwrap_or_default()),
+            state: keyspace.state().as_str_name().into(),
             name: keyspace.name,
             created_at: keyspace.created_at,
             state_changed_at: keyspace.state_changed_at,
@@ -56,14 +48,7 @@ impl Shape {
     }
 }
 
-#[derive(Serialize)]
-struct Page {
-    keyspaces: Vec<Shape>,
-    /// The first id of the next page; empty on the last page.
-    next_page_token: String,
-}
-
-async fn list(State(api): State<Api>, uri: Uri) -> Answer<Page> {
+async fn list(State(api): State<Api>, uri: Uri) -> Answer<KeyspacesShape> {
     let parameters = Parameters::of(&uri);
     let token = parameters.texts("page_token").next().unwrap_or_default();
     let wrong = |_| refused(format!("{token:?} is not a page token"));
@@ -72,29 +57,21 @@ async fn list(State(api): State<Api>, uri: Uri) -> Answer<Page> {
     let mut found = api.leader_state.cluster().keyspaces(start, 0)?;
     let next = found.get(limit).map(|next| next.id.unwrap_or_default().to_string());
     found.truncate(limit);
-    let keyspaces = found.into_iter().map(|keyspace| Shape::new(keyspace).0).collect();
-    Ok(Json(Page { keyspaces, next_page_token: next.unwrap_or_default() }))
+    let keyspaces = found.into_iter().map(|keyspace| KeyspaceShape::new(keyspace).0).collect();
+    Ok(Json(KeyspacesShape { keyspaces, next_page_token: next.unwrap_or_default() }))
 }
 
-async fn by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<Shape> {
-    Ok(Shape::new(api.leader_state.cluster().keyspace_by_name(&name)?))
+async fn by_name(State(api): State<Api>, Path(name): Path<String>) -> Answer<KeyspaceShape> {
+    Ok(KeyspaceShape::new(api.leader_state.cluster().keyspace_by_name(&name)?))
 }
 
-async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<Shape> {
+async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<KeyspaceShape> {
     let id = id.parse().map_err(|_| refused(format!("{id:?} is not a keyspace id")))?;
-    Ok(Shape::new(api.leader_state.cluster().keyspace_by_id(id)?))
+    Ok(KeyspaceShape::new(api.leader_state.cluster().keyspace_by_id(id)?))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct New {
-    name: String,
-    /// PD's tools write null for none.
-    config: Option<BTreeMap<String, String>>,
-}
-
-async fn create(State(api): State<Api>, body: Bytes) -> Answer<Shape> {
-    let New { name, config } = parsed(&body)?;
+async fn create(State(api): State<Api>, body: Bytes) -> Answer<KeyspaceShape> {
+    let NewKeyspace { name, config } = parsed(&body)?;
     let config = config.unwrap_or_default();
     api.leader_state.wait_for_stores().await;
     let planned = api.leader_state.cluster().plan_keyspace(&name)?;
@@ -106,7 +83,7 @@ async fn create(State(api): State<Api>, body: Bytes) -> Answer<Shape> {
         // A concurrent request took the planned id.
         cut(&api, id).await?;
     }
-    Ok(Shape::new(keyspace))
+    Ok(KeyspaceShape::new(keyspace))
 }
 
 /// Splits regions at the bounds of keyspace `id`.
@@ -125,31 +102,44 @@ async fn cut(api: &Api, id: u32) -> Result<(), Refusal> {
     }
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Configuration {
-    /// Null deletes an entry.
-    config: BTreeMap<String, Option<String>>,
-}
-
-async fn configure(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> Answer<Shape> {
-    let Configuration { config } = parsed(&body)?;
+async fn configure(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Answer<KeyspaceShape> {
+    let KeyspaceConfig { config } = parsed(&body)?;
     let decided =
         api.leader_state.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
-    Ok(Shape::new(decided.await?))
+    Ok(KeyspaceShape::new(decided.await?))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct NewState {
-    state: String,
-}
-
-async fn set_state(State(api): State<Api>, Path(name): Path<String>, body: Bytes) -> Answer<Shape> {
+async fn set_state(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Answer<KeyspaceShape> {
     let NewState { state } = parsed(&body)?;
     let known = KeyspaceState::from_str_name(&state.to_uppercase());
     let state = known.ok_or_else(|| refused(format!("no state is called {state:?}")))?;
     let decided =
         api.leader_state.decide(move |cluster, now| cluster.set_keyspace_state(&name, state, now));
-    Ok(Shape::new(decided.await?))
+    Ok(KeyspaceShape::new(decided.await?))
+}
+
+/// Routes under `/pd/api/v1`.
+pub(super) fn quota_router() -> Router<Api> {
+    Router::new().route(paths::QUOTAS, get(quotas).post(set_quota))
+}
+
+async fn quotas(State(api): State<Api>) -> Json<Vec<TenantUsage>> {
+    Json(api.leader_state.cluster().tenants(api.leader_state.now()))
+}
+
+async fn set_quota(State(api): State<Api>, body: Bytes) -> Answer<String> {
+    let Quota { tenant, quota_bytes } = parsed(&body)?;
+    api.leader_state.decide(|cluster, now| cluster.set_quota(&tenant, quota_bytes, now)).await?;
+    Ok(Json(match quota_bytes {
+        Some(bytes) => format!("{tenant} may store {}", size(bytes)),
+        None => format!("{tenant} has no quota"),
+    }))
 }

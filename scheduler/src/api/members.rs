@@ -4,32 +4,36 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::routing::{delete, get, post};
-use serde::Deserialize;
 use serde_json::{Value, json};
 
+use super::handler::{Answer, Api, Json, sorted};
 use super::input::{parsed, refused};
-use super::shapes::MemberShape;
-use super::{Answer, Api, Json};
-use crate::server::members::Listed;
+use super::paths;
+use super::requests::Priority;
+use super::shapes::{MemberHealth, MemberShape};
+use crate::leader_state::members::Listed;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/health", get(health))
+        .route(paths::HEALTH, get(health))
         .route("/members", get(members))
-        .route("/members/name/{name}", post(set_priority).delete(remove_by_name))
+        .route(paths::MEMBER, post(set_priority).delete(remove_by_name))
         .route("/members/id/{id}", delete(remove_by_id))
-        .route("/leader", get(leader))
-        .route("/leader/resign", post(resign))
-        .route("/leader/transfer/{name}", post(transfer))
+        .route(paths::LEADER, get(leader))
+        .route(paths::LEADER_RESIGN, post(resign))
+        .route(paths::LEADER_TRANSFER, post(transfer))
 }
 
-/// PD's fields, and each member's role and priority.
 pub(super) async fn health(State(api): State<Api>) -> Json<Value> {
     let shape = |listed: Listed| {
         let (role, Listed { member, is_healthy, .. }) = (listed.role(), listed);
-        json!({
-            "name": member.name, "member_id": member.member_id, "client_urls": member.client_urls,
-            "health": is_healthy, "role": role, "leader_priority": member.leader_priority,
+        sorted(MemberHealth {
+            name: member.name,
+            member_id: member.member_id,
+            client_urls: member.client_urls,
+            health: is_healthy,
+            role: role.into(),
+            leader_priority: member.leader_priority,
         })
     };
     Json(api.leader_state.members(&api.address).into_iter().map(shape).collect())
@@ -60,12 +64,6 @@ async fn resign(State(api): State<Api>) -> Answer<&'static str> {
 async fn transfer(State(api): State<Api>, Path(name): Path<String>) -> Answer<String> {
     api.leader_state.hand_over(Some(&name)).await?;
     Ok(Json(format!("{name} is taking over")))
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Priority {
-    leader_priority: i32,
 }
 
 async fn set_priority(

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use skerry_base::metrics::{Reading, process, render};
 use skerry_proto::types::Ts;
 
-use super::Api;
+use super::handler::Api;
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::cluster::quotas::TenantUsage;

@@ -6,49 +6,28 @@ use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::{RegionId, StoreId};
 
+use super::handler::{Answer, Api, Json, Refusal, sorted};
 use super::input::{Parameters, keys, parsed, refused, region_id};
-use super::{Answer, Api, Json, Refusal};
+use super::paths;
+use super::requests::OperatorRequest;
+use super::shapes::{EndedShape, Explanation, OperatorShape};
 use crate::Error;
 use crate::cluster::control::AdminRequest;
+use crate::leader_state::moves;
 use crate::schedule::operator::{Ended, Operator, Step};
 use crate::schedule::rules::Role;
-use crate::server::moves;
 use crate::state::moment::Moment;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/operators", get(operators).post(add).delete(cancel_all))
-        .route("/operators/records", get(records))
-        .route("/operators/{region}", get(operator).delete(cancel))
-        .route("/operators/{region}/explain", get(explain))
-}
-
-/// An operator in structured form. PD returns only a string.
-#[derive(Serialize)]
-pub(super) struct OperatorShape {
-    region_id: u64,
-    desc: &'static str,
-    /// Skerry extension: why operators of this name are started.
-    why: &'static str,
-    kind: &'static str,
-    steps: Vec<String>,
-    done: usize,
-    running_seconds: u64,
-}
-
-/// A finished operator.
-#[derive(Serialize)]
-pub(super) struct EndedShape {
-    #[serde(flatten)]
-    operator: OperatorShape,
-    ending: String,
-    /// In milliseconds since 1970.
-    ended_ms: u64,
+        .route(paths::OPERATORS, get(operators).post(add).delete(cancel_all))
+        .route(paths::OPERATOR_RECORDS, get(records))
+        .route(paths::OPERATOR, get(operator).delete(cancel))
+        .route(paths::OPERATOR_EXPLAIN, get(explain))
 }
 
 impl EndedShape {
@@ -63,9 +42,9 @@ impl OperatorShape {
     pub(super) fn new(operator: &Operator, now: Moment) -> OperatorShape {
         OperatorShape {
             region_id: operator.region.get(),
-            desc: operator.name,
-            why: why(operator.name),
-            kind: operator.kind.name(),
+            desc: operator.name.into(),
+            why: why(operator.name).into(),
+            kind: operator.kind.name().into(),
             steps: operator.steps.iter().map(Step::to_string).collect(),
             done: operator.done,
             running_seconds: now.since(operator.created).as_secs(),
@@ -186,31 +165,12 @@ async fn cancel_all(State(api): State<Api>) -> Answer<String> {
 async fn explain(State(api): State<Api>, Path(region): Path<String>) -> Answer<Value> {
     let region = region_id(&region)?;
     let lines = api.leader_state.cluster().explain(region, api.leader_state.now())?;
-    Ok(Json(json!({ "region_id": region.get(), "lines": lines })))
+    Ok(Json(sorted(Explanation { region_id: region.get(), lines })))
 }
 
 // ---- Manual operators -------------------------------------------------------------------------------
 
-/// The union of the fields of all operator requests, as PD's tools send them.
-#[derive(Deserialize, Default)]
-#[serde(deny_unknown_fields, default)]
-struct Request {
-    name: String,
-    region_id: Option<u64>,
-    store_id: Option<u64>,
-    to_store_id: Option<u64>,
-    from_store_id: Option<u64>,
-    to_store_ids: Vec<u64>,
-    /// One for each of `to_store_ids`, or none.
-    peer_roles: Vec<Role>,
-    policy: Option<String>,
-    keys: Vec<String>,
-    region_ids: Vec<u64>,
-    source_region_id: Option<u64>,
-    target_region_id: Option<u64>,
-}
-
-impl Request {
+impl OperatorRequest {
     fn named(&self, field: &str, value: Option<u64>) -> Result<u64, Refusal> {
         value.ok_or_else(|| refused(format!("{} needs {field}", self.name)))
     }
@@ -277,7 +237,7 @@ impl Request {
 }
 
 async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
-    let request: Request = parsed(&body)?;
+    let request: OperatorRequest = parsed(&body)?;
     let created = Json("The operator is created.".to_string());
     if ["scatter-region", "scatter-regions"].contains(&&request.name[..]) {
         let mut regions: Vec<RegionId> =

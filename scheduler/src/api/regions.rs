@@ -1,4 +1,4 @@
-//! `/regions` and `/region`: looks up, splits and scatters regions.
+//! `/regions` and `/region`: looks up, splits and scatters regions. `/stats`: the amount of data in a key range.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,13 +16,15 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, RegionId};
 
-use super::input::{Parameters, build_blocking, key, keys, parsed, refused, region_id, store_id};
-use super::shapes::{RegionShape, RegionsShape};
+use super::handler::{Answer, Api, Json, Refusal, build_blocking, sorted};
+use super::input::{Parameters, key, keys, parsed, refused, region_id, store_id};
+use super::paths;
+use super::requests::Split;
+use super::shapes::{RegionShape, RegionsShape, SplitOutcome};
 use super::text::{hexadecimal, percent_decoded};
-use super::{Answer, Api, Json, Refusal};
 use crate::Error;
 use crate::cluster::summaries::Fault;
-use crate::server::moves;
+use crate::leader_state::moves;
 use crate::state::region_tree::RegionRecord;
 
 /// The default `limit` of region lists.
@@ -34,17 +36,18 @@ const KEYS_BOUND: u64 = 10_000;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/regions", get(regions))
+        .route("/stats/region", get(statistics))
+        .route(paths::REGIONS, get(regions))
         .route("/regions/count", get(count))
         .route("/regions/key", get(by_range))
         .route("/regions/store/{id}", get(on_store))
         .route("/regions/keyspace/id/{id}", get(of_keyspace))
         .route("/regions/sibling/{id}", get(siblings))
-        .route("/regions/check/{fault}", get(check))
+        .route(paths::REGIONS_CHECK, get(check))
         .route("/regions/check/hist-size", get(sizes))
         .route("/regions/check/hist-keys", get(key_counts))
         .route("/regions/range-holes", get(holes))
-        .route("/regions/split", post(split))
+        .route(paths::REGIONS_SPLIT, post(split))
         .route("/regions/scatter", post(scatter))
         .route("/regions/{order}", get(top))
         .route("/region/id/{id}", get(by_id))
@@ -264,14 +267,6 @@ async fn by_key(State(api): State<Api>, uri: Uri) -> Answer<RegionShape> {
 
 // ---- Split and scatter ------------------------------------------------------------------------------
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Split {
-    split_keys: Vec<String>,
-    #[serde(default)]
-    retry_limit: u64,
-}
-
 async fn split(State(api): State<Api>, body: Bytes) -> Answer<Value> {
     let request: Split = parsed(&body)?;
     let keys = keys(&request.split_keys)?;
@@ -282,7 +277,7 @@ async fn split(State(api): State<Api>, body: Bytes) -> Answer<Value> {
         moves::split(&api.leader_state, &keys, request.retry_limit, moves::Caller::Admin).await?;
     let ids: Vec<u64> = several.well.iter().map(|id| id.get()).collect();
     let percentage = several.percentage();
-    Ok(Json(json!({ "processed-percentage": percentage, "regions-id": ids })))
+    Ok(Json(sorted(SplitOutcome { processed_percentage: percentage, regions_id: ids })))
 }
 
 /// Selects regions by id, or else by range.
@@ -317,4 +312,54 @@ async fn scatter(State(api): State<Api>, body: Bytes) -> Answer<Value> {
     let failed: serde_json::Map<String, Value> =
         failed.map(|(id, reason)| (id, Value::from(reason))).collect();
     Ok(Json(json!({ "processed-percentage": several.percentage(), "failed": failed })))
+}
+
+/// Sizes are in MiB. Maps are keyed by store id.
+#[derive(Default, Serialize)]
+struct RegionStatistics {
+    count: usize,
+    empty_count: usize,
+    storage_size: u64,
+    storage_keys: u64,
+    store_leader_count: BTreeMap<u64, usize>,
+    store_peer_count: BTreeMap<u64, usize>,
+    store_leader_size: BTreeMap<u64, u64>,
+    store_leader_keys: BTreeMap<u64, u64>,
+    store_peer_size: BTreeMap<u64, u64>,
+    store_peer_keys: BTreeMap<u64, u64>,
+}
+
+impl RegionStatistics {
+    fn add(&mut self, record: &RegionRecord) {
+        self.count += 1;
+        self.empty_count += usize::from(record.is_next_to_empty());
+        self.storage_size += record.size_mib;
+        self.storage_keys += record.keys;
+        for peer in &record.region.peers {
+            *self.store_peer_count.entry(peer.store_id).or_default() += 1;
+            *self.store_peer_size.entry(peer.store_id).or_default() += record.size_mib;
+            *self.store_peer_keys.entry(peer.store_id).or_default() += record.keys;
+        }
+        if let Some(leader) = record.leader {
+            *self.store_leader_count.entry(leader.store_id).or_default() += 1;
+            *self.store_leader_size.entry(leader.store_id).or_default() += record.size_mib;
+            *self.store_leader_keys.entry(leader.store_id).or_default() += record.keys;
+        }
+    }
+}
+
+/// Sums the regions that overlap `start_key..end_key`. With `?count`, only counts them.
+async fn statistics(State(api): State<Api>, uri: Uri) -> Answer<RegionStatistics> {
+    let parameters = Parameters::of(&uri);
+    build_blocking(move || {
+        let range = KeyBounds::new(parameters.key("start_key"), parameters.key("end_key"));
+        let records = api.leader_state.regions_in(range, usize::MAX)?;
+        let mut statistics = RegionStatistics::default();
+        match parameters.is_on("count") {
+            true => statistics.count = records.len(),
+            false => records.iter().for_each(|record| statistics.add(record)),
+        }
+        Ok(statistics)
+    })
+    .await
 }

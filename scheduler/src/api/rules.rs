@@ -14,16 +14,17 @@ use serde_json::{Value, json};
 use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 
-use super::input::{Parameters, build_blocking, key, parsed, parsed_list, refused, region_id};
+use super::handler::{Answer, Api, Json, Refusal, build_blocking};
+use super::input::{Parameters, key, parsed, parsed_list, refused, region_id};
+use super::paths;
 use super::shapes::PeerShape;
-use super::{Answer, Api, Json, Refusal};
 use crate::Error;
 use crate::schedule::rules::{Book, Bundle, Edit, Rule};
 use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/config/rules", get(rules).post(put_rules))
+        .route(paths::RULES, get(rules).post(put_rules))
         .route("/config/rules/batch", post(batch))
         .route("/config/rules/group/{group}", get(of_group))
         .route("/config/rules/key/{key}", get(of_key))

@@ -10,21 +10,24 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::routing::get;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use skerry_proto::types::StoreId;
 
 use super::absent::{self, absent};
+use super::handler::{Answer, Api, Json, Refusal};
 use super::input::{Parameters, parsed, refused, store_id};
-use super::{Answer, Api, Json, Refusal};
+use super::paths;
+use super::requests::{NewBalancer, Pause};
+use super::shapes::Diagnosis;
 use crate::schedule::balance::{BalancerStatus, Name, Spec};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/schedulers", get(schedulers).post(add))
-        .route("/schedulers/diagnostic", get(diagnoses))
+        .route(paths::BALANCERS, get(schedulers).post(add))
+        .route(paths::DIAGNOSES, get(diagnoses))
         .route("/schedulers/diagnostic/{name}", get(diagnosis))
-        .route("/schedulers/{name}", axum::routing::delete(remove).post(pause))
+        .route(paths::BALANCER, axum::routing::delete(remove).post(pause))
         .route("/scheduler-config", get(configurations))
         .route("/scheduler-config/{name}/list", get(configuration))
         .route("/scheduler-config/{name}/config", axum::routing::post(add_store))
@@ -58,26 +61,12 @@ async fn schedulers(State(api): State<Api>, uri: Uri) -> Answer<Vec<String>> {
     Ok(Json(wanted.map(|standing| full_name(standing.spec.name)).collect()))
 }
 
-/// A balancer's status and latest decision.
-#[derive(Serialize)]
-struct Diagnosis {
-    name: String,
-    status: &'static str,
-    summary: String,
-    /// When it decided that, in seconds since 1970.
-    timestamp: u64,
-    /// The obstacles it met. This and the following fields are Skerry extensions.
-    reasons: Vec<String>,
-    stores: Vec<u64>,
-    paused_seconds: u64,
-}
-
 impl Diagnosis {
     fn new(standing: BalancerStatus) -> Diagnosis {
         let paused = standing.pauses_for.unwrap_or_default();
         Diagnosis {
             name: full_name(standing.spec.name),
-            status: if paused.is_zero() { "running" } else { "paused" },
+            status: if paused.is_zero() { "running" } else { "paused" }.into(),
             summary: standing.report.summary,
             timestamp: standing.report.at.wall_ms / 1_000,
             reasons: standing.report.reasons,
@@ -100,17 +89,10 @@ async fn diagnosis(State(api): State<Api>, Path(name): Path<String>) -> Answer<D
     Ok(Json(Diagnosis::new(found)))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct New {
-    name: String,
-    store_id: Option<u64>,
-}
-
 async fn add(State(api): State<Api>, body: Bytes) -> Answer<String> {
     // Check the name first: requests for PD-only balancers have fields that would fail to parse.
     parsed::<Value>(&body)?["name"].as_str().map(named).transpose()?;
-    let request: New = parsed(&body)?;
+    let request: NewBalancer = parsed(&body)?;
     let (name, store) = (named(&request.name)?, request.store_id.map(StoreId::new));
     api.leader_state.decide(move |cluster, _| cluster.add_balancer(name, store)).await?;
     Ok(Json("The scheduler is created.".to_string()))
@@ -178,13 +160,6 @@ async fn remove_store(
     let (name, store) = (named(&name)?, Some(store_id(&store)?));
     api.leader_state.decide(move |cluster, _| cluster.remove_balancer(name, store)).await?;
     Ok(Json("The store is removed from the scheduler.".to_string()))
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Pause {
-    /// In seconds; 0 resumes.
-    delay: u64,
 }
 
 /// Pauses one balancer, or all of them if the name is `all`.

@@ -20,8 +20,10 @@ use serde_json::{Map, Value, json};
 use skerry_proto::metapb;
 use slog::warn;
 
+use super::handler::{Answer, Api, Json, Refusal, sorted};
 use super::input::{Parameters, parsed, refused};
-use super::{Answer, Api, Json, Refusal};
+use super::paths;
+use super::shapes::ConfigShape;
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
 use crate::config::durations::exact_duration;
@@ -42,7 +44,7 @@ const TIMES: [&str; 2] = ["max-store-down-time", "split-merge-interval"];
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/config", get(whole).post(change))
+        .route(paths::CONFIG, get(whole).post(change))
         .route("/config/default", get(defaults))
         .route("/config/schedule", get(schedule).post(change))
         .route("/config/replicate", get(replication).post(change))
@@ -98,20 +100,13 @@ async fn whole(State(api): State<Api>) -> Answer<Value> {
     let now = api.leader_state.now();
     let cluster = api.leader_state.cluster();
     let (schedule, replication) = durable(&cluster)?;
-    let mut whole = json!({ "schedule": schedule, "replication": replication });
     let others = overridden(&cluster, &api.leader_state.config);
-    let others: Map<String, Value> = others.into_iter().map(|it| (it.name, it.file)).collect();
-    if !others.is_empty() {
-        whole["file"] = others.into();
-    }
+    let file = others.into_iter().map(|it| (it.name, it.file)).collect();
     let temporary = |(name, value, left): (&str, &Value, Duration)| {
         (name.to_string(), json!({ "value": value, "seconds_left": left.as_secs() }))
     };
     let temporary: Map<String, Value> = cluster.schedule().temporary(now).map(temporary).collect();
-    if !temporary.is_empty() {
-        whole["temporary"] = temporary.into();
-    }
-    Ok(Json(whole))
+    Ok(Json(sorted(ConfigShape { schedule, replication, file, temporary })))
 }
 
 async fn defaults() -> Json<Value> {

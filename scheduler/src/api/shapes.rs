@@ -1,9 +1,13 @@
-//! JSON response types, with the fields that PD's tools expect.
+//! JSON response types, with the fields that PD's tools expect. The scheduler writes them, and `skerry ctl` reads them.
+//!
+//! The two ends may be of different releases, so a missing field has its default and an unknown one is ignored. A type
+//! parameter lets a reader keep the JSON of a list's entries too.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde::{Serialize, Serializer};
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::{Map, Value};
 use skerry_proto::metapb::{self, Peer};
 use skerry_proto::pdpb::{Member, PeerStats};
 
@@ -11,17 +15,19 @@ use super::text::{calendar, hexadecimal, size};
 use crate::cluster::store_life::DrainProgress;
 use crate::cluster::summaries::StoreSummary;
 use crate::config::durations::duration;
+use crate::health::Finding;
 use crate::state::region_tree::RegionRecord;
 
 /// A scheduler process.
-#[derive(Serialize)]
-pub(super) struct MemberShape {
-    name: String,
-    member_id: u64,
-    peer_urls: Vec<String>,
-    client_urls: Vec<String>,
-    leader_priority: i32,
-    binary_version: String,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberShape {
+    pub name: String,
+    pub member_id: u64,
+    pub peer_urls: Vec<String>,
+    pub client_urls: Vec<String>,
+    pub leader_priority: i32,
+    pub binary_version: String,
 }
 
 impl MemberShape {
@@ -38,69 +44,79 @@ impl MemberShape {
 }
 
 /// `/regions`.
-#[derive(Serialize)]
-pub(super) struct RegionsShape {
-    pub(super) count: usize,
-    pub(super) regions: Vec<RegionShape>,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RegionsShape {
+    pub count: usize,
+    pub regions: Vec<RegionShape>,
 }
 
 /// A region. Keys are upper-case hexadecimal, sizes MiB.
-#[derive(Serialize)]
-pub(super) struct RegionShape {
-    id: u64,
-    start_key: String,
-    end_key: String,
-    epoch: EpochShape,
-    peers: Vec<PeerShape>,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RegionShape {
+    pub id: u64,
+    pub start_key: String,
+    pub end_key: String,
+    pub epoch: EpochShape,
+    pub peers: Vec<PeerShape>,
     /// An empty object if unknown: tools dereference it without checking.
     #[serde(serialize_with = "or_empty")]
-    leader: Option<PeerShape>,
+    pub leader: Option<PeerShape>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    down_peers: Vec<DownPeerShape>,
+    pub down_peers: Vec<DownPeerShape>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pending_peers: Vec<PeerShape>,
+    pub pending_peers: Vec<PeerShape>,
     /// Always 0: stores do not report it.
-    cpu_usage: u64,
-    written_bytes: u64,
-    read_bytes: u64,
-    written_keys: u64,
-    read_keys: u64,
-    approximate_size: u64,
-    approximate_keys: u64,
+    pub cpu_usage: u64,
+    pub written_bytes: u64,
+    pub read_bytes: u64,
+    pub written_keys: u64,
+    pub read_keys: u64,
+    pub approximate_size: u64,
+    pub approximate_keys: u64,
 }
 
-#[derive(Serialize)]
-struct EpochShape {
-    conf_ver: u64,
-    version: u64,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EpochShape {
+    pub conf_ver: u64,
+    pub version: u64,
 }
 
-#[derive(Serialize)]
-pub(super) struct PeerShape {
-    id: u64,
-    store_id: u64,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PeerShape {
+    pub id: u64,
+    pub store_id: u64,
     /// Omitted for a voter, as protobuf omits zeros.
     #[serde(skip_serializing_if = "is_zero")]
-    role: i32,
-    role_name: &'static str,
+    pub role: i32,
+    pub role_name: String,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    is_learner: bool,
+    pub is_learner: bool,
 }
 
-#[derive(Serialize)]
-struct DownPeerShape {
-    down_seconds: u64,
-    peer: PeerShape,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DownPeerShape {
+    pub down_seconds: u64,
+    pub peer: PeerShape,
 }
 
 fn or_empty<S: Serializer>(peer: &Option<PeerShape>, to: S) -> Result<S::Ok, S::Error> {
     match peer {
         Some(peer) => peer.serialize(to),
-        None => serde_json::Map::new().serialize(to),
+        None => Map::new().serialize(to),
     }
 }
 
 impl RegionShape {
+    /// The store that leads the region, if it is known.
+    pub fn leader_store(&self) -> Option<u64> {
+        self.leader.as_ref().map(|peer| peer.store_id).filter(|store| *store != 0)
+    }
+
     pub(super) fn new(record: &RegionRecord) -> RegionShape {
         let region = &record.region;
         let epoch = region.epoch();
@@ -130,7 +146,7 @@ impl PeerShape {
             id: peer.id,
             store_id: peer.store_id,
             role: peer.role,
-            role_name: peer.role().as_str_name(),
+            role_name: peer.role().as_str_name().into(),
             is_learner: peer.is_learner(),
         }
     }
@@ -148,11 +164,12 @@ fn is_zero(number: &i32) -> bool {
 }
 
 /// Replicas that may be added to and removed from a store per minute.
-#[derive(Serialize)]
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
 #[serde(rename_all = "kebab-case")]
-pub(super) struct LimitShape {
-    add_peer: u32,
-    remove_peer: u32,
+pub struct LimitShape {
+    pub add_peer: u32,
+    pub remove_peer: u32,
 }
 
 impl LimitShape {
@@ -162,81 +179,87 @@ impl LimitShape {
 }
 
 /// `/stores`.
-#[derive(Serialize)]
-pub(super) struct StoresShape {
-    pub(super) count: usize,
-    pub(super) stores: Vec<StoreShape>,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoresShape<S = StoreShape> {
+    pub count: usize,
+    pub stores: Vec<S>,
 }
 
 /// A store's metadata and status.
-#[derive(Serialize)]
-pub(super) struct StoreShape {
-    store: StoreIdentity,
-    status: StoreStatus,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreShape {
+    pub store: StoreIdentity,
+    pub status: StoreStatus,
 }
 
 /// The durable half.
-#[derive(Serialize)]
-struct StoreIdentity {
-    id: u64,
-    address: String,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreIdentity {
+    pub id: u64,
+    pub address: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    labels: Vec<LabelShape>,
-    version: String,
+    pub labels: Vec<LabelShape>,
+    pub version: String,
     #[serde(skip_serializing_if = "String::is_empty")]
-    peer_address: String,
-    status_address: String,
-    git_hash: String,
-    start_timestamp: i64,
-    deploy_path: String,
+    pub peer_address: String,
+    pub status_address: String,
+    pub git_hash: String,
+    pub start_timestamp: i64,
+    pub deploy_path: String,
     /// Nanoseconds since 1970; 0 before the first heartbeat.
-    last_heartbeat: i64,
-    state: i32,
-    node_state: i32,
-    state_name: String,
+    pub last_heartbeat: i64,
+    pub state: i32,
+    pub node_state: i32,
+    pub state_name: String,
 }
 
-#[derive(Serialize)]
-struct LabelShape {
-    key: String,
-    value: String,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LabelShape {
+    pub key: String,
+    pub value: String,
 }
 
 /// The half that comes from heartbeats. Times are omitted until they are known.
-#[derive(Serialize)]
-struct StoreStatus {
-    capacity: String,
-    available: String,
-    used_size: String,
-    leader_count: usize,
-    leader_weight: f64,
-    leader_score: f64,
-    leader_size: u64,
-    region_count: usize,
-    region_weight: f64,
-    region_score: f64,
-    region_size: u64,
-    slow_score: u64,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreStatus {
+    pub capacity: String,
+    pub available: String,
+    pub used_size: String,
+    pub leader_count: usize,
+    pub leader_weight: f64,
+    pub leader_score: f64,
+    pub leader_size: u64,
+    pub region_count: usize,
+    pub region_weight: f64,
+    pub region_score: f64,
+    pub region_size: u64,
+    pub slow_score: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    start_ts: Option<String>,
+    pub start_ts: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    last_heartbeat_ts: Option<String>,
+    pub last_heartbeat_ts: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    uptime: Option<String>,
+    pub uptime: Option<String>,
     /// Skerry extension: set while the store is being emptied.
     #[serde(skip_serializing_if = "Option::is_none")]
-    leaving: Option<LeavingShape>,
+    pub leaving: Option<LeavingShape>,
 }
 
 /// The progress of emptying a store.
-#[derive(Serialize)]
-struct LeavingShape {
-    left: usize,
-    at_first: usize,
-    stuck: usize,
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LeavingShape {
+    pub left: usize,
+    pub at_first: usize,
+    pub stuck: usize,
     /// The number of stuck regions per reason.
-    reasons: BTreeMap<String, usize>,
-    summary: String,
+    pub reasons: BTreeMap<String, usize>,
+    pub summary: String,
 }
 
 impl LeavingShape {
@@ -303,4 +326,207 @@ impl StoreStatus {
             leaving: summary.leaving.as_ref().map(LeavingShape::new),
         }
     }
+}
+
+/// A balancer's status and latest decision.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Diagnosis {
+    pub name: String,
+    pub status: String,
+    pub summary: String,
+    /// When it decided that, in seconds since 1970.
+    pub timestamp: u64,
+    /// The obstacles it met. This and the following fields are Skerry extensions.
+    pub reasons: Vec<String>,
+    pub stores: Vec<u64>,
+    pub paused_seconds: u64,
+}
+
+/// A keyspace as PD writes it.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyspaceShape {
+    /// Always written. A missing id must not be read as 0, which is DEFAULT.
+    pub id: Option<u32>,
+    pub name: String,
+    pub state: String,
+    pub created_at: i64,
+    pub state_changed_at: i64,
+    pub config: BTreeMap<String, String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct KeyspacesShape {
+    pub keyspaces: Vec<KeyspaceShape>,
+    /// The first id of the next page; empty on the last page.
+    pub next_page_token: String,
+}
+
+/// An operator in structured form. PD returns only a string.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OperatorShape {
+    pub region_id: u64,
+    pub desc: String,
+    /// Skerry extension: why operators of this name are started.
+    pub why: String,
+    pub kind: String,
+    pub steps: Vec<String>,
+    pub done: usize,
+    pub running_seconds: u64,
+}
+
+/// A finished operator.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EndedShape {
+    #[serde(flatten)]
+    pub operator: OperatorShape,
+    pub ending: String,
+    /// In milliseconds since 1970.
+    pub ended_ms: u64,
+}
+
+/// An entry of `/health`: PD's fields, and the member's role and priority.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberHealth {
+    pub name: String,
+    pub member_id: u64,
+    pub client_urls: Vec<String>,
+    pub health: bool,
+    pub role: String,
+    pub leader_priority: i32,
+}
+
+/// `/status`. The fields from `skerry_version` on are Skerry extensions.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StatusShape {
+    pub version: String,
+    pub build_ts: String,
+    pub git_hash: String,
+    pub start_timestamp: u64,
+    pub skerry_version: String,
+    pub format: u32,
+    pub now_ms: Option<u64>,
+    pub timestamp_lead: Option<[u64; 2]>,
+}
+
+/// `/verdict`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct VerdictShape<F = Finding> {
+    pub healthy: bool,
+    pub findings: Vec<F>,
+    pub silent_stores: Vec<u64>,
+    pub leaderless_regions: usize,
+    /// By holder.
+    pub certificate_days_left: BTreeMap<String, u64>,
+}
+
+/// `/upgrade`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpgradeShape {
+    pub format: u32,
+    pub newest_format: u32,
+    pub stores: Vec<StoreFormat>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreFormat {
+    pub id: u64,
+    pub address: String,
+    pub newest_format: Option<u32>,
+    /// The format that its data is marked with, once it has sent a heartbeat.
+    pub format: Option<u32>,
+}
+
+/// `/regions/split`.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SplitOutcome {
+    #[serde(rename = "processed-percentage")]
+    pub processed_percentage: u64,
+    #[serde(rename = "regions-id")]
+    pub regions_id: Vec<u64>,
+}
+
+/// Why a region is, or is not, being scheduled.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Explanation {
+    pub region_id: u64,
+    pub lines: Vec<String>,
+}
+
+/// `/config`. Each field maps the names of settings to values.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ConfigShape {
+    pub schedule: Map<String, Value>,
+    pub replication: Map<String, Value>,
+    /// The configuration file's values of the overridden settings.
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub file: Map<String, Value>,
+    #[serde(skip_serializing_if = "Map::is_empty")]
+    pub temporary: Map<String, Value>,
+}
+
+/// `/gc/status`. A safe point of 0 was never set.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GcShape {
+    pub phase: String,
+    pub round_safe_point: u64,
+    pub round_age_ms: u64,
+    pub txn_safe_point: u64,
+    pub gc_safe_point: u64,
+    pub life_time_ms: u64,
+    pub interval_ms: u64,
+    pub held_back_by: Option<String>,
+    pub first_unresolved_key: Option<String>,
+    pub barriers: Vec<GcBarrier>,
+    pub last_round: Option<GcRound>,
+    pub stores: Vec<GcStore>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GcBarrier {
+    pub name: String,
+    pub global: bool,
+    pub ts: u64,
+    pub seconds_left: Option<i64>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GcRound {
+    pub safe_point: u64,
+    pub took_ms: u64,
+    pub ended_seconds_ago: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct GcStore {
+    pub store_id: u64,
+    pub keeps: u64,
+    pub collecting_to: u64,
+    pub regions: u64,
+    pub regions_left: u64,
+    pub records_dropped: u64,
+    pub obstacle: String,
+    pub silent_ms: u64,
+}
+
+/// The body of a refusal.
+#[derive(Serialize, Deserialize)]
+pub struct ErrorShape {
+    pub error: String,
 }

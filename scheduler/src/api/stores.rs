@@ -7,31 +7,32 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::Uri;
 use axum::routing::{delete, get, post};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use skerry_proto::metapb::{StoreLabel, StoreState};
 use skerry_proto::types::StoreId;
 
-use super::input::{Parameters, build_blocking, parsed, refused, store_id};
+use super::handler::{Answer, Api, Json, Refusal, build_blocking};
+use super::input::{Parameters, parsed, refused, store_id};
+use super::paths;
+use super::requests::{Limit, Weights};
 use super::shapes::{LimitShape, StoreShape, StoresShape};
-use super::{Answer, Api, Json, Refusal};
 use crate::cluster::{Cluster, Decision};
 use crate::schedule::operator::limits::Way;
 use crate::state::stores::{Liveness, is_reserved_label};
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/stores", get(stores))
+        .route(paths::STORES, get(stores))
         .route("/stores/check", get(check))
         .route("/stores/limit", get(limits).post(set_limits))
-        .route("/stores/remove-tombstone", delete(remove_tombstones))
-        .route("/store/{id}", get(store).delete(remove))
-        .route("/store/{id}/state", post(set_state))
-        .route("/store/{id}/label", post(set_labels).delete(delete_label))
+        .route(paths::TOMBSTONES, delete(remove_tombstones))
+        .route(paths::STORE, get(store).delete(remove))
+        .route(paths::STORE_STATE, post(set_state))
+        .route(paths::STORE_LABEL, post(set_labels).delete(delete_label))
         .route("/labels", get(labels))
         .route("/labels/stores", get(by_label))
-        .route("/store/{id}/weight", post(set_weights))
-        .route("/store/{id}/limit", post(set_limit))
+        .route(paths::STORE_WEIGHT, post(set_weights))
+        .route(paths::STORE_LIMIT, post(set_limit))
 }
 
 // ---- Queries ----------------------------------------------------------------------------------------
@@ -207,13 +208,6 @@ async fn delete_label(
     Ok(Json("The store's label is deleted.".to_string()))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Weights {
-    leader: Option<f64>,
-    region: Option<f64>,
-}
-
 async fn set_weights(
     State(api): State<Api>,
     Path(id): Path<String>,
@@ -228,18 +222,6 @@ async fn set_weights(
     });
     decided.await?;
     Ok(Json("The store's weight is updated.".to_string()))
-}
-
-/// A store limit for additions, removals or both.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Limit {
-    rate: u32,
-    #[serde(rename = "type")]
-    way: Option<String>,
-    /// Restricts the change to stores with all these labels.
-    #[serde(default)]
-    labels: BTreeMap<String, String>,
 }
 
 impl Limit {

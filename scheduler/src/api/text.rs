@@ -1,5 +1,7 @@
 //! How the JSON interface writes sizes, dates and keys. Used by the shapes and the router.
 
+use std::time::{Duration, UNIX_EPOCH};
+
 use skerry_base::hex::digit;
 pub(super) use skerry_base::hex::{from_hexadecimal, hexadecimal};
 
@@ -26,7 +28,7 @@ pub(super) fn percent_decoded(text: &str) -> Vec<u8> {
     bytes
 }
 
-/// A size in the largest unit that leaves at least 1, with up to three decimals: `1.816TiB`.
+/// A size as PD writes it, in the largest unit that leaves at least 1, with up to three decimals: `1.816TiB`.
 pub(super) fn size(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let mut unit = 0;
@@ -42,27 +44,10 @@ pub(super) fn size(bytes: u64) -> String {
 
 /// Formats a time as RFC 3339 in UTC: `2026-03-01T12:00:00.250Z`.
 pub(super) fn calendar(wall_ms: u64) -> String {
-    let (seconds, milliseconds) = (wall_ms / 1_000, wall_ms % 1_000);
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
-    let (year, month, day) = date(days);
-    let (hour, minute, second) = (second / 3_600, second / 60 % 60, second % 60);
-    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milliseconds:03}Z")
-}
-
-/// Year, month and day of a day counted from 1970. A year is taken to begin in March, so that the leap day
-/// is its last and months have lengths by one formula.
-fn date(days_since_1970: u64) -> (u64, u64, u64) {
-    // Days since 1 March of year 0; 400 years have 146,097 days.
-    let days = days_since_1970 + 719_468;
-    let (era, day_of_era) = (days / 146_097, days % 146_097);
-    let leap_days = day_of_era / 1_460 - day_of_era / 36_524 + day_of_era / 146_096;
-    let year_of_era = (day_of_era - leap_days) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = era * 400 + year_of_era + u64::from(month <= 2);
-    (year, month, day)
+    // A store may report any time, and formatting fails after the year 9999.
+    const LATEST_MS: u64 = 253_402_300_799_999;
+    let time = UNIX_EPOCH + Duration::from_millis(wall_ms.min(LATEST_MS));
+    humantime::format_rfc3339_millis(time).to_string()
 }
 
 #[cfg(test)]
@@ -87,13 +72,9 @@ mod tests {
     }
 
     #[test]
-    fn the_calendar_knows_leap_years() {
+    fn every_time_has_a_date() {
         assert_eq!(calendar(0), "1970-01-01T00:00:00.000Z");
-        assert_eq!(calendar(951_782_400_000), "2000-02-29T00:00:00.000Z");
-        assert_eq!(calendar(951_868_800_000), "2000-03-01T00:00:00.000Z");
-        assert_eq!(calendar(1_709_164_799_999), "2024-02-28T23:59:59.999Z");
-        assert_eq!(calendar(1_709_164_800_000), "2024-02-29T00:00:00.000Z");
         assert_eq!(calendar(1_735_689_599_250), "2024-12-31T23:59:59.250Z");
-        assert_eq!(calendar(4_107_542_400_000), "2100-03-01T00:00:00.000Z");
+        assert_eq!(calendar(u64::MAX), "9999-12-31T23:59:59.999Z");
     }
 }

@@ -1,14 +1,22 @@
-//! `/admin/reset-ts`: moves the cluster's timestamps forward, as a restore does. They can never move back.
+//! The cluster's timestamps.
+//!
+//! * `/admin/reset-ts` moves them forward, as a restore does. They can never move back.
+//! * `/min-resolved-ts` is the one up to which replicas serve reads without their leader, for the cluster or by store.
+
+use std::collections::BTreeMap;
 
 use axum::Router;
 use axum::body::Bytes;
-use axum::extract::State;
-use axum::routing::post;
-use serde::Deserialize;
+use axum::extract::{Path, State};
+use axum::http::Uri;
+use axum::routing::{get, post};
+use serde_json::{Value, json};
 use skerry_proto::types::Ts;
 
-use super::input::{parsed, refused};
-use super::{Answer, Api, Json};
+use super::handler::{Answer, Api, Json};
+use super::input::{Parameters, parsed, refused, store_id};
+use super::paths;
+use super::requests::ResetTs;
 
 /// The largest jump without `force-use-larger`, as in PD. A jump cannot be undone, and ages all locks and versions.
 const JUMP_MS_MAX: u64 = 24 * 3_600_000;
@@ -16,20 +24,14 @@ const JUMP_MS_MAX: u64 = 24 * 3_600_000;
 const FORCED_JUMP_MS_MAX: u64 = 100 * 365 * JUMP_MS_MAX;
 
 pub(super) fn router() -> Router<Api> {
-    Router::new().route("/admin/reset-ts", post(raise))
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "kebab-case")]
-struct Wanted {
-    /// A timestamp as decimal text.
-    tso: String,
-    #[serde(default)]
-    force_use_larger: bool,
+    Router::new()
+        .route("/min-resolved-ts", get(of_scope))
+        .route("/min-resolved-ts/{store}", get(of_store))
+        .route(paths::RESET_TS, post(raise))
 }
 
 async fn raise(State(api): State<Api>, body: Bytes) -> Answer<&'static str> {
-    let Wanted { tso, force_use_larger } = parsed(&body)?;
+    let ResetTs { tso, force_use_larger } = parsed(&body)?;
     let wanted: u64 = tso.parse().map_err(|_| refused(format!("{tso:?} is not a timestamp")))?;
     let wanted = Ts::from(wanted);
     let jump_ms = wanted.physical_ms().saturating_sub(api.leader_state.now().wall_ms);
@@ -42,4 +44,37 @@ async fn raise(State(api): State<Api>, body: Bytes) -> Answer<&'static str> {
     }
     api.leader_state.raise_timestamps_above(wanted).await?;
     Ok(Json("all further timestamps are higher"))
+}
+
+/// `scope` is `cluster` or comma-separated store ids. A missing store gets `u64::MAX`, which clients read as unknown.
+async fn of_scope(State(api): State<Api>, uri: Uri) -> Answer<Value> {
+    let scope = Parameters::of(&uri).texts("scope").next().unwrap_or_default();
+    let cluster = api.leader_state.cluster();
+    let (mut lowest, mut stores) = (cluster.resolved_ts()?, BTreeMap::new());
+    if scope == "cluster" {
+        let present = cluster.stores()?.filter(|store| !store.is_tombstone());
+        stores.extend(present.map(|store| (store.id().get(), store.resolved_ts)));
+    } else if !scope.is_empty() {
+        for text in scope.split(',') {
+            let id = store_id(text)?;
+            let store = cluster.store(id).ok().filter(|store| !store.is_tombstone());
+            stores.insert(id.get(), store.map_or(u64::MAX, |store| store.resolved_ts));
+        }
+        lowest = stores.values().copied().fold(u64::MAX, u64::min);
+    }
+    Ok(shape(lowest, &stores))
+}
+
+async fn of_store(State(api): State<Api>, Path(store): Path<String>) -> Answer<Value> {
+    let ts = api.leader_state.cluster().store(store_id(&store)?)?.resolved_ts;
+    Ok(shape(ts, &BTreeMap::new()))
+}
+
+/// Without `is_real_time` clients take the answer for an error.
+fn shape(lowest: u64, stores: &BTreeMap<u64, u64>) -> Json<Value> {
+    Json(json!({
+        "is_real_time": true,
+        "min_resolved_ts": lowest,
+        "stores_min_resolved_ts": (!stores.is_empty()).then_some(stores),
+    }))
 }

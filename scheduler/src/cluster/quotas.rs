@@ -8,7 +8,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skerry_proto::keyspacepb::KeyspaceMeta;
 use skerry_proto::nodepb::Quotas;
 use skerry_proto::tenant;
@@ -23,7 +23,8 @@ const KEY: &str = "/skerry/quotas";
 /// Bytes, by the name that a tenant has in heartbeats.
 type ByTenant = BTreeMap<String, u64>;
 
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct TenantUsage {
     /// `keyspace/NAME` or `client/NAME`.
     pub tenant: String,

@@ -20,7 +20,7 @@ mod tests;
 
 use std::sync::Arc;
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use skerry_proto::nodepb::NodeReport;
 
 use self::backups::{Schedule, Status};
@@ -43,17 +43,21 @@ pub struct Verdict {
     pub findings: Vec<Finding>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     /// Data is unavailable or less safe than it should be.
     Fault,
+    #[default]
+    #[serde(other)]
     Warning,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Finding {
     /// The name of the check that found it.
+    #[serde(skip_deserializing)]
     pub check: &'static str,
     pub level: Level,
     /// Has no running time in it, because a screen reader announces every change.
@@ -65,11 +69,12 @@ pub struct Finding {
 }
 
 /// A `ctl` line for the operator to copy.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Command {
-    purpose: String,
+    pub purpose: String,
     /// The arguments after `skerry ctl`. The reader adds the address at which it reaches the scheduler.
-    words: String,
+    pub words: String,
 }
 
 pub(crate) fn command(purpose: impl Into<String>, words: impl Into<String>) -> Command {

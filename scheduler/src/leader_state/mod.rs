@@ -38,7 +38,11 @@ use crate::state::moment::Moment;
 use crate::tso::Oracle;
 use crate::{Error, Result};
 
-pub mod timestamps;
+pub(crate) mod members;
+pub(crate) mod moves;
+mod regions;
+mod startup;
+mod timestamps;
 
 /// Region rows per raft entry. They fit even with the longest keys.
 const REGION_ROWS_MAX: usize = 256;

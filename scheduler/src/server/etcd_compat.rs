@@ -22,9 +22,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
-use super::members::Listed;
 use super::reply::{Reply, status as status_of, stopping};
 use crate::leader_state::LeaderState;
+use crate::leader_state::members::Listed;
 
 /// The revision of the meta storage, which is always empty.
 const REVISION: i64 = 1;

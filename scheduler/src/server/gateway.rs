@@ -19,20 +19,25 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::extract::Request;
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Version, header};
+use axum::http::{HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use http_body_util::{BodyExt as _, Full};
-use serde_json::json;
+use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
+use skerry_proto::etcdserverpb::kv_server::KvServer;
+use skerry_proto::gcpb::gc_server::GcServer;
 use skerry_proto::health::health_server::HealthServer;
+use skerry_proto::keyspacepb::keyspace_server::KeyspaceServer;
+use skerry_proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use skerry_proto::pdpb::pd_server::PdServer;
 use skerry_raftstore::engine::format;
 use skerry_security::Security;
 use skerry_security::admission::Admission;
+use slog::{info, warn};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::sleep;
 use tokio_stream::Stream;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
@@ -43,21 +48,15 @@ use tower::ServiceExt;
 
 use super::guard::refusing_foreign_sites;
 use super::health::Probe;
+use super::leader::{Leader, LeaderTracker, PASSED_ON, RETRY, no_leader, outcome_unknown};
 use super::relay::Relay;
-use super::{log_overridden, routes};
+use super::{etcd_compat, gc, keyspaces, placement};
+use crate::api::shapes::ErrorShape;
+use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
+use crate::config::names::Pair;
 use crate::leader_state::LeaderState;
-use crate::{Error, Result, api};
-
-/// Marks a request that a member has passed on.
-pub(super) const PASSED_ON: &str = "skerry-passed-on";
-
-/// How long a request waits for a leader: two elections, and just under the 2 s after which the Rust client gives up.
-const HOLD: Duration = Duration::from_millis(1_900);
-/// The pause between two attempts.
-const RETRY: Duration = Duration::from_millis(5);
-/// A leader that takes this long to respond may have been replaced, so the member checks.
-const DOUBT: Duration = Duration::from_millis(100);
+use crate::{Error, Result};
 
 /// Streams that only the leader serves, or refuses.
 const STREAMS: [&str; 6] = [
@@ -79,44 +78,32 @@ const STOP_GRACE: Duration = Duration::from_secs(3);
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
-#[derive(Clone)]
-pub(super) enum Leader {
-    Here(Arc<LeaderState>, Routes),
-    /// A member id, and the channel to that member.
-    Elsewhere(u64, Channel),
-}
-
 /// See the module docs.
 pub struct Gateway {
     config: SchedulerConfig,
     /// The advertised address.
     address: String,
     security: Security,
-    leader: watch::Sender<Option<Leader>>,
+    pub(super) tracker: Arc<LeaderTracker>,
     /// The address of the member that was last known to lead.
     leader_address: Mutex<String>,
-    doubted: Notify,
-    pub(super) stop: watch::Sender<bool>,
 }
 
 impl Gateway {
     pub fn new(config: SchedulerConfig, address: String, security: Security) -> Arc<Gateway> {
-        let (leader, stop) = (watch::Sender::new(None), watch::Sender::new(false));
         Arc::new(Gateway {
             config,
             address,
             security,
-            leader,
+            tracker: Arc::default(),
             leader_address: Mutex::default(),
-            doubted: Notify::new(),
-            stop,
         })
     }
 
     /// Serves requests from `leader_state` until it ends or `until` resolves, and then closes it.
     pub async fn lead(&self, leader_state: &Arc<LeaderState>, until: impl Future<Output = ()>) {
         log_overridden(leader_state);
-        self.leader.send_replace(Some(Leader::Here(
+        self.tracker.leader.send_replace(Some(Leader::Here(
             Arc::clone(leader_state),
             routes(leader_state, &self.address, &self.security),
         )));
@@ -124,7 +111,7 @@ impl Gateway {
             () = leader_state.run() => {}
             () = until => {}
         }
-        self.leader.send_replace(None);
+        self.tracker.leader.send_replace(None);
         // If this fails, the stores report the regions to the next leader.
         let _ = leader_state.save_regions().await;
         leader_state.close().await;
@@ -133,7 +120,7 @@ impl Gateway {
     /// Passes requests on to this member from now on, unless there is a leader state here.
     pub fn follow(&self, member_id: u64, address: &str, channel: Channel) {
         *self.leader_address.lock().expect("no holder panics") = address.to_string();
-        self.leader.send_if_modified(|leader| match leader {
+        self.tracker.leader.send_if_modified(|leader| match leader {
             Some(Leader::Here(..)) => false,
             Some(Leader::Elsewhere(known, _)) => {
                 let is_new = *known != member_id;
@@ -145,30 +132,32 @@ impl Gateway {
     }
 
     pub fn leader_state(&self) -> Option<Arc<LeaderState>> {
-        let Some(Leader::Here(leader_state, _)) = &*self.leader.borrow() else { return None };
+        let Some(Leader::Here(leader_state, _)) = &*self.tracker.leader.borrow() else {
+            return None;
+        };
         Some(Arc::clone(leader_state))
     }
 
     /// Resolves once another member is known to lead.
     pub async fn until_following(&self) {
-        while !matches!(*self.leader.borrow(), Some(Leader::Elsewhere(..))) {
+        while !matches!(*self.tracker.leader.borrow(), Some(Leader::Elsewhere(..))) {
             self.doubt_leader();
             sleep(RETRY).await;
         }
     }
 
     pub fn doubt_leader(&self) {
-        self.doubted.notify_one();
+        self.tracker.doubted.notify_one();
     }
 
     /// Resolves when the members should be asked for their leader.
     pub async fn leader_doubted(&self) {
-        self.doubted.notified().await;
+        self.tracker.doubted.notified().await;
     }
 
     /// Becomes true when the server begins to stop.
     pub fn stopping(&self) -> watch::Receiver<bool> {
-        self.stop.subscribe()
+        self.tracker.stop.subscribe()
     }
 
     /// Serves clients, and the services in `more`, until `shutdown` resolves. Returns when the last client is answered,
@@ -196,7 +185,7 @@ impl Gateway {
                 incoming,
                 async {
                     shutdown.await;
-                    self.stop.send_replace(true);
+                    self.tracker.stop.send_replace(true);
                     if let Some(leader_state) = self.leader_state() {
                         leader_state.stop.send_replace(true);
                     }
@@ -214,7 +203,7 @@ impl Gateway {
 
     fn router(self: &Arc<Self>, more: Routes) -> Router {
         let probe = Probe::new(&["pdpb.PD", "keyspacepb.Keyspace"], self.stopping());
-        let relay = PdServer::new(Relay(Arc::clone(self)))
+        let relay = PdServer::new(Relay(Arc::clone(&self.tracker)))
             .max_decoding_message_size(self.config.request_size_max.length())
             .accept_compressed(CompressionEncoding::Gzip);
         let gateway = Arc::clone(self);
@@ -235,7 +224,7 @@ impl Gateway {
             .route_service("/pdpb.PD/Tso", relay.clone())
             .route_service("/pdpb.PD/QueryRegion", relay)
             .route("/pd/ping", get(async || ()))
-            .route("/pd/format", get(own_format))
+            .route(paths::FORMAT, get(own_format))
             .merge(api::page::files::router())
             .fallback_service(tower::service_fn(handle));
         refusing_foreign_sites(router, &self.address, &self.config.allowed_hosts)
@@ -254,7 +243,7 @@ impl Gateway {
         let is_local =
             path == "/metrics" || is_grpc && STREAMS.iter().any(|name| path.ends_with(name));
         let was_passed_on = request.headers().contains_key(PASSED_ON);
-        let leader = self.leader.borrow().clone();
+        let leader = self.tracker.leader.borrow().clone();
         match leader {
             Some(Leader::Here(leader_state, routes))
                 if is_local || leader_state.group().is_none() =>
@@ -302,7 +291,7 @@ impl Gateway {
                 }
             }
         };
-        let result = self.at_leader(was_passed_on, is_repeatable, attempt).await;
+        let result = self.tracker.at_leader(was_passed_on, is_repeatable, attempt).await;
         result.map_err(|status| if is_repeatable { self.unreached(status) } else { status })
     }
 
@@ -310,7 +299,7 @@ impl Gateway {
     fn unreached(&self, status: Status) -> Status {
         let is_own =
             [no_leader(), outcome_unknown()].iter().any(|it| it.message() == status.message());
-        if !is_own || !matches!(*self.leader.borrow(), Some(Leader::Elsewhere(..))) {
+        if !is_own || !matches!(*self.tracker.leader.borrow(), Some(Leader::Elsewhere(..))) {
             return status;
         }
         Status::unavailable(format!(
@@ -319,59 +308,6 @@ impl Gateway {
             self.address,
             self.leader_address.lock().expect("no holder panics")
         ))
-    }
-
-    /// Runs `attempt` until a leader has answered. It fails with UNAVAILABLE if it had no effect, and with UNKNOWN if
-    /// it may have had one. A request that `was_passed_on` gets only one attempt here, since its sender retries.
-    pub(super) async fn at_leader<T, F>(
-        &self,
-        was_passed_on: bool,
-        is_repeatable: bool,
-        attempt: impl Fn(Leader) -> F,
-    ) -> std::result::Result<T, Status>
-    where
-        F: Future<Output = std::result::Result<T, Status>>,
-    {
-        let (mut leaders, mut deadline) = (self.leader.subscribe(), None);
-        loop {
-            let leader = leaders.borrow_and_update().clone();
-            let result = match leader {
-                Some(here @ Leader::Here(..)) => attempt(here).await,
-                Some(elsewhere) if !was_passed_on => tokio::select! {
-                    biased;
-                    result = attempt(elsewhere) => result,
-                    () = self.until_replaced(&mut leaders, is_repeatable) => Err(outcome_unknown()),
-                },
-                _ => Err(no_leader()),
-            };
-            let may_retry = |status: &Status| {
-                status.code() == Code::Unavailable
-                    || status.code() == Code::Unknown && is_repeatable
-            };
-            if was_passed_on || *self.stop.borrow() || !result.as_ref().is_err_and(may_retry) {
-                return result;
-            }
-            self.doubt_leader();
-            tokio::select! {
-                _ = timeout(RETRY, leaders.changed()) => {}
-                () = deadline.get_or_insert_with(|| Box::pin(sleep(HOLD))) => return result,
-            }
-        }
-    }
-
-    /// Resolves when there is another leader. A frozen machine closes no connection, so a request must not wait for it.
-    async fn until_replaced(
-        &self,
-        leaders: &mut watch::Receiver<Option<Leader>>,
-        is_repeatable: bool,
-    ) {
-        while timeout(DOUBT, leaders.changed()).await.is_err() {
-            self.doubt_leader();
-        }
-        if !is_repeatable {
-            // Only the old leader knows the outcome, and it may be alive.
-            sleep(HOLD).await;
-        }
     }
 }
 
@@ -385,17 +321,6 @@ async fn own_format(request: Request) -> String {
 async fn call(routes: Routes, request: Request) -> Response {
     let Ok(response) = routes.oneshot(request).await;
     response.map(Body::new)
-}
-
-/// The Go client looks up the leader when it sees the words "not leader".
-fn no_leader() -> Status {
-    Status::unavailable(
-        "this scheduler is not leader and reaches none; is a majority of the schedulers running?",
-    )
-}
-
-fn outcome_unknown() -> Status {
-    Status::unknown(Error::OutcomeUnknown.to_string())
 }
 
 /// Classifies a failure to pass a request on.
@@ -430,13 +355,7 @@ fn refusal(status: Status, is_grpc: bool, was_passed_on: bool) -> Response {
         Code::OutOfRange => StatusCode::PAYLOAD_TOO_LARGE,
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
-    (code, Json(json!({ "error": status.message() }))).into_response()
-}
-
-pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
-    headers
-        .get(header::CONTENT_TYPE)
-        .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+    (code, Json(ErrorShape { error: status.message().into() })).into_response()
 }
 
 /// Formats an error with its chain of causes, which tonic's `Display` omits.
@@ -444,5 +363,51 @@ fn describe(error: &dyn std::error::Error) -> String {
     match error.source() {
         Some(source) => format!("{error}: {}", describe(source)),
         None => error.to_string(),
+    }
+}
+
+/// The services and the JSON interface, by path.
+fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -> Routes {
+    let size = leader_state.config.request_size_max.length();
+    let placement = placement::Placement::new(Arc::clone(leader_state), address.to_string());
+    let placement = PdServer::new(placement)
+        .max_decoding_message_size(size)
+        .accept_compressed(CompressionEncoding::Gzip);
+    let keyspaces = KeyspaceServer::new(keyspaces::Keyspaces::new(Arc::clone(leader_state)))
+        .max_decoding_message_size(size)
+        .accept_compressed(CompressionEncoding::Gzip);
+    let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(leader_state), address.to_string());
+    let api = api::router(Arc::clone(leader_state), address, security.dialer());
+    let rounds = GcServer::new(gc::GcService::new(Arc::clone(leader_state), &security.scopes()))
+        .max_decoding_message_size(size);
+    Routes::from(api)
+        .add_service(placement)
+        .add_service(keyspaces)
+        .add_service(rounds)
+        .add_service(ClusterServer::new(etcd_compat.clone()))
+        .add_service(KvServer::new(etcd_compat.clone()))
+        .add_service(MetaStorageServer::new(etcd_compat))
+        .prepare()
+}
+
+/// Logs each overridden setting, as a warning if the configuration file sets it explicitly.
+fn log_overridden(leader_state: &LeaderState) {
+    let (cluster, logger) = (leader_state.cluster(), &leader_state.logger);
+    if let Some(reason) = cluster.schedule().contradiction() {
+        warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
+            file"; "reason" => reason);
+    }
+    for setting in api::overridden(&cluster, &leader_state.config) {
+        let name = &setting.name;
+        let in_file = Pair::of_live(name).map_or(&name[..], |pair| pair.file);
+        let (value, file) = (setting.value.to_string(), setting.file.to_string());
+        let back = format!("skerry ctl config unset {name}");
+        if leader_state.config.given.contains(in_file) {
+            warn!(logger, "a setting that was changed while the cluster ran wins over the configuration file";
+                "setting" => name, "value" => value, "file" => file, "to_take_the_file" => back);
+        } else {
+            info!(logger, "a setting that was changed while the cluster ran wins over the default";
+                "setting" => name, "value" => value, "default" => file, "to_take_the_default" => back);
+        }
     }
 }

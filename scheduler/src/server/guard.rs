@@ -22,7 +22,8 @@ use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
-use serde_json::json;
+
+use crate::api::shapes::ErrorShape;
 
 const FETCH_SITE: &str = "sec-fetch-site";
 const FETCH_DESTINATION: &str = "sec-fetch-dest";
@@ -48,7 +49,7 @@ pub fn refusing_foreign_sites(router: Router, address: &str, allowed: &[String])
 async fn admit(State(guard): State<Arc<Guard>>, mut request: Request, next: Next) -> Response {
     if is_from_browser(request.headers()) {
         if let Err(reason) = guard.check(request.uri(), request.headers()) {
-            return (StatusCode::FORBIDDEN, Json(json!({ "error": reason }))).into_response();
+            return (StatusCode::FORBIDDEN, Json(ErrorShape { error: reason })).into_response();
         }
         // Otherwise the leader would check the request again, against its own names.
         for name in BROWSER_HEADERS.into_iter().chain(["user-agent"]) {

@@ -9,9 +9,9 @@
 //!    services; HTTP/1.1 reaches [`crate::api`]; anything else gets 400 and is closed, and an unknown
 //!    gRPC method gets UNIMPLEMENTED. Requests that a browser sends for a foreign site get 403 (`guard.rs`).
 //! 3. Queries and heartbeats hold the cluster's mutex for microseconds; large scans take it once per chunk
-//!    (`parts.rs`). A decision also waits for the write permit, and is written before it is answered
-//!    (`leader_state.rs`).
-//! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`timestamps.rs`).
+//!    (`leader_state/regions.rs`). A decision also waits for the write permit, and is written before it is answered
+//!    ([`LeaderState`]).
+//! 4. Timestamps have a mutex of their own; one task keeps their window ahead (`leader_state/timestamps.rs`).
 //! 5. A second task writes changed regions once a second.
 //! 6. A third ticks the cluster ten times a second; the resulting instructions go out on the heartbeat streams.
 //! 7. On shutdown, streams end with UNAVAILABLE and open calls are answered. Any still open after a grace period are
@@ -33,18 +33,15 @@
 //! beyond those in `placement.rs`.
 
 mod etcd_compat;
-pub(crate) mod gateway;
+mod gateway;
 mod gc;
 mod guard;
 pub mod health;
 mod keyspaces;
-pub(crate) mod members;
-pub(crate) mod moves;
-mod parts;
+mod leader;
 mod placement;
 mod relay;
 mod reply;
-mod startup;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -53,34 +50,24 @@ use std::future::{Future, pending};
 use std::sync::Arc;
 
 use skerry_base::time::{Clock, entropy};
-use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
-use skerry_proto::etcdserverpb::kv_server::KvServer;
-use skerry_proto::gcpb::gc_server::GcServer;
-use skerry_proto::keyspacepb::keyspace_server::KeyspaceServer;
-use skerry_proto::meta_storagepb::meta_storage_server::MetaStorageServer;
-use skerry_proto::pdpb::pd_server::PdServer;
 use skerry_proto::types::{ClusterId, Ts};
 use skerry_raftstore::engine::{Durability, Engine};
 use skerry_security::Security;
-use slog::{Logger, info, warn};
+use slog::{Logger, info};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio_stream::Stream;
-use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::server::Connected;
 
 pub use self::gateway::Gateway;
 pub use self::guard::refusing_foreign_sites;
-pub(crate) use self::reply::COMPATIBLE_VERSION;
 use crate::config::SchedulerConfig;
-use crate::config::names::Pair;
-use crate::leader_state::Home;
-pub use crate::leader_state::LeaderState;
+use crate::leader_state::{Home, LeaderState};
 use crate::members::clock::MajorityClock;
 use crate::persist::{self, Change, Storage};
-use crate::{Error, Result, api};
+use crate::{Error, Result};
 
 /// A single scheduler that has read its state and is ready to serve.
 #[derive(Clone)]
@@ -194,52 +181,6 @@ impl Scheduler {
         )
         .1
     }
-}
-
-/// Logs each overridden setting, as a warning if the configuration file sets it explicitly.
-fn log_overridden(leader_state: &LeaderState) {
-    let (cluster, logger) = (leader_state.cluster(), &leader_state.logger);
-    if let Some(reason) = cluster.schedule().contradiction() {
-        warn!(logger, "settings from `skerry ctl config set` conflict with the configuration file; using only the \
-            file"; "reason" => reason);
-    }
-    for setting in api::overridden(&cluster, &leader_state.config) {
-        let name = &setting.name;
-        let in_file = Pair::of_live(name).map_or(&name[..], |pair| pair.file);
-        let (value, file) = (setting.value.to_string(), setting.file.to_string());
-        let back = format!("skerry ctl config unset {name}");
-        if leader_state.config.given.contains(in_file) {
-            warn!(logger, "a setting that was changed while the cluster ran wins over the configuration file";
-                "setting" => name, "value" => value, "file" => file, "to_take_the_file" => back);
-        } else {
-            info!(logger, "a setting that was changed while the cluster ran wins over the default";
-                "setting" => name, "value" => value, "default" => file, "to_take_the_default" => back);
-        }
-    }
-}
-
-/// The services and the JSON interface, by path.
-fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -> Routes {
-    let size = leader_state.config.request_size_max.length();
-    let placement = placement::Placement::new(Arc::clone(leader_state), address.to_string());
-    let placement = PdServer::new(placement)
-        .max_decoding_message_size(size)
-        .accept_compressed(CompressionEncoding::Gzip);
-    let keyspaces = KeyspaceServer::new(keyspaces::Keyspaces::new(Arc::clone(leader_state)))
-        .max_decoding_message_size(size)
-        .accept_compressed(CompressionEncoding::Gzip);
-    let etcd_compat = etcd_compat::EtcdCompat::new(Arc::clone(leader_state), address.to_string());
-    let api = api::router(Arc::clone(leader_state), address, security.dialer());
-    let rounds = GcServer::new(gc::GcService::new(Arc::clone(leader_state), &security.scopes()))
-        .max_decoding_message_size(size);
-    Routes::from(api)
-        .add_service(placement)
-        .add_service(keyspaces)
-        .add_service(rounds)
-        .add_service(ClusterServer::new(etcd_compat.clone()))
-        .add_service(KvServer::new(etcd_compat.clone()))
-        .add_service(MetaStorageServer::new(etcd_compat))
-        .prepare()
 }
 
 /// `host:port` under which clients reach this scheduler.

@@ -13,13 +13,12 @@ use slog::info;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::relay::Batch;
-use super::reply::{Reply, admit, header, reply, status};
+use super::gc;
+use super::reply::{Batch, Reply, admit, header, reply, status};
 use super::streams::heartbeats;
-use super::{gc, moves};
 use crate::Error;
 use crate::cluster::Cluster;
-use crate::leader_state::LeaderState;
+use crate::leader_state::{LeaderState, moves};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 use crate::tso::LOGICAL_MAX;

@@ -10,18 +10,15 @@ use tonic::codegen::BoxStream;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::gateway::{Gateway, Leader, PASSED_ON};
+use super::leader::{Leader, LeaderTracker, PASSED_ON};
 use super::placement::{give_timestamps, query_regions};
-use super::reply::{Reply, status};
+use super::reply::{Batch, Reply, status};
 use super::streams::Answers;
 
 /// The most requests for timestamps that are served as one batch, which lowers their cost for a fast sender.
 const GATHERED_MAX: usize = 128;
 
-/// The answers to a batch of requests, of which the last may be a refusal; or why the leader has not answered.
-pub(super) type Batch<A> = Result<Vec<Result<A, Status>>, Status>;
-
-pub(super) struct Relay(pub(super) Arc<Gateway>);
+pub(super) struct Relay(pub(super) Arc<LeaderTracker>);
 
 #[tonic::async_trait]
 impl Pd for Relay {
@@ -71,17 +68,21 @@ impl Relay {
         A: Unpin + Send + 'static,
         F: Future<Output = Batch<A>> + Send + 'static,
     {
-        let (gateway, was_passed_on) =
+        let (tracker, was_passed_on) =
             (Arc::clone(&self.0), request.metadata().contains_key(PASSED_ON));
-        let answers =
-            Answers::new(self.0.stopping(), request.into_inner(), gathered_max, move |requests| {
-                let gateway = Arc::clone(&gateway);
+        let answers = Answers::new(
+            self.0.stop.subscribe(),
+            request.into_inner(),
+            gathered_max,
+            move |requests| {
+                let tracker = Arc::clone(&tracker);
                 Box::pin(async move {
-                    let batch = gateway
+                    let batch = tracker
                         .at_leader(was_passed_on, true, |leader| answer(leader, requests.clone()));
                     batch.await.unwrap_or_else(|status| vec![Err(status)])
                 })
-            });
+            },
+        );
         Ok(Response::new(Box::pin(answers)))
     }
 }

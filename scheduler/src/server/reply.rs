@@ -9,9 +9,6 @@ use crate::{Error, Result};
 
 pub(super) type Reply<T> = std::result::Result<Response<T>, Status>;
 
-/// The PD version whose behaviour Skerry follows. Clients use it to enable features.
-pub(crate) const COMPATIBLE_VERSION: &str = "8.5.5";
-
 /// Refuses a request for another cluster, and one that names none.
 pub(super) fn admit(
     leader_state: &LeaderState,
@@ -57,3 +54,6 @@ pub(super) fn status(error: &Error) -> Status {
 pub(super) fn stopping() -> Status {
     Status::unavailable("the scheduler is stopping, or is not leader any more")
 }
+
+/// The answers to a batch of requests, of which the last may be a refusal; or why the leader has not answered.
+pub(super) type Batch<A> = std::result::Result<Vec<std::result::Result<A, Status>>, Status>;

@@ -33,7 +33,8 @@ const BUCKETS_MAX: usize = 64;
 const ITEM_BYTES_MAX: usize = 256;
 
 /// One step. Rates are per second, for the whole cluster.
-#[derive(Clone, Debug, Default, PartialEq, serde::Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+#[serde(default)]
 pub struct Sample {
     /// The end of the step.
     pub at_ms: u64,

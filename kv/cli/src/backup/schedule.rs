@@ -146,7 +146,7 @@ fn on_own_thread(
 ) -> oneshot::Receiver<Result<()>> {
     let (mut sender, receiver) = oneshot::channel();
     time::spawn("skerry-backup", move || {
-        let result = crate::runtime(1).and_then(|runtime| {
+        let result = crate::process::runtime(1).and_then(|runtime| {
             runtime.block_on(async {
                 tokio::select! {
                     result = attempt(&schedule, address, status, &logger) => result,

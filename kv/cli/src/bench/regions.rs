@@ -6,7 +6,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use serde_json::json;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_kv::scheduler_client::SchedulerClient;
 
@@ -14,7 +13,7 @@ use super::keys::key_at;
 use super::servers::check_replicated;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::http::Http;
+use crate::http::{Http, WithJson};
 use crate::security::dialer;
 
 /// Maximum split keys per scheduler request.
@@ -63,9 +62,8 @@ async fn split_at(schedulers: &[String], cuts: &[String], began: Duration) -> Re
     let http = Http::new(schedulers.to_vec());
     for part in cuts.chunks(CUTS_MAX) {
         loop {
-            let body = json!({ "split_keys": part, "retry_limit": 100 });
-            let done = http.post("/regions/split", &body).await?;
-            if done["processed-percentage"].as_u64() == Some(100) {
+            let WithJson { shape, json: done } = http.split(part.to_vec()).await?;
+            if shape.processed_percentage == 100 {
                 break;
             }
             late(SystemClock.monotonic() - began, &format!("not all regions were split: {done}"))?;

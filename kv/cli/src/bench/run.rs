@@ -12,14 +12,13 @@ use skerry_client::Pair;
 use skerry_kv::metrics::cpu_seconds;
 use tokio::task::JoinSet;
 
-use super::RunParams;
 use super::bank::Bank;
 use super::keys::{Rng, key_bytes, value_bytes};
 use super::record::{self, Outcome, Slot, Window};
 use super::resource_usage::{ResourceUsage, raft_log_bytes};
 use super::servers::Servers;
 use super::target::Target;
-use super::workload::{Operation, Plan, Workload};
+use super::workload::{Operation, Plan, RunParams, Workload};
 use crate::error::{Error, Result};
 
 /// Backoff after a failed operation.

@@ -1,13 +1,11 @@
 //! One client interface for Skerry, etcd and Redis, so that all three get the same load.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use clap::ValueEnum;
 
 use crate::cluster::{Api, Cluster};
 use crate::error::{Error, Result};
-use crate::peers::{self, Peer};
+use crate::peers::{self, ClientOptions, Peer};
 
 /// The system under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -24,20 +22,6 @@ impl System {
     pub(super) fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
     }
-}
-
-#[derive(Clone, Copy, Debug)]
-pub struct ClientOptions {
-    pub(super) api: Api,
-    /// Connections to each server that all clients share.
-    pub connections: usize,
-    /// For Redis, which gets one connection per client.
-    pub clients: usize,
-    pub patience: Duration,
-    /// Spreads Skerry's gets over all replicas.
-    pub(super) replica_read: bool,
-    /// How long an attempt at etcd may take (its client says why).
-    pub attempt: Duration,
 }
 
 /// A system with its clients.

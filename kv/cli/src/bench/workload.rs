@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
 use clap::ValueEnum;
 
@@ -103,8 +104,10 @@ impl Workload {
     }
 
     fn mix(self, reads: u64) -> Mix {
-        use Operation::{Audit, Get, Insert, Put, ReadModifyWrite, Scan, Transfer};
-        use Operation::{FourPuts, WriteApart, WriteTogether};
+        use Operation::{
+            Audit, FourPuts, Get, Insert, Put, ReadModifyWrite, Scan, Transfer, WriteApart,
+            WriteTogether,
+        };
         match self {
             Workload::Put => [(100, Put), (0, Put)],
             Workload::Get | Workload::YcsbC => [(100, Get), (0, Get)],
@@ -189,6 +192,45 @@ impl Plan {
             }
         }
         keys.into_iter().collect()
+    }
+}
+
+/// Maximum pairs per request while loading.
+const LOAD_BATCH: u64 = 256;
+/// Maximum keys per request. etcd is configured to accept as many.
+pub(super) const BATCH_SIZE_MAX: u64 = 1_024;
+/// Maximum key and value bytes per batch request: below the limit of every measured system.
+pub(super) const REQUEST_BYTES_MAX: u64 = 1 << 20;
+/// Parameters of a run, common to all workloads.
+#[derive(Clone, Debug)]
+pub(super) struct RunParams {
+    pub(super) clients: usize,
+    /// Keys per operation, for workloads that support batches.
+    pub(super) batch_size: usize,
+    pub(super) keys: u64,
+    pub(super) key_size: usize,
+    pub(super) value_size: usize,
+    pub(super) distribution: Option<Distribution>,
+    pub(super) reads: u64,
+    pub(super) scan_length: u32,
+    pub(super) warm_up: Duration,
+    pub(super) time: Duration,
+    pub(super) operations: Option<u64>,
+    pub(super) rate: Option<u64>,
+    pub(super) seed: u64,
+    /// Suppresses progress output.
+    pub(super) is_quiet: bool,
+}
+
+impl RunParams {
+    /// Bytes of a key and its value.
+    pub(super) fn pair_bytes(&self) -> u64 {
+        (self.key_size + self.value_size) as u64
+    }
+
+    /// Pairs per request while loading.
+    pub(super) fn load_batch(&self) -> u64 {
+        (REQUEST_BYTES_MAX / self.pair_bytes()).clamp(1, LOAD_BATCH)
     }
 }
 

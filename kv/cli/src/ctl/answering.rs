@@ -10,6 +10,7 @@ use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_check_response::ServingStatus;
 use skerry_proto::health::health_client::HealthClient;
 use skerry_proto::metapb::{PeerRole, Region, Store};
+use skerry_scheduler::api::shapes::StoreIdentity;
 use tonic::Code;
 use tonic::transport::Endpoint;
 
@@ -23,6 +24,12 @@ pub(super) async fn silent(stores: &[Store]) -> BTreeSet<u64> {
     let answers = join_all(stores.iter().map(|store| answers(&store.address))).await;
     let silent = stores.iter().zip(answers).filter(|(_, answers)| !answers);
     silent.map(|(store, _)| store.id).collect()
+}
+
+/// Returns as much of a listed store as it takes to reach it.
+pub(super) fn addresses_of(store: &StoreIdentity) -> Store {
+    let (address, status_address) = (store.address.clone(), store.status_address.clone());
+    Store { id: store.id, address, status_address, ..Store::default() }
 }
 
 async fn answers(address: &str) -> bool {

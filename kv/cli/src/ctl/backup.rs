@@ -11,24 +11,25 @@ use serde_json::{Value, json};
 use skerry_backup::create::{Created, Options, create};
 use skerry_backup::encryption::Key;
 use skerry_backup::expire::{Expired, expire};
-use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::Gap;
-use skerry_backup::range::describe;
 use skerry_backup::repository::folder_of;
 use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
+use skerry_base::size::size;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::format;
 use skerry_scheduler::health::backups::Schedule;
 
-use super::gauge::{MIB, size, with_gauge};
-use super::{Answer, passed_through, table, titled};
+use self::place::{Place, keys_of, some_of, with_jobs};
+use super::answer::{Answer, passed_through, titled};
+use super::gauge::{MIB, with_gauge};
 use crate::backup::{Connected, on_blocking_thread, schedule, time_of, time_of_ms, ts_before};
 use crate::error::{Error, Result};
 use crate::security::dialer;
+use crate::text::table;
 
+mod place;
 mod restore;
 
 /// Each old file is verified once in this many backups by hand.
@@ -97,25 +98,6 @@ pub(super) enum Command {
         /// The file to create
         file: PathBuf,
     },
-}
-
-#[derive(Debug, Args)]
-pub(super) struct Place {
-    /// A folder, or s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
-    url: String,
-    /// The backups are encrypted with the key in this file, from `backup keygen` or `age-keygen`
-    #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
-    key_file: Option<PathBuf>,
-}
-
-impl Place {
-    fn key(&self) -> Result<Option<Key>> {
-        Ok(self.key_file.as_deref().map(Key::read).transpose()?)
-    }
-
-    fn open(&self) -> Result<Repository> {
-        Ok(Repository::open(&self.url)?.with_key(self.key()?).with_threads(on_blocking_thread))
-    }
 }
 
 #[derive(Debug, Args)]
@@ -222,32 +204,8 @@ async fn make(
     Ok(with_jobs(Answer { text, json }, &workers))
 }
 
-/// Adds what the stores have done themselves.
-fn with_jobs(Answer { mut text, mut json }: Answer, workers: &Workers) -> Answer {
-    text.extend(
-        workers.trouble().map(|reason| format!("Files went through this machine ({reason}).\n")),
-    );
-    (json["store_jobs"], json["store_trouble"]) = (workers.done().into(), workers.trouble().into());
-    Answer { text, json }
-}
-
 fn stored_bytes(manifest: &Manifest) -> u64 {
     manifest.files().map(|file| file.stored_bytes).sum()
-}
-
-fn keys_of(gap: &Gap, manifest: &Manifest) -> String {
-    describe(Space::Transactional, gap.bounds(), &manifest.cluster)
-}
-
-/// Joins the first few texts, and counts the rest.
-fn some_of(texts: impl Iterator<Item = String>) -> String {
-    let mut texts = Vec::from_iter(texts);
-    texts.dedup();
-    if texts.len() > 6 {
-        let rest = texts.split_off(5);
-        texts.push(format!("and {} more", rest.len()));
-    }
-    texts.join("; ")
 }
 
 fn in_json(manifest: &Manifest) -> Value {

@@ -1,13 +1,18 @@
 //! `skerry ctl scheduler` and `config`: the balancers, which PD's tools call schedulers, and placement settings.
 
 use clap::Subcommand;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::{NewBalancer, Pause};
+use skerry_scheduler::api::shapes::{ConfigShape, Diagnosis};
 use skerry_scheduler::config::names::{self, Pair};
 
-use super::http::Http;
-use super::named::{StoreName, with_ids};
-use super::{Answer, members, passed_through, shown, table, titled};
+use super::answer::{Answer, passed_through, shown, titled};
+use super::members;
+use super::named::StoreName;
 use crate::error::{Error, Result};
+use crate::http::{Http, WithJson};
+use crate::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -73,78 +78,83 @@ pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
         Command::Members { command } => members::run(command, http).await,
         Command::List => list(http).await,
         Command::Add { name, store } => {
-            let body = with_ids(json!({ "name": name, "store_id": store }), http).await?;
-            Ok(passed_through(http.post("/schedulers", &body).await?))
+            let store_id = match store {
+                Some(store) => Some(store.id(http).await?),
+                None => None,
+            };
+            let body = NewBalancer { name, store_id };
+            Ok(passed_through(http.post(paths::BALANCERS, &body).await?))
         }
         Command::Remove { name, store } => {
             let store = match store {
                 Some(store) => format!("-{}", store.id(http).await?),
                 None => String::new(),
             };
-            Ok(passed_through(http.delete(&format!("/schedulers/{name}{store}")).await?))
+            Ok(passed_through(http.delete(&paths::with(paths::BALANCER, name + &store)).await?))
         }
         Command::Pause { name, seconds } => {
-            let body = json!({ "delay": seconds });
-            Ok(passed_through(http.post(&format!("/schedulers/{name}"), &body).await?))
+            let body = Pause { delay: seconds };
+            Ok(passed_through(http.post(&paths::with(paths::BALANCER, name), &body).await?))
         }
         Command::Explain => explain(http).await,
     }
 }
 
 async fn list(http: &Http) -> Result<Answer> {
-    let found = http.get("/schedulers/diagnostic").await?;
+    let WithJson::<Vec<Diagnosis>> { shape: found, json } = http.get(paths::DIAGNOSES).await?;
     let mut rows = vec![titled(&["name", "status", "pauses for", "stores", "last decision"])];
-    for found in found.as_array().into_iter().flatten() {
-        let stores: Vec<String> =
-            found["stores"].as_array().into_iter().flatten().map(shown).collect();
-        let pause = match found["paused_seconds"].as_u64() {
-            None | Some(0) => String::new(),
-            Some(seconds) => format!("{seconds} s"),
+    for found in &found {
+        let stores: Vec<String> = found.stores.iter().map(u64::to_string).collect();
+        let pause = match found.paused_seconds {
+            0 => String::new(),
+            seconds => format!("{seconds} s"),
         };
-        let (name, status) = (shown(&found["name"]), shown(&found["status"]));
-        rows.push(vec![name, status, pause, stores.join(","), shown(&found["summary"])]);
+        let (name, status) = (found.name.clone(), found.status.clone());
+        rows.push(vec![name, status, pause, stores.join(","), found.summary.clone()]);
     }
-    Ok(Answer { text: table(&rows), json: found })
+    Ok(Answer { text: table(&rows), json })
 }
 
 async fn explain(http: &Http) -> Result<Answer> {
-    let found = http.get("/schedulers/diagnostic").await?;
+    let WithJson::<Vec<Diagnosis>> { shape: found, json } = http.get(paths::DIAGNOSES).await?;
     let mut text = String::new();
-    for found in found.as_array().into_iter().flatten() {
-        let summary = match shown(&found["summary"]) {
+    for found in &found {
+        let summary = match found.summary.clone() {
             summary if summary.is_empty() => "has not decided anything yet".to_string(),
             summary => summary,
         };
-        text += &format!("{}: {summary}\n", shown(&found["name"]));
-        for reason in found["reasons"].as_array().into_iter().flatten() {
-            text += &format!("  {}\n", shown(reason));
+        text += &format!("{}: {summary}\n", found.name);
+        for reason in &found.reasons {
+            text += &format!("  {reason}\n");
         }
     }
-    Ok(Answer { text, json: found })
+    Ok(Answer { text, json })
 }
 
 /// `skerry ctl config`.
 pub(super) async fn settings(command: Settings, http: &Http) -> Result<Answer> {
     match command {
         Settings::Show => {
-            let found = http.get("/config").await?;
+            let WithJson::<ConfigShape> { shape: found, json } = http.get(paths::CONFIG).await?;
             let mut rows = vec![titled(&["group", "key", "value", "the file says"])];
-            for group in ["replication", "schedule"] {
-                for (key, value) in found[group].as_object().into_iter().flatten() {
-                    let file = found["file"].get(key).map(shown_or_nothing).unwrap_or_default();
+            for (group, settings) in
+                [("replication", &found.replication), ("schedule", &found.schedule)]
+            {
+                for (key, value) in settings {
+                    let file = found.file.get(key).map(shown_or_nothing).unwrap_or_default();
                     rows.push(vec![group.to_string(), key.clone(), shown(value), file]);
                 }
             }
-            Ok(Answer { text: table(&rows), json: found })
+            Ok(Answer { text: table(&rows), json })
         }
         Settings::Get { key } => {
-            let value = setting(&http.get("/config").await?, &key)?;
+            let value = setting(&http.get(paths::CONFIG).await?, &key)?;
             Ok(passed_through(value))
         }
         Settings::Unset { keys } => {
             let back: Map<_, _> = keys.iter().map(|key| (key.clone(), Value::Null)).collect();
-            http.post("/config", &back.into()).await?;
-            let found = http.get("/config").await?;
+            http.post(paths::CONFIG, &back).await?;
+            let found: ConfigShape = http.get(paths::CONFIG).await?;
             let (mut text, mut json) = (String::new(), Map::new());
             for key in keys {
                 let value = setting(&found, &key)?;
@@ -159,7 +169,7 @@ pub(super) async fn settings(command: Settings, http: &Http) -> Result<Answer> {
         Settings::Set { key, value } => {
             let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
             let body = Map::from_iter([(key, value)]);
-            Ok(passed_through(http.post("/config", &body.into()).await?))
+            Ok(passed_through(http.post(paths::CONFIG, &body).await?))
         }
     }
 }
@@ -173,12 +183,12 @@ fn shown_or_nothing(value: &Value) -> String {
 }
 
 /// Looks up a setting in the scheduler's response by its live name or its file name, in the unit of that name.
-fn setting(found: &Value, key: &str) -> Result<Value> {
+fn setting(found: &ConfigShape, key: &str) -> Result<Value> {
     let refused = |reason: String| Error(reason);
     let short = key.rsplit_once('.').map_or(key, |(_, short)| short);
     let pair = Pair::of_file(short);
     let name = pair.map_or(short, |pair| pair.live);
-    let value = ["replication", "schedule"].iter().find_map(|group| found[group].get(name));
+    let value = found.replication.get(name).or_else(|| found.schedule.get(name));
     let value = value.ok_or_else(|| refused(names::unknown(short)))?;
     match pair {
         None => Ok(value.clone()),

@@ -4,10 +4,11 @@ use std::cell::RefCell;
 use std::time::Duration;
 
 use skerry_backup::meter::{Meter, Progress as Reading};
+use skerry_base::size::size;
 use skerry_base::time::{Clock, SystemClock};
 
+use crate::process::say;
 use crate::progress::{Part, Progress};
-use crate::say;
 
 /// The time between two updates. A command that is quicker than this shows none.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -57,13 +58,5 @@ impl Gauge {
             0 => self.display.show_line(&sentence),
             _ => self.display.show(Part { done, all }, &sentence),
         }
-    }
-}
-
-/// Formats a size as `12.3 MiB`, or a small one in KiB.
-pub(super) fn size(bytes: u64) -> String {
-    match bytes < MIB {
-        true => format!("{} KiB", bytes.div_ceil(1 << 10)),
-        false => format!("{:.1} MiB", bytes as f64 / MIB as f64),
     }
 }

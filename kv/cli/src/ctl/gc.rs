@@ -1,12 +1,15 @@
 //! `skerry ctl gc`: shows the progress of garbage collection, starts rounds, and manages barriers.
 
 use clap::Subcommand;
-use serde_json::{Value, json};
 use skerry_proto::types::Ts;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::NewBarrier;
+use skerry_scheduler::api::shapes::{GcRound, GcShape};
 
-use super::http::Http;
-use super::{Answer, passed_through, shown, table, titled};
+use super::answer::{Answer, passed_through, titled};
 use crate::error::Result;
+use crate::http::{Http, WithJson};
+use crate::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -41,66 +44,66 @@ pub(super) enum Barrier {
 pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
     match command {
         Command::Status => status(http).await,
-        Command::Run => Ok(passed_through(http.post("/gc/run", &Value::Null).await?)),
+        Command::Run => Ok(passed_through(http.post(paths::GC_RUN, &()).await?)),
         Command::Barrier(Barrier::Set { name, ts, ttl }) => {
-            let body = json!({ "ts": ts, "ttl_seconds": ttl });
-            Ok(passed_through(http.post(&format!("/gc/barrier/{name}"), &body).await?))
+            let body = NewBarrier { ts, ttl_seconds: ttl.map(i64::try_from).transpose()? };
+            Ok(passed_through(http.post(&paths::with(paths::GC_BARRIER, name), &body).await?))
         }
         Command::Barrier(Barrier::Delete { name }) => {
-            Ok(passed_through(http.delete(&format!("/gc/barrier/{name}")).await?))
+            Ok(passed_through(http.delete(&paths::with(paths::GC_BARRIER, name)).await?))
         }
     }
 }
 
 /// Formats a timestamp with its physical time.
-fn moment(ts: &Value) -> String {
-    match ts.as_u64() {
-        None | Some(0) => "none".to_string(),
-        Some(ts) => format!("{ts} ({} ms since 1970)", Ts::from(ts).physical_ms()),
+fn moment(ts: u64) -> String {
+    match ts {
+        0 => "none".to_string(),
+        ts => format!("{ts} ({} ms since 1970)", Ts::from(ts).physical_ms()),
     }
 }
 
 async fn status(http: &Http) -> Result<Answer> {
-    let found = http.get("/gc/status").await?;
-    let seconds = |value: &Value| format!("{} s", value.as_u64().unwrap_or(0) / 1_000);
-    let last = &found["last_round"];
-    let last = match last.is_null() {
-        true => "none since the scheduler was started".to_string(),
-        false => {
-            let (ago, took) = (shown(&last["ended_seconds_ago"]), shown(&last["took_ms"]));
-            format!("up to {}, ended {ago} s ago, took {took} ms", moment(&last["safe_point"]))
+    let WithJson::<GcShape> { shape: found, json } = http.get(paths::GC_STATUS).await?;
+    let seconds = |ms: u64| format!("{} s", ms / 1_000);
+    let last = match found.last_round {
+        None => "none since the scheduler was started".to_string(),
+        Some(GcRound { safe_point, took_ms, ended_seconds_ago: ago }) => {
+            format!("up to {}, ended {ago} s ago, took {took_ms} ms", moment(safe_point))
         }
     };
-    let held = match shown(&found["held_back_by"]) {
-        held if held.is_empty() => "nothing".to_string(),
-        held => held,
-    };
+    let held = found.held_back_by.filter(|it| !it.is_empty()).unwrap_or("nothing".to_string());
     let mut rows = vec![
         titled(&["what", "is"]),
-        vec!["phase".to_string(), shown(&found["phase"])],
-        vec!["this round".to_string(), moment(&found["round_safe_point"])],
+        vec!["phase".to_string(), found.phase.clone()],
+        vec!["this round".to_string(), moment(found.round_safe_point)],
         vec!["last round".to_string(), last],
-        vec!["txn safe point".to_string(), moment(&found["txn_safe_point"])],
-        vec!["gc safe point".to_string(), moment(&found["gc_safe_point"])],
-        vec!["life time".to_string(), seconds(&found["life_time_ms"])],
-        vec!["interval".to_string(), seconds(&found["interval_ms"])],
+        vec!["txn safe point".to_string(), moment(found.txn_safe_point)],
+        vec!["gc safe point".to_string(), moment(found.gc_safe_point)],
+        vec!["life time".to_string(), seconds(found.life_time_ms)],
+        vec!["interval".to_string(), seconds(found.interval_ms)],
         vec!["held back by".to_string(), held],
     ];
-    for barrier in found["barriers"].as_array().into_iter().flatten() {
-        let left = match barrier["seconds_left"].as_i64() {
+    for barrier in &found.barriers {
+        let left = match barrier.seconds_left {
             Some(seconds) => format!("for {seconds} s more"),
             None => "for ever".to_string(),
         };
-        let name = format!("barrier {}", shown(&barrier["name"]));
-        rows.push(vec![name, format!("at {}, {left}", moment(&barrier["ts"]))]);
+        let name = format!("barrier {}", barrier.name);
+        rows.push(vec![name, format!("at {}, {left}", moment(barrier.ts))]);
     }
     let heading =
         ["store", "regions", "left", "records dropped", "last report, ms ago", "in its way"];
     let mut stores = vec![titled(&heading)];
-    for store in found["stores"].as_array().into_iter().flatten() {
-        let columns =
-            ["store_id", "regions", "regions_left", "records_dropped", "silent_ms", "obstacle"];
-        stores.push(columns.iter().map(|column| shown(&store[*column])).collect());
+    for store in &found.stores {
+        let numbers = [
+            store.store_id,
+            store.regions,
+            store.regions_left,
+            store.records_dropped,
+            store.silent_ms,
+        ];
+        stores.push(numbers.iter().map(u64::to_string).chain([store.obstacle.clone()]).collect());
     }
-    Ok(Answer { text: format!("{}\n{}", table(&rows), table(&stores)), json: found })
+    Ok(Answer { text: format!("{}\n{}", table(&rows), table(&stores)), json })
 }

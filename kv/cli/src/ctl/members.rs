@@ -1,11 +1,14 @@
 //! `skerry ctl scheduler members`: the schedulers of a cluster, and which of them leads.
 
 use clap::Subcommand;
-use serde_json::{Value, json};
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::Priority;
+use skerry_scheduler::api::shapes::MemberHealth;
 
-use super::http::Http;
-use super::{Answer, passed_through, shown, table, titled};
+use super::answer::{Answer, passed_through, titled};
 use crate::error::Result;
+use crate::http::{Http, WithJson, address};
+use crate::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -32,13 +35,13 @@ pub(super) enum Command {
 pub(super) async fn run(command: Option<Command>, http: &Http) -> Result<Answer> {
     let Some(command) = command else { return list(http).await };
     let answer = match command {
-        Command::Transfer { member: None } => http.post("/leader/resign", &Value::Null).await,
+        Command::Transfer { member: None } => http.post(paths::LEADER_RESIGN, &()).await,
         Command::Transfer { member: Some(name) } => {
-            http.post(&format!("/leader/transfer/{name}"), &Value::Null).await
+            http.post(&paths::with(paths::LEADER_TRANSFER, name), &()).await
         }
-        Command::Remove { member } => http.delete(&format!("/members/name/{member}")).await,
+        Command::Remove { member } => http.delete(&paths::with(paths::MEMBER, member)).await,
         Command::Priority { member, priority } => {
-            http.post(&format!("/members/name/{member}"), &json!({ "leader-priority": priority }))
+            http.post(&paths::with(paths::MEMBER, member), &Priority { leader_priority: priority })
                 .await
         }
     };
@@ -46,38 +49,18 @@ pub(super) async fn run(command: Option<Command>, http: &Http) -> Result<Answer>
 }
 
 async fn list(http: &Http) -> Result<Answer> {
-    let members = http.get("/health").await?;
+    let WithJson::<Vec<MemberHealth>> { shape: members, json } = http.get(paths::HEALTH).await?;
     let mut rows = vec![titled(&["id", "name", "address", "role", "priority", "state"])];
-    for member in each(&members) {
-        let state = if member["health"] == true { "healthy" } else { "not responding or lagging" };
-        let cell = |name: &str| shown(&member[name]);
+    for member in members {
+        let state = if member.health { "healthy" } else { "not responding or lagging" };
         rows.push(vec![
-            cell("member_id"),
-            cell("name"),
-            address(member),
-            cell("role"),
-            cell("leader_priority"),
+            member.member_id.to_string(),
+            member.name,
+            address(&member.client_urls),
+            member.role,
+            member.leader_priority.to_string(),
             state.to_string(),
         ]);
     }
-    Ok(Answer { text: table(&rows), json: members })
-}
-
-/// Describes what is missing for a healthy group of `count` members, if anything.
-pub(crate) async fn missing_members(http: &Http, count: usize) -> Option<String> {
-    let members = http.get("/health").await.unwrap_or_default();
-    let healthy = || each(&members).filter(|member| member["health"] == true);
-    let (all, voters) =
-        (healthy().count(), healthy().filter(|member| member["role"] != "learner").count());
-    // Of an even number, one stays a learner.
-    (all < count || voters + 1 < count + count % 2)
-        .then(|| format!("{all} of {count} schedulers are healthy, and {voters} vote"))
-}
-
-pub(crate) fn address(member: &Value) -> String {
-    skerry_kv::config::address::plain(&shown(&member["client_urls"][0]))
-}
-
-fn each(members: &Value) -> impl Iterator<Item = &Value> {
-    members.as_array().into_iter().flatten()
+    Ok(Answer { text: table(&rows), json })
 }

@@ -3,11 +3,9 @@
 use std::convert::Infallible;
 use std::str::FromStr;
 
-use serde::{Serialize, Serializer};
-use serde_json::Value;
 use skerry_kv::config::address::plain;
+use skerry_scheduler::api::shapes::StoreShape;
 
-use super::shown;
 use crate::error::{Error, Result};
 use crate::http::Http;
 
@@ -25,61 +23,25 @@ impl FromStr for StoreName {
     }
 }
 
-/// For request bodies. [`with_ids`] then replaces addresses with ids.
-impl Serialize for StoreName {
-    fn serialize<S: Serializer>(&self, serializer: S) -> std::result::Result<S::Ok, S::Error> {
-        match self {
-            StoreName::Id(id) => serializer.serialize_u64(*id),
-            StoreName::Address(address) => serializer.serialize_str(address),
-        }
-    }
-}
-
 impl StoreName {
     /// Returns the store's id, resolving an address through the scheduler.
     pub(super) async fn id(&self, http: &Http) -> Result<u64> {
         match self {
             StoreName::Id(id) => Ok(*id),
-            StoreName::Address(address) => id_at(address, &stores(http).await?),
+            StoreName::Address(address) => id_at(address, &http.all_stores().await?),
         }
     }
-}
-
-/// Replaces the store addresses in a request body with ids.
-pub(super) async fn with_ids(mut body: Value, http: &Http) -> Result<Value> {
-    let fields = body.as_object_mut().into_iter().flatten();
-    let of_stores = fields.filter(|(name, _)| name.contains("store_id")).map(|(_, value)| value);
-    let mut known = None;
-    for value in of_stores {
-        let names = match value {
-            Value::Array(names) => &mut names[..],
-            name => std::slice::from_mut(name),
-        };
-        for name in names {
-            let Value::String(address) = name else { continue };
-            if known.is_none() {
-                known = Some(stores(http).await?);
-            }
-            let id = id_at(address, known.as_ref().unwrap_or(&Value::Null))?;
-            *name = id.into();
-        }
-    }
-    Ok(body)
-}
-
-async fn stores(http: &Http) -> Result<Value> {
-    http.get("/stores?state=0&state=1&state=2").await
 }
 
 /// Returns the id of the store at `address`. Removed stores may have had the same address, so the newest wins.
-fn id_at(address: &str, stores: &Value) -> Result<u64> {
-    let stores = stores["stores"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let at = stores.iter().map(|store| &store["store"]).filter(|store| store["address"] == address);
-    if let Some(id) = at.filter_map(|store| store["id"].as_u64()).max() {
+fn id_at(address: &str, stores: &[StoreShape]) -> Result<u64> {
+    let all = stores.iter().map(|it| &it.store);
+    if let Some(id) =
+        all.clone().filter(|store| store.address == address).map(|store| store.id).max()
+    {
         return Ok(id);
     }
-    let all = stores.iter().map(|store| &store["store"]);
-    let all = all.map(|store| format!("{} at {}", shown(&store["id"]), shown(&store["address"])));
+    let all = all.map(|store| format!("{} at {}", store.id, store.address));
     let all = all.collect::<Vec<_>>().join(", ");
     Err(Error(format!("no store is called {address:?}; there are: {all}")))
 }
@@ -92,10 +54,11 @@ mod tests {
 
     #[test]
     fn a_store_is_found_by_its_address_in_every_form() {
-        let stores = json!({ "stores": [
+        let stores: Vec<StoreShape> = serde_json::from_value(json!([
             { "store": { "id": 1, "address": "a:1" } }, { "store": { "id": 8, "address": "b:2" } },
             { "store": { "id": 11, "address": "a:1" } },
-        ] });
+        ]))
+        .unwrap();
         for (text, id) in [("http://b:2/", 8), ("a:1", 11)] {
             let Ok(StoreName::Address(address)) = text.parse() else { panic!("{text} is no id") };
             assert_eq!(id_at(&address, &stores).expect(text), id);

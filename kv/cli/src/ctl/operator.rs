@@ -1,12 +1,16 @@
 //! `skerry ctl operator`: lists, adds, cancels and explains operators.
 
 use clap::{Subcommand, ValueEnum};
-use serde_json::{Value, json};
+use skerry_base::hex::hexadecimal;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::OperatorRequest;
+use skerry_scheduler::api::shapes::{Explanation, OperatorShape};
 
-use super::http::Http;
-use super::named::{StoreName, with_ids};
-use super::{Answer, passed_through, shown, table, titled, unescape};
+use super::answer::{Answer, passed_through, titled};
+use super::named::StoreName;
 use crate::error::Result;
+use crate::http::{Http, WithJson};
+use crate::text::{table, unescape};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -110,25 +114,34 @@ pub(super) enum Policy {
 }
 
 impl NewOperator {
-    fn body(&self) -> Result<Value> {
+    async fn request(self, http: &Http) -> Result<OperatorRequest> {
+        let id = async |store: StoreName| store.id(http).await.map(Some);
+        let named = |name: &str| OperatorRequest { name: name.into(), ..Default::default() };
+        let of = |name, region| OperatorRequest { region_id: Some(region), ..named(name) };
         Ok(match self {
             NewOperator::AddPeer { region, store } => {
-                json!({ "name": "add-peer", "region_id": region, "store_id": store })
+                OperatorRequest { store_id: id(store).await?, ..of("add-peer", region) }
             }
             NewOperator::AddLearner { region, store } => {
-                json!({ "name": "add-learner", "region_id": region, "store_id": store })
+                OperatorRequest { store_id: id(store).await?, ..of("add-learner", region) }
             }
             NewOperator::RemovePeer { region, store } => {
-                json!({ "name": "remove-peer", "region_id": region, "store_id": store })
+                OperatorRequest { store_id: id(store).await?, ..of("remove-peer", region) }
             }
             NewOperator::TransferLeader { region, store } => {
-                json!({ "name": "transfer-leader", "region_id": region, "to_store_id": store })
+                OperatorRequest { to_store_id: id(store).await?, ..of("transfer-leader", region) }
             }
-            NewOperator::TransferPeer { region, from, to } => json!({
-                "name": "transfer-peer", "region_id": region, "from_store_id": from, "to_store_id": to,
-            }),
+            NewOperator::TransferPeer { region, from, to } => OperatorRequest {
+                from_store_id: id(from).await?,
+                to_store_id: id(to).await?,
+                ..of("transfer-peer", region)
+            },
             NewOperator::TransferRegion { region, stores } => {
-                json!({ "name": "transfer-region", "region_id": region, "to_store_ids": stores })
+                let mut request = of("transfer-region", region);
+                for store in stores {
+                    request.to_store_ids.push(store.id(http).await?);
+                }
+                request
             }
             NewOperator::SplitRegion { region, policy, key } => {
                 let policy = match policy {
@@ -136,19 +149,15 @@ impl NewOperator {
                     Policy::Approximate => "approximate",
                     Policy::Usekey => "usekey",
                 };
-                let mut keys = Vec::new();
-                for key in key {
-                    let digits = unescape(key).into_iter().map(|byte| format!("{byte:02X}"));
-                    keys.push(digits.collect::<String>());
-                }
-                json!({ "name": "split-region", "region_id": region, "policy": policy, "keys": keys })
+                let keys = key.iter().map(|key| hexadecimal(&unescape(key))).collect();
+                OperatorRequest { policy: Some(policy.into()), keys, ..of("split-region", region) }
             }
-            NewOperator::MergeRegion { source, target } => {
-                json!({ "name": "merge-region", "source_region_id": source, "target_region_id": target })
-            }
-            NewOperator::ScatterRegion { region } => {
-                json!({ "name": "scatter-region", "region_id": region })
-            }
+            NewOperator::MergeRegion { source, target } => OperatorRequest {
+                source_region_id: Some(source),
+                target_region_id: Some(target),
+                ..named("merge-region")
+            },
+            NewOperator::ScatterRegion { region } => of("scatter-region", region),
         })
     }
 }
@@ -157,34 +166,34 @@ pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
     match command {
         Command::List => list(http).await,
         Command::Add(operator) => {
-            let body = with_ids(operator.body()?, http).await?;
-            Ok(passed_through(http.post("/operators", &body).await?))
+            let body = operator.request(http).await?;
+            Ok(passed_through(http.post(paths::OPERATORS, &body).await?))
         }
         Command::Cancel { region } => {
-            Ok(passed_through(http.delete(&format!("/operators/{region}")).await?))
+            Ok(passed_through(http.delete(&paths::with(paths::OPERATOR, region)).await?))
         }
         Command::Explain { region } => {
-            let found = http.get(&format!("/operators/{region}/explain")).await?;
-            let lines = found["lines"].as_array().into_iter().flatten().map(|it| shown(it) + "\n");
-            Ok(Answer { text: lines.collect(), json: found })
+            let WithJson::<Explanation> { shape: found, json } =
+                http.get(&paths::with(paths::OPERATOR_EXPLAIN, region)).await?;
+            let lines = found.lines.into_iter().map(|line| line + "\n");
+            Ok(Answer { text: lines.collect(), json })
         }
     }
 }
 
 async fn list(http: &Http) -> Result<Answer> {
-    let found = http.get("/operators?object=true").await?;
+    let WithJson::<Vec<OperatorShape>> { shape: found, json } =
+        http.get(&format!("{}?object=true", paths::OPERATORS)).await?;
     let mut rows = vec![titled(&["region", "what", "kind", "seconds", "done", "steps"])];
-    for found in found.as_array().into_iter().flatten() {
-        let steps: Vec<String> =
-            found["steps"].as_array().into_iter().flatten().map(shown).collect();
+    for found in &found {
         rows.push(vec![
-            shown(&found["region_id"]),
-            shown(&found["desc"]),
-            shown(&found["kind"]),
-            shown(&found["running_seconds"]),
-            format!("{} of {}", shown(&found["done"]), steps.len()),
-            steps.join(", "),
+            found.region_id.to_string(),
+            found.desc.clone(),
+            found.kind.clone(),
+            found.running_seconds.to_string(),
+            format!("{} of {}", found.done, found.steps.len()),
+            found.steps.join(", "),
         ]);
     }
-    Ok(Answer { text: table(&rows), json: found })
+    Ok(Answer { text: table(&rows), json })
 }

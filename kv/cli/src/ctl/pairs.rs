@@ -10,10 +10,11 @@ use serde_json::json;
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options, Pair, Scan};
 
+use super::answer::Answer;
 use super::answering::{missing_for_a_leader, not_responding, silent};
-use super::{Answer, REGIONS_MAX, escape, in_json, unescape};
 use crate::error::{Error, Result};
 use crate::security::dialer;
+use crate::text::{escape, in_json, unescape};
 
 /// Keys that a scan prints by default.
 const PAIRS: usize = 20;
@@ -137,3 +138,6 @@ pub(super) fn not_found() -> Error {
 pub(super) fn done() -> Answer {
     Answer { text: "ok\n".to_string(), json: json!({ "ok": true }) }
 }
+
+/// Maximum number of regions listed.
+pub(super) const REGIONS_MAX: i32 = 100_000;

@@ -1,13 +1,16 @@
 //! `skerry ctl quota`: what each keyspace and limited client stores, and may store.
 
 use clap::Subcommand;
-use serde_json::{Value, json};
 use skerry_base::config::ByteSize;
+use skerry_base::size::size;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::Quota;
+use skerry_scheduler::cluster::quotas::TenantUsage;
 
-use super::gauge::size;
-use super::http::Http;
-use super::{Answer, passed_through, shown, table, titled};
+use super::answer::{Answer, passed_through, titled};
 use crate::error::Result;
+use crate::http::{Http, WithJson};
+use crate::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -29,24 +32,21 @@ pub(super) enum Command {
 
 pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
     let (tenant, bytes) = match command {
-        Command::List => return Ok(list(http.get("/quotas").await?)),
+        Command::List => return Ok(list(http.get(paths::QUOTAS).await?)),
         Command::Set { tenant, size } => (tenant, Some(size.bytes())),
         Command::Unset { tenant } => (tenant, None),
     };
-    http.post("/quotas", &json!({ "tenant": tenant, "quota_bytes": bytes }))
-        .await
-        .map(passed_through)
+    http.post(paths::QUOTAS, &Quota { tenant, quota_bytes: bytes }).await.map(passed_through)
 }
 
-fn list(tenants: Value) -> Answer {
+fn list(WithJson { shape: tenants, json }: WithJson<Vec<TenantUsage>>) -> Answer {
     let mut rows = vec![titled(&["tenant", "stored", "quota", "values"])];
-    for it in tenants.as_array().into_iter().flatten() {
-        let (stored, quota) =
-            (it["stored_bytes"].as_u64().unwrap_or(0), it["quota_bytes"].as_u64());
+    for it in &tenants {
+        let (stored, quota) = (it.stored_bytes, it.quota_bytes);
         let values =
             if quota.is_some_and(|quota| stored >= quota) { "refused" } else { "accepted" };
         rows.push(vec![
-            shown(&it["tenant"]),
+            it.tenant.clone(),
             size(stored),
             quota.map_or("none".to_string(), size),
             values.to_string(),
@@ -57,5 +57,5 @@ fn list(tenants: Value) -> Answer {
     } else {
         "There are no keyspaces or limited clients.\n".to_string()
     };
-    Answer { text, json: tenants }
+    Answer { text, json }
 }

@@ -1,16 +1,19 @@
 //! `skerry ctl raw`: gets, puts, deletes and scans raw pairs.
 
+use std::collections::BTreeMap;
 use std::io::{Read, Write};
 
+use bytes::Bytes;
 use clap::Subcommand;
 use futures_util::TryStreamExt;
 use serde_json::{Value, json};
 use skerry_client::{Client, Scan, Swapped};
 use skerry_scheduler::config::durations::parse_duration;
 
+use super::answer::Answer;
 use super::pairs::{ScanArguments, done, listed, not_found, unescaped, values};
-use super::{Answer, escape, load, unescape};
 use crate::error::{Error, Result};
+use crate::text::{escape, unescape};
 
 /// Deleting a prefix costs the same for any number of keys, but counting them does not.
 const COUNTED_MAX: usize = 100_000;
@@ -114,7 +117,7 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
                 }
             }
         }
-        Command::Load { file } => load::load(client, &content(&file)?).await,
+        Command::Load { file } => load(client, &content(&file)?).await,
         Command::Ttl { key } => {
             let ttl = client.ttl(unescape(&key)).await?.ok_or_else(not_found)?;
             if ttl == 0 {
@@ -173,4 +176,43 @@ fn content(file: &str) -> Result<Vec<u8>> {
         path => std::fs::read(path),
     };
     read.map_err(|error| Error(format!("{file} cannot be read: {error}")))
+}
+
+/// Puts the pairs in `lines`. For a duplicate key, the last value wins. A line is what `scan` prints: the key, a tab,
+/// the value. A load that fails may have written some of the keys, and can be repeated.
+async fn load(client: &Client, lines: &[u8]) -> Result<Answer> {
+    let pairs = parse(lines)?;
+    let count = pairs.len();
+    client.put_many(pairs).await?;
+    Ok(Answer { text: format!("{count} keys\n"), json: json!({ "ok": true, "pairs": count }) })
+}
+
+fn parse(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Bytes>> {
+    let text = std::str::from_utf8(lines)
+        .map_err(|_| Error("the input is not valid text; write bytes as \\xNN".to_string()))?;
+    let pair = |(number, line): (usize, &str)| match line.split_once('\t') {
+        Some((key, value)) if !key.is_empty() => Ok((unescape(key), unescape(value).into())),
+        _ => {
+            let number = number + 1;
+            Err(Error(format!("line {number} is not a key, a tab and a value")))
+        }
+    };
+    text.lines().enumerate().map(pair).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_are_what_a_scan_prints() {
+        let pairs = parse(b"a\t1\nb\\x00\t\na\t2\tx\n").unwrap();
+        let expected = [(b"a".to_vec(), Bytes::from("2\tx")), (b"b\0".to_vec(), Bytes::new())];
+        assert_eq!(pairs, BTreeMap::from(expected));
+        for (wrong, line) in [("a\t1\nb", "line 2"), ("\t1", "line 1"), ("a 1", "line 1")] {
+            let error = parse(wrong.as_bytes()).unwrap_err().to_string();
+            assert!(error.contains(line), "{error}");
+        }
+        assert!(parse(b"\xff\t1").is_err());
+    }
 }

@@ -17,7 +17,8 @@ use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
 
-use super::{Answer, REGIONS_MAX};
+use super::answer::Answer;
+use super::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
 use crate::security::dialer;
 

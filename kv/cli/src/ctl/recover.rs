@@ -13,11 +13,14 @@ use skerry_proto::repairpb::repair_client::RepairClient;
 use skerry_proto::repairpb::{Inventory, Order, RebuildRequest, Receiver};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::KeyRange;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::shapes::StoreShape;
 use skerry_scheduler::recovery::majority::{Plan, Survey, Survivor};
 
-use super::http::Http;
-use super::{Answer, escape_briefly, table, titled};
+use super::answer::{Answer, titled};
 use crate::error::{Error, Result};
+use crate::http::Http;
+use crate::text::{escape_briefly, table};
 
 /// Between two surveys: long enough for a leader without a majority to notice, and for the others to elect one.
 const SURVEY_PAUSE: Duration = Duration::from_secs(2);
@@ -55,7 +58,7 @@ pub(super) async fn run(
 ) -> Result<Answer> {
     let Arguments { lost, empty, yes } = arguments;
     for id in &lost {
-        http.get(&format!("/store/{id}")).await?;
+        http.get::<StoreShape>(&paths::with(paths::STORE, id)).await?;
     }
     let mut stores = Stores::connect(scheduler, &lost).await?;
     let known = scheduler.regions(b"", i32::MAX).await?;
@@ -67,7 +70,7 @@ pub(super) async fn run(
         return Ok(answer);
     }
     for id in &lost {
-        http.post(&format!("/store/{id}/lost"), &Value::Null).await?;
+        http.post(&paths::with(paths::STORE_LOST, id), &()).await?;
     }
     let version = known.iter().map(|region| region.epoch().version).max().unwrap_or(0);
     let holes = stores.carry_out(empty, version).await?;

@@ -5,7 +5,7 @@ use skerry_backup::range::Keys;
 use skerry_proto::codec::next_prefix;
 
 use super::gauge::MIB;
-use super::unescape;
+use crate::text::unescape;
 
 #[derive(Debug, Args)]
 pub(super) struct Selection {

@@ -6,12 +6,17 @@ use std::time::Duration;
 use clap::Subcommand;
 use serde_json::{Map, Value, json};
 use skerry_proto::metapb::Store;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::{Limit, Weights};
+use skerry_scheduler::api::shapes::{LabelShape, StoreIdentity, StoreShape};
 
-use super::http::Http;
+use super::answer::{Answer, passed_through, titled};
+use super::answering;
 use super::named::StoreName;
-use super::{Answer, answering, passed_through, shown, table, titled};
 use crate::error::{Error, Result};
+use crate::http::Http;
 use crate::progress::{Part, Progress};
+use crate::text::table;
 
 /// Polling interval while a store drains.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -81,7 +86,7 @@ pub(super) async fn run(command: Command, http: &Http, is_json: bool) -> Result<
         Command::Offline { name, no_wait, destroyed } => {
             let id = name.id(http).await?;
             let force = if destroyed { "?force=true" } else { "" };
-            let begun = http.delete(&format!("/store/{id}{force}")).await?;
+            let begun = http.delete(&(paths::with(paths::STORE, id) + force)).await?;
             if no_wait {
                 return Ok(passed_through(begun));
             }
@@ -90,7 +95,8 @@ pub(super) async fn run(command: Command, http: &Http, is_json: bool) -> Result<
         Command::CancelOffline { name } => {
             let id = name.id(http).await?;
             Ok(passed_through(
-                http.post(&format!("/store/{id}/state?state=Up"), &Value::Null).await?,
+                http.post(&format!("{}?state=Up", paths::with(paths::STORE_STATE, id)), &())
+                    .await?,
             ))
         }
         Command::Label { name, labels } => {
@@ -101,88 +107,75 @@ pub(super) async fn run(command: Command, http: &Http, is_json: bool) -> Result<
                 let (key, value) = label.split_once('=').ok_or_else(wrong)?;
                 body.insert(key.to_string(), value.into());
             }
-            Ok(passed_through(http.post(&format!("/store/{id}/label"), &body.into()).await?))
+            Ok(passed_through(http.post(&paths::with(paths::STORE_LABEL, id), &body).await?))
         }
         Command::Weight { name, leader, region } => {
             let id = name.id(http).await?;
-            let body = json!({ "leader": leader, "region": region });
-            Ok(passed_through(http.post(&format!("/store/{id}/weight"), &body).await?))
+            let body = Weights { leader: Some(leader), region: Some(region) };
+            Ok(passed_through(http.post(&paths::with(paths::STORE_WEIGHT, id), &body).await?))
         }
         Command::Limit { name, rate, way } => {
             let id = name.id(http).await?;
-            let body = json!({ "rate": rate, "type": way });
-            Ok(passed_through(http.post(&format!("/store/{id}/limit"), &body).await?))
+            let body = Limit { rate, way, labels: Default::default() };
+            Ok(passed_through(http.post(&paths::with(paths::STORE_LIMIT, id), &body).await?))
         }
-        Command::RemoveTombstones => {
-            Ok(passed_through(http.delete("/stores/remove-tombstone").await?))
-        }
+        Command::RemoveTombstones => Ok(passed_through(http.delete(paths::TOMBSTONES).await?)),
     }
 }
 
 async fn list(http: &Http) -> Result<Answer> {
-    let found = http.get("/stores?state=0&state=1&state=2").await?;
+    let stores = http.all_stores().await?;
     let heading = [
         "id", "address", "state", "version", "status", "regions", "leaders", "weights", "labels",
         "progress", "data",
     ];
     let mut rows = vec![titled(&heading)];
     let mut list = Vec::new();
-    let stores = found["stores"].as_array().map_or(&[][..], Vec::as_slice);
-    let silent = silent_of(stores).await;
-    for found in stores {
-        let (store, status) = (&found["store"], &found["status"]);
-        let answers = !store["id"].as_u64().is_some_and(|id| silent.contains(&id));
-        let state = shown(&store["state_name"]);
-        let labels: Vec<String> =
-            store["labels"].as_array().into_iter().flatten().map(one_label).collect();
-        let weights =
-            format!("{}/{}", shown(&status["leader_weight"]), shown(&status["region_weight"]));
+    let silent = silent_of(&stores).await;
+    for StoreShape { store, status } in &stores {
+        let answers = !silent.contains(&store.id);
+        let state = store.state_name.clone();
+        let labels: Vec<String> = store.labels.iter().map(one_label).collect();
+        let weights = format!("{}/{}", json!(status.leader_weight), json!(status.region_weight));
         rows.push(vec![
-            shown(&store["id"]),
-            shown(&store["address"]),
+            store.id.to_string(),
+            store.address.clone(),
             if answers || state != "Up" { state } else { "Up, not responding".to_string() },
             version(store),
-            shown(&store["status_address"]),
-            shown(&status["region_count"]),
-            shown(&status["leader_count"]),
+            store.status_address.clone(),
+            status.region_count.to_string(),
+            status.leader_count.to_string(),
             weights,
             labels.join(","),
-            shown(&status["leaving"]["summary"]),
-            shown(&store["deploy_path"]),
+            status.leaving.as_ref().map(|it| it.summary.clone()).unwrap_or_default(),
+            store.deploy_path.clone(),
         ]);
         list.push(json!({
-            "id": store["id"], "address": store["address"], "state": store["state_name"],
+            "id": store.id, "address": store.address, "state": store.state_name,
             "answers": answers,
-            "version": store["version"], "status_address": store["status_address"],
-            "regions": status["region_count"], "leaders": status["leader_count"],
-            "leader_weight": status["leader_weight"], "region_weight": status["region_weight"],
-            "labels": labels, "leaving": status["leaving"], "data_dir": store["deploy_path"],
+            "version": store.version, "status_address": store.status_address,
+            "regions": status.region_count, "leaders": status.leader_count,
+            "leader_weight": status.leader_weight, "region_weight": status.region_weight,
+            "labels": labels, "leaving": status.leaving, "data_dir": store.deploy_path,
         }));
     }
     Ok(Answer { text: table(&rows), json: Value::from(list) })
 }
 
 /// Returns the unreachable stores. The scheduler reports a dead store as up for a while.
-async fn silent_of(stores: &[Value]) -> BTreeSet<u64> {
-    let members = stores.iter().filter(|found| found["store"]["state_name"] != "Tombstone");
-    let members: Vec<Store> = members
-        .map(|found| Store {
-            id: found["store"]["id"].as_u64().unwrap_or(0),
-            address: shown(&found["store"]["address"]),
-            ..Store::default()
-        })
-        .collect();
+async fn silent_of(stores: &[StoreShape]) -> BTreeSet<u64> {
+    let members = stores.iter().filter(|found| found.store.state_name != "Tombstone");
+    let members: Vec<Store> = members.map(|found| answering::addresses_of(&found.store)).collect();
     answering::silent(&members).await
 }
 
 /// Returns the store's Skerry version. The `version` field holds the TiKV version that it reports to clients.
-fn version(store: &Value) -> String {
-    let git_hash = shown(&store["git_hash"]);
-    git_hash.strip_prefix("skerry-").map_or_else(|| shown(&store["version"]), String::from)
+fn version(store: &StoreIdentity) -> String {
+    store.git_hash.strip_prefix("skerry-").map_or_else(|| store.version.clone(), String::from)
 }
 
-fn one_label(label: &Value) -> String {
-    format!("{}={}", shown(&label["key"]), shown(&label["value"]))
+fn one_label(label: &LabelShape) -> String {
+    format!("{}={}", label.key, label.value)
 }
 
 /// Shows progress until the store is drained or draining is cancelled.
@@ -190,8 +183,8 @@ async fn follow(http: &Http, id: u64, is_json: bool) -> Result<Answer> {
     let mut progress = Progress::new(is_json);
     let (mut left_before, mut stalled_polls) = (u64::MAX, 0);
     loop {
-        let found = http.get(&format!("/store/{id}")).await?;
-        let state = shown(&found["store"]["state_name"]);
+        let found: StoreShape = http.get(&paths::with(paths::STORE, id)).await?;
+        let state = found.store.state_name.clone();
         if state != "Offline" {
             let end = progress.ending();
             let sentence = match &state[..] {
@@ -200,11 +193,10 @@ async fn follow(http: &Http, id: u64, is_json: bool) -> Result<Answer> {
             };
             return Ok(Answer { text: sentence, json: json!({ "id": id, "state": state }) });
         }
-        let leaving = &found["status"]["leaving"];
-        let count = |name: &str| leaving[name].as_u64().unwrap_or(0);
-        let all = count("at_first");
-        stalled_polls = if count("left") < left_before { 0 } else { stalled_polls + 1 };
-        left_before = count("left");
+        let leaving = found.status.leaving.unwrap_or_default();
+        let (left, all) = (leaving.left as u64, leaving.at_first as u64);
+        stalled_polls = if left < left_before { 0 } else { stalled_polls + 1 };
+        left_before = left;
         if stalled_polls == POLLS_BEFORE_HINT {
             eprintln!(
                 "{}skerry: nothing moves. Ctrl-C ends this command, not the emptying: `skerry ctl store cancel-offline {id}` \
@@ -212,8 +204,8 @@ async fn follow(http: &Http, id: u64, is_json: bool) -> Result<Answer> {
                 progress.ending()
             );
         }
-        let part = Part { done: all.saturating_sub(count("left")), all };
-        progress.show(part, &shown(&leaving["summary"]));
+        let part = Part { done: all.saturating_sub(left), all };
+        progress.show(part, &leaving.summary);
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

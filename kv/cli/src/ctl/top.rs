@@ -13,14 +13,16 @@ use ratatui::layout::{Constraint, Layout};
 use ratatui::style::Stylize;
 use ratatui::text::{Line, Text};
 use ratatui::widgets::{Paragraph, Wrap};
-use serde_json::{Value, json};
+use serde_json::json;
+use skerry_scheduler::api::page::shapes::{Activity, Overview};
+use skerry_scheduler::api::paths;
 use tokio::time::{sleep, timeout};
 
-use super::Answer;
-use crate::StopSignals;
+use super::answer::Answer;
 use crate::demo::screen::{ends, failed};
 use crate::error::{Error, Result};
-use crate::http::Http;
+use crate::http::{Http, WithJson};
+use crate::process::StopSignals;
 
 mod report;
 
@@ -41,8 +43,9 @@ pub(super) struct Arguments {
 }
 
 pub(super) async fn run(arguments: Arguments, http: &Http, is_json: bool) -> Result<Answer> {
-    let json = fetch(http, &arguments).await?;
-    let report = report::report(&json);
+    let (overview, activity) = fetch(http, &arguments).await?;
+    let report = report::report(&overview.shape, &activity.shape);
+    let json = json!({ "overview": overview, "activity": activity });
     if arguments.plain || is_json || !stdout().is_terminal() {
         return Ok(Answer { text: format!("{report}\n"), json });
     }
@@ -57,7 +60,7 @@ pub(super) async fn run(arguments: Arguments, http: &Http, is_json: bool) -> Res
         };
         screen.report = tokio::select! {
             fetched = next => match fetched {
-                Ok(json) => report::report(&json),
+                Ok((overview, activity)) => report::report(&overview.shape, &activity.shape),
                 Err(error) => format!("No contact with the cluster: {error}").red().bold().into(),
             },
             quit = screen.until_quit() => break quit?,
@@ -68,10 +71,13 @@ pub(super) async fn run(arguments: Arguments, http: &Http, is_json: bool) -> Res
     Ok(Answer { text: String::new(), json })
 }
 
-async fn fetch(http: &Http, arguments: &Arguments) -> Result<Value> {
-    let activity = if arguments.show_keys { "activity?keys=show" } else { "activity" };
-    let (overview, activity) = tokio::try_join!(http.of_page("overview"), http.of_page(activity))?;
-    Ok(json!({ "overview": overview, "activity": activity }))
+async fn fetch(
+    http: &Http,
+    arguments: &Arguments,
+) -> Result<(WithJson<Overview>, WithJson<Activity>)> {
+    let query = if arguments.show_keys { "?keys=show" } else { "" };
+    let activity = format!("{}{query}", paths::PAGE_ACTIVITY);
+    tokio::try_join!(http.of_page(paths::PAGE_OVERVIEW), http.of_page(&activity))
 }
 
 struct Screen {

@@ -18,7 +18,7 @@ use skerry_proto::backuppb::Space;
 use skerry_proto::region::KeyBounds;
 use skerry_security::Dialer;
 
-use super::Answer;
+use super::answer::Answer;
 use super::checkpoint::Run;
 use super::gauge::with_gauge;
 use super::selection::{Destination, Selection};
@@ -102,7 +102,7 @@ pub(super) async fn import(
         }
         Some(addresses) => {
             let dialer = source_certs.as_deref().map(Dialer::with_folder).transpose()?;
-            let addresses = crate::schedulers(addresses.trim_end_matches('/'))?;
+            let addresses = crate::flags::schedulers(addresses.trim_end_matches('/'))?;
             let from = Connected::to(&addresses, dialer.unwrap_or_default()).await?;
             // PD cuts regions for keyspaces whatever the API version, so only the flag can tell.
             let client = match &selection.keyspace {

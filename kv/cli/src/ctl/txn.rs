@@ -3,7 +3,7 @@
 use clap::Subcommand;
 use skerry_client::Client;
 
-use super::Answer;
+use super::answer::Answer;
 use super::pairs::{ScanArguments, done, unescaped, values};
 use crate::error::{Error, Result};
 

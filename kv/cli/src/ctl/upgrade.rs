@@ -3,11 +3,13 @@
 use clap::Subcommand;
 use serde_json::{Value, json};
 use skerry_raftstore::engine::format;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::shapes::{MemberHealth, UpgradeShape};
 
-use super::http::{Http, page};
-use super::members::address;
-use super::{Answer, shown, table, titled};
+use super::answer::{Answer, titled};
 use crate::error::{Error, Result};
+use crate::http::{Http, WithJson, address, page};
+use crate::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -17,74 +19,95 @@ pub(super) enum Command {
     Finish,
 }
 
+/// The leader's view, and what each scheduler says of itself.
+struct Status {
+    cluster: UpgradeShape,
+    processes: Vec<Process>,
+}
+
+/// A scheduler or a store.
+struct Process {
+    kind: &'static str,
+    name: String,
+    address: String,
+    /// `None` if it does not answer.
+    newest_format: Option<u32>,
+    format: Option<u32>,
+}
+
 pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
-    let status = status(http).await?;
+    let (status, json) = status(http).await?;
     let Command::Finish = command else {
         return Ok(Answer {
             text: format!("{}\n{}", verdict(&status), table(&rows(&status))),
-            json: status,
+            json,
         });
     };
     // The leader checks the stores, but does not know the programs of the other schedulers.
     if let Some(behind) = behind(&status) {
         return Err(Error(format!("the upgrade cannot be finished: {behind}")));
     }
-    let format = http.post("/upgrade/finish", &Value::Null).await?;
+    let format = http.post(paths::UPGRADE_FINISH, &()).await?;
     Ok(Answer {
         text: format!("The cluster uses data format {format}.\n"),
         json: json!({ "format": format }),
     })
 }
 
-async fn status(http: &Http) -> Result<Value> {
-    let members = http.get("/health").await?;
+async fn status(http: &Http) -> Result<(Status, Value)> {
+    let members: Vec<MemberHealth> = http.get(paths::HEALTH).await?;
     let older = |_| {
         Error(
             "the leading scheduler runs an older release; upgrade the schedulers first".to_string(),
         )
     };
-    let mut status = http.get("/upgrade").await.map_err(older)?;
-    let mut schedulers = Vec::new();
-    for member in members.as_array().into_iter().flatten() {
-        let address = address(member);
+    let WithJson::<UpgradeShape> { shape: cluster, mut json } =
+        http.get(paths::UPGRADE).await.map_err(older)?;
+    let (mut schedulers, mut processes) = (Vec::new(), Vec::new());
+    for MemberHealth { name, client_urls, .. } in members {
+        let address = address(&client_urls);
         let body =
-            tokio::time::timeout(super::answering::ANSWER_TIMEOUT, page(&address, "/pd/format"))
+            tokio::time::timeout(super::answering::ANSWER_TIMEOUT, page(&address, paths::FORMAT))
                 .await;
         // Programs of the first format answer with an error.
         let newest = body
             .ok()
             .and_then(|body| body.ok())
             .map(|it| it.trim().parse().unwrap_or(format::FIRST));
-        schedulers
-            .push(json!({ "id": member["name"], "address": address, "newest_format": newest }));
+        schedulers.push(json!({ "id": name, "address": address, "newest_format": newest }));
+        processes.push(Process {
+            kind: "scheduler",
+            name,
+            address,
+            newest_format: newest,
+            format: None,
+        });
     }
-    status["schedulers"] = schedulers.into();
-    Ok(status)
-}
-
-/// All schedulers and stores, each with its kind.
-fn processes(status: &Value) -> impl Iterator<Item = (&'static str, &Value)> {
-    let of = |kind, list: &'static str| {
-        status[list].as_array().into_iter().flatten().map(move |it| (kind, it))
-    };
-    of("scheduler", "schedulers").chain(of("store", "stores"))
+    processes.extend(cluster.stores.iter().map(|store| Process {
+        kind: "store",
+        name: store.id.to_string(),
+        address: store.address.clone(),
+        newest_format: store.newest_format,
+        format: store.format,
+    }));
+    json["schedulers"] = schedulers.into();
+    Ok((Status { cluster, processes }, json))
 }
 
 /// Names the processes that are not known to read the leader's newest format.
-fn behind(status: &Value) -> Option<String> {
-    let behind = processes(status)
-        .filter(|(_, it)| it["newest_format"].as_u64() < status["newest_format"].as_u64());
-    let names: Vec<String> =
-        behind.map(|(kind, it)| format!("{kind} {}", shown(&it["id"]))).collect();
+fn behind(status: &Status) -> Option<String> {
+    let behind =
+        status.processes.iter().filter(|it| it.newest_format < Some(status.cluster.newest_format));
+    let names: Vec<String> = behind.map(|it| format!("{} {}", it.kind, it.name)).collect();
     (!names.is_empty()).then(|| {
-        format!("format {} is not read yet by {}", status["newest_format"], names.join(", "))
+        format!("format {} is not read yet by {}", status.cluster.newest_format, names.join(", "))
     })
 }
 
-fn verdict(status: &Value) -> String {
-    let first = format!("The cluster uses data format {}", status["format"]);
+fn verdict(status: &Status) -> String {
+    let first = format!("The cluster uses data format {}", status.cluster.format);
     match behind(status) {
-        _ if status["format"] == status["newest_format"] => {
+        _ if status.cluster.format == status.cluster.newest_format => {
             format!("{first}. No upgrade is under way.")
         }
         Some(behind) => {
@@ -92,22 +115,19 @@ fn verdict(status: &Value) -> String {
         }
         None => format!(
             "{first}, and every process reads format {}. `skerry ctl upgrade finish` switches to it, for good.",
-            status["newest_format"]
+            status.cluster.newest_format
         ),
     }
 }
 
-fn rows(status: &Value) -> Vec<Vec<String>> {
-    let row = |(kind, it): (&str, &Value)| {
-        let reads = if it["newest_format"].is_null() {
-            "not responding".into()
-        } else {
-            shown(&it["newest_format"])
-        };
-        vec![kind.to_string(), shown(&it["id"]), shown(&it["address"]), reads, shown(&it["format"])]
+fn rows(status: &Status) -> Vec<Vec<String>> {
+    let row = |it: &Process| {
+        let reads = it.newest_format.map_or("not responding".into(), |format| format.to_string());
+        let marked = it.format.map(|format| format.to_string()).unwrap_or_default();
+        titled(&[it.kind, &it.name, &it.address, &reads, &marked])
     };
     [titled(&["what", "name", "address", "reads up to", "marked"])]
         .into_iter()
-        .chain(processes(status).map(row))
+        .chain(status.processes.iter().map(row))
         .collect()
 }

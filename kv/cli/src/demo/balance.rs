@@ -7,13 +7,12 @@
 
 use std::time::Duration;
 
-use serde_json::json;
 use skerry_base::time::splitmix64;
 
-use super::REPLICAS;
 use super::cluster_view::{ClusterView, Region};
 use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
+use super::stage::REPLICAS;
 use crate::error::Error;
 
 /// Declares stores down much sooner than in production, and moves few replicas at a time so that they can be watched.
@@ -100,10 +99,9 @@ pub(super) async fn begin(
         digits.bytes().map(|byte| format!("{byte:02X}")).collect::<String>()
     };
     let cuts: Vec<String> = (1..regions).map(cut).collect();
-    let done =
-        director.ask("/regions/split", &json!({ "split_keys": cuts, "retry_limit": 100 })).await?;
-    if done["processed-percentage"] != 100 {
-        return Err(Stop::Failed(Error(format!("the region was not split: {done}"))));
+    let done = director.split(cuts).await?;
+    if done.shape.processed_percentage != 100 {
+        return Err(Stop::Failed(Error(format!("the region was not split: {}", done.json))));
     }
     director
         .until_quiet(|view| {

@@ -5,6 +5,10 @@
 
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::shapes::{
+    Diagnosis, EndedShape, OperatorShape, PeerShape, RegionShape, RegionsShape, StoreShape,
+};
 
 use crate::error::Result;
 use crate::http::Http;
@@ -86,18 +90,20 @@ pub(super) struct Balancer {
 
 impl ClusterView {
     pub(super) async fn poll(http: &Http) -> Result<ClusterView> {
-        let stores = http.get("/stores?state=0&state=1&state=2").await?;
-        let regions = http.get("/regions").await?;
-        let operators = http.get("/operators?object=true").await?;
+        let stores = http.all_stores().await?;
+        let regions: RegionsShape = http.get(paths::REGIONS).await?;
+        let operators: Vec<OperatorShape> =
+            http.get(&format!("{}?object=true", paths::OPERATORS)).await?;
         let since = (SystemClock.wall_ms() / 1_000).saturating_sub(ENDED_SECONDS);
-        let ended = http.get(&format!("/operators/records?object=true&from={since}")).await?;
-        let balancers = http.get("/schedulers/diagnostic").await?;
+        let ended: Vec<EndedShape> =
+            http.get(&format!("{}?object=true&from={since}", paths::OPERATOR_RECORDS)).await?;
+        let balancers: Vec<Diagnosis> = http.get(paths::DIAGNOSES).await?;
         let mut view = ClusterView {
-            stores: list(&stores["stores"], store),
-            regions: list(&regions["regions"], region),
-            operators: list(&operators, operator),
-            ended: list(&ended, operator),
-            balancers: list(&balancers, balancer),
+            stores: stores.into_iter().map(store).collect(),
+            regions: regions.regions.into_iter().map(region).collect(),
+            operators: operators.into_iter().map(operator).collect(),
+            ended: ended.into_iter().map(ended_operator).collect(),
+            balancers: balancers.into_iter().map(balancer).collect(),
         };
         view.ended.reverse();
         view.ended.truncate(ENDED_MAX);
@@ -177,76 +183,62 @@ impl Region {
 
 // ---- Parsing responses ------------------------------------------------------------------------------
 
-fn list<T>(value: &Value, read: impl Fn(&Value) -> T) -> Vec<T> {
-    value.as_array().into_iter().flatten().map(read).collect()
+fn store(found: StoreShape) -> Store {
+    let store = found.store;
+    Store { id: store.id, address: store.address, state: store.state_name }
 }
 
-fn text(value: &Value) -> String {
-    value.as_str().unwrap_or_default().to_string()
-}
-
-fn number(value: &Value) -> u64 {
-    value.as_u64().unwrap_or_default()
-}
-
-fn store(found: &Value) -> Store {
-    let store = &found["store"];
-    Store {
-        id: number(&store["id"]),
-        address: text(&store["address"]),
-        state: text(&store["state_name"]),
-    }
-}
-
-fn region(found: &Value) -> Region {
-    let leader = found["leader"]["store_id"].as_u64().filter(|store| *store != 0);
-    let ids = |list: Vec<u64>| move |id: &u64| list.contains(id);
-    let is_down = ids(list(&found["down_peers"], |down| number(&down["peer"]["id"])));
-    let is_pending = ids(list(&found["pending_peers"], |peer| number(&peer["id"])));
-    let replica = |peer: &Value| {
-        let (id, store) = (number(&peer["id"]), number(&peer["store_id"]));
-        let has_vote =
-            ["Voter", "IncomingVoter"].contains(&peer["role_name"].as_str().unwrap_or(""));
+fn region(found: RegionShape) -> Region {
+    let leader = found.leader_store();
+    let is_down = |id| found.down_peers.iter().any(|down| down.peer.id == id);
+    let is_pending = |id| found.pending_peers.iter().any(|peer| peer.id == id);
+    let replica = |peer: PeerShape| {
+        let (id, store) = (peer.id, peer.store_id);
+        let has_vote = ["Voter", "IncomingVoter"].contains(&&peer.role_name[..]);
         let kind = if leader == Some(store) {
             Kind::Leader
-        } else if is_down(&id) {
+        } else if is_down(id) {
             Kind::Lost
-        } else if is_pending(&id) || !has_vote {
+        } else if is_pending(id) || !has_vote {
             Kind::CatchingUp
         } else {
             Kind::Follower
         };
         Replica { store, kind }
     };
-    let mut replicas = list(&found["peers"], replica);
+    let mut replicas: Vec<Replica> = found.peers.into_iter().map(replica).collect();
     replicas.sort_by_key(|replica| replica.store);
     Region {
-        id: number(&found["id"]),
-        start_key: text(&found["start_key"]),
-        end_key: text(&found["end_key"]),
-        conf_ver: number(&found["epoch"]["conf_ver"]),
-        version: number(&found["epoch"]["version"]),
+        id: found.id,
+        start_key: found.start_key,
+        end_key: found.end_key,
+        conf_ver: found.epoch.conf_ver,
+        version: found.epoch.version,
         leader,
         replicas,
     }
 }
 
-fn operator(found: &Value) -> Operator {
+fn operator(found: OperatorShape) -> Operator {
     Operator {
-        region: number(&found["region_id"]),
-        name: text(&found["desc"]),
-        why: text(&found["why"]),
-        steps: list(&found["steps"], text),
-        done: usize::try_from(number(&found["done"])).unwrap_or(usize::MAX),
-        ending: found["ending"].as_str().map(String::from),
+        region: found.region_id,
+        name: found.desc,
+        why: found.why,
+        steps: found.steps,
+        done: found.done,
+        ending: None,
     }
 }
 
-fn balancer(found: &Value) -> Balancer {
-    let name = text(&found["name"]);
+fn ended_operator(found: EndedShape) -> Operator {
+    Operator { ending: Some(found.ending), ..operator(found.operator) }
+}
+
+fn balancer(found: Diagnosis) -> Balancer {
+    let name = found.name;
     Balancer {
         name: name.trim_end_matches("-scheduler").to_string(),
-        summary: text(&found["summary"]),
-        obstacle: found["reasons"].get(0).map(text),
+        summary: found.summary,
+        obstacle: found.reasons.into_iter().next(),
     }
 }

@@ -10,16 +10,17 @@ use std::time::Duration;
 
 use serde_json::{Map, Value, json};
 use skerry_base::time::{Clock, SystemClock};
+use skerry_scheduler::api::shapes::SplitOutcome;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use super::super::{StopSignals, say};
 use super::cluster_view::ClusterView;
 use super::crowd::{Check, ClientLoad, ClientStats, DemoClients};
 use super::frame::{self, Scene};
 use super::screen::Screen;
 use super::stage::DemoCluster;
 use crate::error::{Error, Result};
-use crate::http::Http;
+use crate::http::{Http, WithJson};
+use crate::process::{StopSignals, say};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of one step: many times its normal duration.
@@ -206,14 +207,13 @@ impl Director {
         Ok(is_seen)
     }
 
-    /// Posts a request to the scheduler's public API.
-    pub(super) async fn ask(
+    /// Splits regions at hexadecimal keys.
+    pub(super) async fn split(
         &mut self,
-        path: &str,
-        body: &Value,
-    ) -> std::result::Result<Value, Stop> {
+        keys: Vec<String>,
+    ) -> std::result::Result<WithJson<SplitOutcome>, Stop> {
         tokio::select! {
-            answer = self.http.post(path, body) => Ok(answer?),
+            answer = self.http.split(keys) => Ok(answer?),
             () = self.signals.next() => Err(Stop::Quit),
         }
     }

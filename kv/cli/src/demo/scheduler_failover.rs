@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::shapes::MemberShape;
 
 use super::balance::begin;
 use super::director::{Director, Stop};
 use super::failover::{LOAD, REGIONS_PER_STORE, WRITING, milliseconds};
-use crate::ctl::members::{address, missing_members};
 use crate::error::Error;
-use crate::http::Http;
+use crate::http::{Http, address, missing_members};
 use crate::security::dialer;
 
 pub(super) const SCHEDULERS: usize = 3;
@@ -28,7 +29,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     until_complete(director, &http).await?;
     let client =
         Client::connect_with(director.stage().scheduler(), dialer()).await.map_err(Error::from)?;
-    let victim = address(&http.get("/leader").await?);
+    let victim = address(&http.get::<MemberShape>(paths::LEADER).await?.client_urls);
     director.act(format!("clients write; of three schedulers, the one at {victim} leads"));
     director.start_clients(LOAD).await?;
     director.pass(WRITING).await?;
@@ -41,7 +42,7 @@ pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String,
     if after <= before {
         return Err(Error(format!("timestamps went back from {before} to {after}")).into());
     }
-    let successor = address(&http.get("/leader").await?);
+    let successor = address(&http.get::<MemberShape>(paths::LEADER).await?.client_urls);
     director.act(format!("it was killed; the one at {successor} took over after {gap_ms} ms"));
     director.pass(WRITING).await?;
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use ratatui::DefaultTerminal;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 
-use super::super::say;
 use super::frame::{self, Scene};
 use crate::error::{Error, Result};
+use crate::process::say;
 
 /// Minimum interval between status lines.
 const LINE_INTERVAL: Duration = Duration::from_millis(500);

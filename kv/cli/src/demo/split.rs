@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use super::REPLICAS;
 use super::cluster_view::ClusterView;
 use super::crowd::ClientLoad;
 use super::director::{Director, Stop};
+use super::stage::REPLICAS;
 
 /// Regions split at a two-hundredth of their usual size.
 pub(super) const CONFIG: &str = r#"

@@ -1,41 +1,34 @@
-//! The cluster of a demo: a scheduler and stores, each a process of its own, with their data in one scratch directory.
-//!
-//! Separate processes let a demo kill a store with SIGKILL. They run this same binary, each in its own process group,
-//! so Ctrl-C reaches only the demo, which then stops them. Their logs go to the scratch directory; the last line is
-//! shown if a process dies unexpectedly.
-//!
-//! **Invariant.** Dropping [`DemoCluster`] kills every process and removes the directory. Checked by
+//! The cluster of a demo: schedulers and stores under a [`Supervisor`]. Each is a process of this same program, so that
+//! a demo can kill it with SIGKILL. Checked by
 //! `q_leaves_the_terminal_as_it_was_and_nothing_behind`.
 
-use std::fs::File;
-use std::net::TcpListener;
-use std::os::unix::process::CommandExt as _;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
-
-use tempfile::TempDir;
+use std::ffi::OsString;
+use std::ops::Range;
 
 use crate::error::{Error, Result};
 use crate::security;
+use crate::supervisor::{Supervisor, free_ports};
 
+/// The default number of replicas per region.
+pub(super) const REPLICAS: usize = 3;
 /// The range searched for free ports: below the ephemeral ports, so a killed store can bind its port again.
-const FIRST_PORT: u16 = 10_000;
-const LAST_PORT: u16 = 20_000;
+const PORTS: Range<u16> = 10_000..20_000;
+const CONFIG_FILE: &str = "skerry.toml";
 
 pub(super) struct DemoCluster {
-    schedulers: Vec<Process>,
-    stores: Vec<Process>,
-    next_port: u16,
-    /// Removed last.
-    scratch: TempDir,
+    /// Their addresses.
+    schedulers: Vec<String>,
+    servers: Vec<Server>,
+    /// Assigned to servers, which may not be listening.
+    ports: Vec<u16>,
+    supervisor: Supervisor,
 }
 
 /// One process, running or not.
-struct Process {
+struct Server {
     name: String,
     address: String,
-    arguments: Vec<String>,
-    child: Option<Child>,
+    words: Vec<OsString>,
 }
 
 impl DemoCluster {
@@ -46,135 +39,81 @@ impl DemoCluster {
         config: &str,
         has_tls: bool,
     ) -> Result<DemoCluster> {
-        let scratch = tempfile::Builder::new().prefix("skerry-demo-").tempdir().map_err(failed)?;
-        std::fs::write(scratch.path().join("skerry.toml"), config).map_err(failed)?;
-        if has_tls {
-            security::secure_scratch(scratch.path())?;
-        }
-        // Concurrent demos start searching at different ports.
-        let spread = (std::process::id() % 500) as u16 * 16;
-        let mut stage = DemoCluster {
+        let supervisor = Supervisor::new(&std::env::temp_dir(), "skerry-demo-", has_tls)?;
+        std::fs::write(supervisor.directory().join(CONFIG_FILE), config).map_err(failed)?;
+        let mut cluster = DemoCluster {
             schedulers: Vec::new(),
-            stores: Vec::new(),
-            next_port: FIRST_PORT + spread,
-            scratch,
+            servers: Vec::new(),
+            ports: Vec::new(),
+            supervisor,
         };
-        let addresses =
-            (0..schedulers).map(|_| stage.free_address()).collect::<Result<Vec<_>>>()?;
-        for (address, number) in addresses.iter().zip(1..) {
-            let mut scheduler = Process::new(&format!("scheduler-{number}"), address.clone());
-            scheduler.arguments = ["scheduler", "--addr", address, "--join", &addresses.join(",")]
-                .map(String::from)
-                .to_vec();
-            scheduler.start(stage.scratch.path())?;
-            stage.schedulers.push(scheduler);
+        cluster.schedulers =
+            (0..schedulers).map(|_| cluster.free_address()).collect::<Result<_>>()?;
+        let all = cluster.schedulers.join(",");
+        for (address, number) in cluster.schedulers().iter().zip(1..) {
+            let words = ["scheduler", "--addr", address, "--join", &all];
+            cluster.add(format!("scheduler-{number}"), address, &words)?;
         }
         for _ in 0..stores {
-            stage.add_store()?;
+            cluster.add_store()?;
         }
-        Ok(stage)
+        Ok(cluster)
     }
 
     /// Starts another store and returns its address.
     pub(super) fn add_store(&mut self) -> Result<String> {
         let (address, status) = (self.free_address()?, self.free_address()?);
-        let mut store = Process::new(&format!("store-{}", self.stores.len() + 1), address.clone());
-        let scheduler = &self.schedulers().join(",");
+        let scheduler = &self.schedulers.join(",");
         let words =
             ["server", "--addr", &address, "--status-addr", &status, "--scheduler-addr", scheduler];
-        store.arguments = words.map(String::from).to_vec();
-        store.start(self.scratch.path())?;
-        self.stores.push(store);
+        let number = self.servers.len() - self.schedulers.len() + 1;
+        self.add(format!("store-{number}"), &address, &words)?;
         Ok(address)
+    }
+
+    fn add(&mut self, name: String, address: &str, words: &[&str]) -> Result<()> {
+        let scratch = self.supervisor.directory();
+        let mut words =
+            Vec::from_iter(words.iter().chain(&["--log-level", "warn"]).map(OsString::from));
+        words.extend(["--config".into(), scratch.join(CONFIG_FILE).into_os_string()]);
+        words.extend(["--data-dir".into(), scratch.join(&name).into_os_string()]);
+        words.extend(security::scratch_flags(scratch));
+        self.servers.push(Server { name, address: address.to_string(), words });
+        self.revive(address)
     }
 
     /// Kills the process at `address` with SIGKILL.
     pub(super) fn kill(&mut self, address: &str) {
-        self.stores
-            .iter_mut()
-            .chain(&mut self.schedulers)
-            .filter(|it| it.address == address)
-            .for_each(Process::end);
+        for server in self.servers.iter().filter(|it| it.address == address) {
+            self.supervisor.kill(&server.name);
+        }
     }
 
-    /// Restarts a killed process on its data.
+    /// Starts the process at `address`, on its data if it has run before.
     pub(super) fn revive(&mut self, address: &str) -> Result<()> {
-        let scratch = self.scratch.path();
-        let mut killed =
-            self.stores.iter_mut().chain(&mut self.schedulers).filter(|it| it.address == address);
-        killed.try_for_each(|store| store.start(scratch))
+        let program = std::env::current_exe().map_err(failed)?;
+        let mut found = self.servers.iter().filter(|it| it.address == address);
+        found.try_for_each(|it| self.supervisor.start(&it.name, program.as_os_str(), &it.words))
     }
 
     /// Where the first scheduler listens.
     pub(super) fn scheduler(&self) -> &str {
-        &self.schedulers[0].address
+        &self.schedulers[0]
     }
 
     pub(super) fn schedulers(&self) -> Vec<String> {
-        self.schedulers.iter().map(|process| process.address.clone()).collect()
+        self.schedulers.clone()
     }
 
     /// Fails if a process has exited unexpectedly.
     pub(super) fn check(&mut self) -> Result<()> {
-        let scratch = self.scratch.path();
-        for actor in self.stores.iter_mut().chain(&mut self.schedulers) {
-            let Some(child) = &mut actor.child else { continue };
-            let Some(status) = child.try_wait().map_err(failed)? else { continue };
-            let log = std::fs::read_to_string(scratch.join(format!("{}.log", actor.name)));
-            let log = log.unwrap_or_default();
-            let last = log.lines().last().unwrap_or("it printed nothing");
-            let name = &actor.name;
-            return Err(Error(format!("{name} of the demo ended ({status}): {last}")));
-        }
-        Ok(())
+        self.servers.iter().try_for_each(|server| self.supervisor.check(&server.name))
     }
 
     fn free_address(&mut self) -> Result<String> {
-        while self.next_port < LAST_PORT {
-            let port = self.next_port;
-            self.next_port += 1;
-            if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-                return Ok(format!("127.0.0.1:{port}"));
-            }
-        }
-        Err(Error("no free port is left for a demo".to_string()))
-    }
-}
-
-impl Drop for DemoCluster {
-    fn drop(&mut self) {
-        // The data is discarded, so a clean shutdown is not needed.
-        self.stores.iter_mut().chain(&mut self.schedulers).for_each(Process::end);
-    }
-}
-
-impl Process {
-    fn new(name: &str, address: String) -> Process {
-        Process { name: name.to_string(), address, arguments: Vec::new(), child: None }
-    }
-
-    fn start(&mut self, scratch: &Path) -> Result<()> {
-        let log = File::options()
-            .create(true)
-            .append(true)
-            .open(scratch.join(format!("{}.log", self.name)))
-            .map_err(failed)?;
-        let mut command = Command::new(std::env::current_exe().map_err(failed)?);
-        command.args(&self.arguments).args(["--log-level", "warn"]);
-        command.arg("--config").arg(scratch.join("skerry.toml"));
-        command.arg("--data-dir").arg(scratch.join(&self.name));
-        command.args(security::scratch_flags(scratch));
-        command.process_group(0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
-        self.child = Some(command.spawn().map_err(failed)?);
-        Ok(())
-    }
-
-    fn end(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            // The process may have exited already.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
+        let port = free_ports(PORTS, 1, |port| self.ports.contains(&port))?;
+        self.ports.push(port);
+        Ok(format!("127.0.0.1:{port}"))
     }
 }
 

@@ -7,7 +7,7 @@ use skerry_kv::config::address::port_of;
 use skerry_security::authority::Folder;
 
 use crate::cert::client_lines;
-use crate::ctl::DEFAULT_SCHEDULER;
+use crate::flags::DEFAULT_SCHEDULER;
 use crate::ready_file::quoted;
 use crate::security::scheme;
 

@@ -5,8 +5,10 @@
 //! * An existing data directory keeps its store count unless more stores are requested. Fewer are refused, because all
 //!   of them hold replicas.
 
-use std::path::Path;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::path::{Path, PathBuf};
 
+use clap::Args;
 use skerry_base::config::ByteSize;
 use skerry_kv::config::Config;
 use skerry_kv::config::address::{host_of, is_loopback, port_of};
@@ -15,9 +17,9 @@ use skerry_kv::storage::ApiVersion;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_security::authority::{Folder, NODE};
 
-use super::{Arguments, reach};
+use crate::cert;
 use crate::error::{Error, Result};
-use crate::{cert, checked, set, wanted_version};
+use crate::flags::{Common, checked, set, wanted_version};
 
 /// Default number of stores in a new playground.
 const STORES: u16 = 3;
@@ -106,7 +108,7 @@ fn store_config(first: &Config, number: u16) -> Result<Config> {
 fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
     let mut loaded = arguments.common.load()?;
     if loaded.config.storage.memory_usage_limit.bytes() > 0 {
-        crate::fit(&mut loaded);
+        crate::flags::fit(&mut loaded);
     }
     let wanted = wanted_version(&mut loaded, arguments.api_version);
     let mut config = loaded.config;
@@ -139,7 +141,7 @@ fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
         set(address, flag.clone());
     }
     if let Some(host) = &arguments.advertise_host {
-        let host = reach::host(host)?;
+        let host = advertised_host(host)?;
         let named = |address: &str| format!("{host}:{}", port_of(address));
         config.scheduler.advertise_addr = named(&config.scheduler.addr);
         config.server.advertise_addr = named(&config.server.addr);
@@ -175,6 +177,79 @@ fn shift(address: &str, offset: u16) -> Result<String> {
             .ok_or_else(|| Error(format!("port {port} moved by {offset} would be beyond 65535")))?,
     };
     Ok(format!("{}:{port}", host_of(address)))
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    pub(super) common: Common,
+    /// How many stores; default 3, or as many as the data directory has. Each region has a replica on three of them,
+    /// or on all if there are fewer
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=i64::from(STORES_MAX)))]
+    pub(super) stores: Option<u16>,
+    /// How many schedulers, on consecutive ports; default 1, or as many as the data directory has
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=5))]
+    pub(super) schedulers: Option<u16>,
+    /// Where the scheduler listens; port 0 picks a free port, here and below
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(super) scheduler_addr: Option<String>,
+    /// Where the first store serves clients; the others use the following ports
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(super) store_addr: Option<String>,
+    /// Where the first store serves /metrics, /status and /config
+    #[arg(long, value_name = "HOST:PORT")]
+    pub(super) status_addr: Option<String>,
+    /// Add this to every port
+    #[arg(long, default_value_t = 0, value_name = "NUMBER")]
+    pub(super) port_offset: u16,
+    /// Pick free ports unless another flag sets them; the `Ready:` line shows which
+    #[arg(long, conflicts_with = "port_offset")]
+    pub(super) any_port: bool,
+    /// Accept remote clients, which reach this machine by this name or address; `auto` detects the address
+    #[arg(long, env = "SKERRY_ADVERTISE_HOST", value_name = "HOST")]
+    pub(super) advertise_host: Option<String>,
+    /// Keep data below this directory; default `./data`
+    #[arg(long, value_name = "DIR", conflicts_with = "ephemeral")]
+    pub(super) data_dir: Option<PathBuf>,
+    /// Keep data in a temporary directory that is removed at the end
+    #[arg(long)]
+    pub(super) ephemeral: bool,
+    /// Require TLS, with certificates that are made in `certs` below the data directory
+    #[arg(long, conflicts_with = "certs")]
+    pub(super) tls: bool,
+    /// 1 or 2; fixed when the data directory is made
+    #[arg(long, value_name = "VERSION")]
+    pub(super) api_version: Option<u32>,
+    /// Write this file when ready: name=value lines for scripts. Removed on exit
+    #[arg(long, value_name = "FILE")]
+    pub(super) ready_file: Option<PathBuf>,
+}
+
+/// Stands for the machine's own address.
+const AUTO: &str = "auto";
+
+/// An address reserved for documentation. The route to it identifies the outbound interface.
+const ELSEWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 9);
+
+/// Resolves the value of `--advertise-host`. A container does not know its address in advance, so its image passes
+/// `auto`.
+fn advertised_host(argument: &str) -> Result<String> {
+    if argument != AUTO {
+        return Ok(argument.to_string());
+    }
+    let own = own_address().map_err(|error| {
+        Error(format!(
+            "--advertise-host auto: this machine has no address that others reach ({error}); name a host"
+        ))
+    })?;
+    Ok(own.to_string())
+}
+
+/// Returns the address of the outbound interface. Sends no packets.
+fn own_address() -> std::io::Result<IpAddr> {
+    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+    socket.connect(ELSEWHERE)?;
+    Ok(socket.local_addr()?.ip())
 }
 
 #[cfg(test)]
@@ -263,5 +338,18 @@ mod tests {
         assert_eq!(count(&["--stores", "6"]).expect("one more"), 6);
         let refused = count(&["--stores", "3"]).expect_err("two would be left out").to_string();
         assert!(refused.contains("5 stores") && refused.contains("--stores 3"), "{refused}");
+    }
+
+    #[test]
+    fn a_host_is_taken_as_it_is_and_auto_is_an_address_that_leads_here() {
+        assert_eq!(advertised_host("tikv").expect("a name"), "tikv");
+        match advertised_host(AUTO) {
+            Ok(own) => {
+                let own: IpAddr = own.parse().expect("an address");
+                assert!(!own.is_unspecified() && UdpSocket::bind((own, 0)).is_ok(), "{own}");
+            }
+            // A machine without any network.
+            Err(error) => assert!(error.to_string().contains("name a host"), "{error}"),
+        }
     }
 }

@@ -15,9 +15,8 @@ use skerry_raftstore::engine::disk::Disk;
 use slog::Logger;
 
 use super::plan::Plan;
-use crate::ctl::members::missing_members;
 use crate::error::Result;
-use crate::http::Http;
+use crate::http::{Http, missing_members};
 use crate::security::dialer;
 
 /// Polling interval.

@@ -48,7 +48,7 @@ fn apply_admin(command: admin_request::Command) -> Result<u64> {
 
 fn assert_stops(result: Result<u64>, reason: &str) {
     let error = result.expect_err(reason).to_string();
-    assert!(error.contains("in the raft log of r1") && error.contains(reason), "{error}");
+    assert!(error.contains("in the raft log of region 1") && error.contains(reason), "{error}");
 }
 
 #[test]

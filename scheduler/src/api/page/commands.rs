@@ -2,8 +2,8 @@
 
 use crate::cluster::summaries::StoreSummary;
 use crate::health::{Command, command};
+use crate::leader_state::members::Listed;
 use crate::schedule::balance::{BalancerStatus, Name};
-use crate::server::members::Listed;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::Liveness;
 

@@ -4,6 +4,7 @@
 //! | --- | --- | --- |
 //! | `/`, `/page/FILE` | `files` | the page itself, from `scheduler/page/` |
 //! | `/page/overview` | `overview` | stores, operators, balancers, members, collection, and the `findings` |
+//! | `/page/activity` | `overview` | rates, slow requests and hot keys |
 //! | `/page/regions` | `regions` | a few numbers for each region, in the order of keys |
 //! | `/page/region/ID` | `regions` | one region's replicas and explanation |
 //!
@@ -19,29 +20,18 @@ mod commands;
 pub(crate) mod files;
 mod overview;
 mod regions;
+pub mod shapes;
 
 use axum::Router;
-use axum::http::header;
-use axum::response::{IntoResponse, Response};
 use axum::routing::get;
-use serde::Serialize;
 
-use super::input::build_blocking;
-use super::{Api, Json, Refusal};
+use super::handler::Api;
+use super::paths;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
-        .route("/page/overview", get(overview::overview))
+        .route(paths::PAGE_OVERVIEW, get(overview::overview))
+        .route(paths::PAGE_ACTIVITY, get(overview::activity))
         .route("/page/regions", get(regions::all))
         .route("/page/region/{id}", get(regions::one))
-}
-
-/// Builds and serialises a response on the blocking thread pool, without indentation.
-async fn compact<T: Serialize>(
-    build: impl FnOnce() -> crate::Result<T> + Send + 'static,
-) -> Result<Response, Refusal> {
-    let serialised = move || Ok(serde_json::to_string(&build()?).expect("it is plain data"));
-    let Json(text) = build_blocking(serialised).await?;
-    let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
-    Ok((headers, text).into_response())
 }

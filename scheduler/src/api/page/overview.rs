@@ -1,24 +1,34 @@
 //! `/page/overview`: one field for each section of the page. Its size does not grow with the number of regions.
+//!
+//! `/page/activity`: the [requests of the last hour](crate::state::activity).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::extract::State;
+use axum::http::Uri;
 use axum::response::Response;
-use serde_json::{Value, json};
+use serde_json::Value;
+use skerry_proto::activitypb::SlowRequest;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::Ts;
 
-use super::{commands, compact};
-use crate::api::operators::{EndedShape, OperatorShape};
-use crate::api::{Api, Refusal};
+use super::commands;
+use super::shapes::{
+    Activity, BalancerRow, BarrierRow, Collection, HotKeyRow, MemberRow, Operators, Overview,
+    SlowRow, StoreRow, Tenants,
+};
+use crate::api::handler::{Api, Refusal, compact, sorted};
+use crate::api::input::Parameters;
+use crate::api::shapes::{EndedShape, OperatorShape};
 use crate::cluster::collection::GcStatus;
 use crate::cluster::summaries::StoreSummary;
 use crate::health::{Condition, Facts, command};
+use crate::leader_state::members::Listed;
 use crate::schedule::balance::BalancerStatus;
 use crate::schedule::operator::{Ended, Operator};
-use crate::server::members::Listed;
+use crate::state::activity::{Hot, STEP};
 use crate::state::moment::Moment;
 use crate::state::region_tree::{Flow, RegionRecord};
 use crate::state::stores::is_reserved_label;
@@ -78,91 +88,127 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
         let facts = api.facts()?;
         let work = Work::gather(&api, &facts);
         let running = work.running.iter().map(|it| OperatorShape::new(it, facts.now));
-        Ok(json!({
-            // A string, because JavaScript would round the number.
-            "cluster_id": api.leader_state.id.get().to_string(),
-            "version": env!("CARGO_PKG_VERSION"),
-            "now_ms": facts.now.wall_ms,
-            "findings": facts.verdict().findings,
-            "region_count": facts.regions.len(),
-            "stores": facts.stores.iter().map(|it| store(&facts, &work, it)).collect::<Value>(),
-            "operators": {
-                "count": work.running_count,
-                "running": running.collect::<Vec<_>>(),
-                "ended": work.ended.iter().map(EndedShape::new).collect::<Vec<_>>(),
+        Ok(sorted(Overview {
+            cluster_id: api.leader_state.id.get().to_string(),
+            version: env!("CARGO_PKG_VERSION").into(),
+            now_ms: facts.now.wall_ms,
+            findings: facts.verdict().findings,
+            region_count: facts.regions.len(),
+            stores: facts.stores.iter().map(|it| store(&facts, &work, it)).collect(),
+            operators: Operators {
+                count: work.running_count,
+                running: running.collect(),
+                ended: work.ended.iter().map(EndedShape::new).collect(),
             },
-            "balancers": work.balancers.iter().map(balancer).collect::<Value>(),
-            "tenants": {
-                "count": facts.tenants.len(),
-                "first": Vec::from_iter(facts.tenants.iter().take(TENANTS_MAX)),
-                "command": command("Show all", "quota list"),
+            balancers: work.balancers.iter().map(balancer).collect(),
+            tenants: Tenants {
+                count: facts.tenants.len(),
+                first: Vec::from_iter(facts.tenants.iter().take(TENANTS_MAX).cloned()),
+                command: command("Show all", "quota list"),
             },
-            "members": api.leader_state.members(&api.address).iter().map(member).collect::<Value>(),
-            "collection": facts.collection.as_ref().map(|it| collection(it, facts.now)),
+            members: api.leader_state.members(&api.address).iter().map(member).collect(),
+            collection: facts.collection.as_ref().map(|it| collection(it, facts.now)),
         }))
     })
     .await
 }
 
-fn store(facts: &Facts, work: &Work, summary: &StoreSummary) -> Value {
+fn store(facts: &Facts, work: &Work, summary: &StoreSummary) -> StoreRow {
     let (record, is_silent, none) =
         (&summary.record, facts.is_silent(summary), StoreStats::default());
     let stats = record.heartbeat.as_ref().map_or(&none, |heartbeat| &heartbeat.stats);
     let load = work.loads.get(&record.store.id).filter(|_| !is_silent).copied();
     let load = load.unwrap_or_default();
     let labels = record.store.labels.iter().filter(|label| !is_reserved_label(&label.key));
-    json!({
-        "id": record.store.id,
-        "address": record.store.address,
-        "labels": labels.map(|label| format!("{}={}", label.key, label.value)).collect::<Value>(),
-        "state": summary.liveness.to_string(),
-        "silent_seconds": is_silent.then(|| record.silence(facts.now).as_secs()),
-        "leaving": summary.leaving.as_ref().map(ToString::to_string),
-        "replicas": summary.replicas,
-        "leaders": summary.leaders,
-        "capacity": stats.capacity,
-        "available": stats.available,
-        "used": stats.used_size,
-        "is_short": stats.disk_usage() > DiskUsage::Enough,
-        "read_bytes": load.bytes_read,
-        "written_bytes": load.bytes_written,
-        "commands": commands::of_store(summary, &work.balancers),
-    })
+    StoreRow {
+        id: record.store.id,
+        address: record.store.address.clone(),
+        labels: labels.map(|label| format!("{}={}", label.key, label.value)).collect(),
+        state: summary.liveness.to_string(),
+        silent_seconds: is_silent.then(|| record.silence(facts.now).as_secs()),
+        leaving: summary.leaving.as_ref().map(ToString::to_string),
+        replicas: summary.replicas,
+        leaders: summary.leaders,
+        capacity: stats.capacity,
+        available: stats.available,
+        used: stats.used_size,
+        is_short: stats.disk_usage() > DiskUsage::Enough,
+        read_bytes: load.bytes_read,
+        written_bytes: load.bytes_written,
+        commands: commands::of_store(summary, &work.balancers),
+    }
 }
 
-fn balancer(status: &BalancerStatus) -> Value {
-    json!({
-        "name": status.spec.name.text(),
-        "paused_seconds": status.pauses_for.map(|pause| pause.as_secs()),
-        "summary": status.report.summary,
-        "reasons": status.report.reasons,
-        "command": commands::of_balancer(status),
-    })
+fn balancer(status: &BalancerStatus) -> BalancerRow {
+    BalancerRow {
+        name: status.spec.name.text().into(),
+        paused_seconds: status.pauses_for.map(|pause| pause.as_secs()),
+        summary: status.report.summary.clone(),
+        reasons: status.report.reasons.clone(),
+        command: commands::of_balancer(status),
+    }
 }
 
-fn member(listed: &Listed) -> Value {
-    json!({
-        "name": listed.member.name,
-        "url": listed.member.client_urls.first(),
-        "role": listed.role(),
-        "is_healthy": listed.is_healthy,
-        "command": commands::of_member(listed),
-    })
+fn member(listed: &Listed) -> MemberRow {
+    MemberRow {
+        name: listed.member.name.clone(),
+        url: listed.member.client_urls.first().cloned(),
+        role: listed.role().into(),
+        is_healthy: listed.is_healthy,
+        command: commands::of_member(listed),
+    }
 }
 
-fn collection(status: &GcStatus, now: Moment) -> Value {
+fn collection(status: &GcStatus, now: Moment) -> Collection {
     let physical_ms = |ts: u64| (ts > 0).then(|| Ts::from(ts).physical_ms());
     let barriers = status.marks.barriers(now.wall_ms);
-    let barriers = barriers.map(
-        |(name, barrier)| json!({ "name": name.to_string(), "at_ms": physical_ms(barrier.ts) }),
-    );
-    json!({
-        "phase": status.phase.name(),
-        "safe_point_ms": physical_ms(status.marks.gc()),
-        "last_round_ms": status.last.as_ref().map(|last| last.wall_ms),
-        "life_time_seconds": status.gc_schedule.life_time.as_secs(),
-        "held_back_by": status.obstacle,
-        "barriers": barriers.collect::<Value>(),
-        "command": command("Start a round now", "gc run"),
-    })
+    let barriers = barriers.map(|(name, barrier)| BarrierRow {
+        name: name.to_string(),
+        at_ms: physical_ms(barrier.ts),
+    });
+    Collection {
+        phase: status.phase.name().into(),
+        safe_point_ms: physical_ms(status.marks.gc()),
+        last_round_ms: status.last.as_ref().map(|last| last.wall_ms),
+        life_time_seconds: status.gc_schedule.life_time.as_secs(),
+        held_back_by: status.obstacle.clone(),
+        barriers: barriers.collect(),
+        command: command("Start a round now", "gc run"),
+    }
+}
+
+pub(super) async fn activity(State(api): State<Api>, uri: Uri) -> axum::Json<Value> {
+    let shows_keys = Parameters::of(&uri).key("keys") == b"show";
+    let key = |key: &[u8]| shows_keys.then(|| key.escape_ascii().to_string());
+    let (samples, slow, hot_keys) = {
+        let mut history = api.leader_state.activity();
+        history.advance(api.leader_state.now());
+        (history.samples(), history.slow(), history.hot_keys())
+    };
+    let slow = slow.into_iter().map(|(store, request): (u64, SlowRequest)| SlowRow {
+        at_ms: request.at_ms,
+        store,
+        region: request.region_id,
+        method: request.method,
+        key: key(&request.key),
+        total_us: request.total_us,
+        queue_us: request.queue_us,
+        latch_us: request.latch_us,
+        lock_us: request.lock_us,
+        log_us: request.log_us,
+        apply_us: request.apply_us,
+    });
+    let hot_keys = hot_keys.into_iter().map(|Hot { store, key: hot, reads, writes }| HotKeyRow {
+        store,
+        region: hot.region_id,
+        key: key(&hot.key),
+        reads,
+        writes,
+    });
+    axum::Json(sorted(Activity {
+        step_seconds: STEP.as_secs(),
+        samples,
+        slow: slow.collect(),
+        hot_keys: hot_keys.collect(),
+    }))
 }

@@ -9,10 +9,10 @@ use serde::Serialize;
 use serde_json::json;
 use skerry_proto::metapb::Peer;
 
-use super::{commands, compact};
+use super::commands;
 use crate::Error;
+use crate::api::handler::{Api, Refusal, compact};
 use crate::api::input::{Parameters, region_id};
-use crate::api::{Api, Refusal};
 use crate::health::{Condition, Survey};
 use crate::state::region_tree::HOT_RATE;
 

@@ -104,7 +104,7 @@ async fn nothing_is_left_of_the_streams_of_a_client_that_goes() {
     client.get_members(GetMembersRequest::default()).await.expect("it serves");
     // Every stream task subscribes to the stop signal.
     let listening =
-        || served.leader_state.stop.receiver_count() + served.gateway.stop.receiver_count();
+        || served.leader_state.stop.receiver_count() + served.gateway.tracker.stop.receiver_count();
     let becomes = |wanted| {
         within_patience(async move {
             while listening() != wanted {

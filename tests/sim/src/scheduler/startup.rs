@@ -1,5 +1,5 @@
 //! The heartbeats of stores, and the two faults of the scheduler that they reveal. The counterpart of
-//! `scheduler/src/server/startup.rs`.
+//! `scheduler/src/leader_state/startup.rs`.
 //!
 //! * Its machine's clock leaps by hours or years, and may still be wrong at the next start.
 //! * It starts from an old copy of its disk, once in a governed run whose stores and format stay the same.

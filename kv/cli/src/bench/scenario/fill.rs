@@ -10,9 +10,9 @@ use serde_json::Value;
 use skerry_base::time::{Clock, SystemClock};
 
 use super::clients::Background;
-use super::{Report, Scene};
+use super::scene::{Report, Scene};
 use crate::bench::keys::{Rng, value_bytes};
-use crate::bench::load;
+use crate::bench::pairs::load;
 use crate::bench::servers::check_replicated;
 use crate::error::{Error, Result};
 use crate::http::page;

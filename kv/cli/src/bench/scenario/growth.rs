@@ -9,10 +9,10 @@ use futures_util::TryStreamExt as _;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::{Client, Scan};
 
-use super::{Report, Scene};
+use super::scene::{Report, Scene};
+use crate::bench::pairs::load;
 use crate::bench::run::Run;
-use crate::bench::workload::Workload;
-use crate::bench::{RunParams, load};
+use crate::bench::workload::{RunParams, Workload};
 use crate::error::{Error, Result};
 
 const VALUE_BYTES: usize = 1 << 10;

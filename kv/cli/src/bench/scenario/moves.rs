@@ -3,12 +3,14 @@
 
 use std::time::Duration;
 
-use serde_json::json;
 use skerry_base::time::{Clock, SystemClock};
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::NewBalancer;
+use skerry_scheduler::api::shapes::RegionsShape;
 
 use super::clients::Background;
 use super::dead_store::leading_store;
-use super::{Report, Scene};
+use super::scene::{Report, Scene};
 use crate::bench::keys::key_at;
 use crate::bench::regions;
 use crate::error::{Error, Result};
@@ -34,8 +36,8 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         let background = Background::start(&scene.target, scene.arguments.clients);
         tokio::time::sleep(watched).await;
         let began = clock.monotonic();
-        let body = json!({ "name": "evict-leader-scheduler", "store_id": store });
-        http.post("/schedulers", &body).await?;
+        let body = NewBalancer { name: "evict-leader-scheduler".into(), store_id: Some(store) };
+        http.post(paths::BALANCERS, &body).await?;
         while leads(&http, store).await? {
             if clock.monotonic() - began > LEAVE_TIME_MAX {
                 return Err(Error(format!("store {store} does not give up its leaders")));
@@ -51,7 +53,7 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         if report.rates.is_empty() {
             report.rates = history.rates(began);
         }
-        http.delete(&format!("/schedulers/evict-leader-scheduler-{store}")).await?;
+        http.delete(&paths::with(paths::BALANCER, format!("{}-{store}", body.name))).await?;
     }
     report.add_trials("longest operation", worst, "ms");
     report.add_trials("longest operation before", usual, "ms");
@@ -61,9 +63,8 @@ pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<
 }
 
 async fn leads(http: &Http, store: u64) -> Result<bool> {
-    let regions = http.get("/regions").await?;
-    let mut all = regions["regions"].as_array().into_iter().flatten();
-    Ok(all.any(|region| region["leader"]["store_id"].as_u64() == Some(store)))
+    let all: RegionsShape = http.get(paths::REGIONS).await?;
+    Ok(all.regions.iter().any(|region| region.leader_store() == Some(store)))
 }
 
 /// Splits regions under write load, one at a time.
@@ -81,7 +82,7 @@ pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         let key: String =
             cluster.boundary(&key_at(place)).iter().map(|byte| format!("{byte:02X}")).collect();
         cuts.push(clock.monotonic());
-        http.post("/regions/split", &json!({ "split_keys": [key], "retry_limit": 100 })).await?;
+        http.split(vec![key]).await?;
         tokio::time::sleep(AFTER_CUT).await;
     }
     let history = background.stop().await;

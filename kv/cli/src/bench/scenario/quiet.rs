@@ -7,7 +7,7 @@ use std::time::Duration;
 use skerry_base::time::{Clock, SystemClock};
 use tokio::task::JoinSet;
 
-use super::{Report, Scene};
+use super::scene::{Report, Scene};
 use crate::error::Result;
 
 /// Measuring starts once the servers have written almost nothing for this long. Until then, leaders and replicas are

@@ -8,14 +8,18 @@
 //! | Redis | one, without replicas | `appendfsync always` |
 
 use std::ffi::OsString;
-use std::path::Path;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::{ServerCommand, ServerSpec, free_ports};
-use crate::bench::{BATCH_SIZE_MAX, System};
+use crate::bench::target::System;
+use crate::bench::workload::BATCH_SIZE_MAX;
 use crate::error::{Error, Result};
 use crate::security;
+use crate::supervisor::free_ports;
 
+/// The range searched for free ports: below the ephemeral ports.
+pub(super) const PORTS: Range<u16> = 21_000..32_000;
 /// The scheduler's name in the list of servers.
 pub(super) const SCHEDULER: &str = "scheduler";
 /// The configuration file of Skerry servers.
@@ -63,7 +67,7 @@ fn with_paths(mut words: Vec<OsString>, directory: &Path, data: &str) -> Vec<OsS
 
 fn playground(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
     let stores = spec.stores;
-    let first = free_ports(1 + 2 * stores, |_| false)?;
+    let first = free_ports(PORTS, 1 + 2 * stores, |_| false)?;
     let (scheduler, store, status) = (at(first), at(first + 1), at(first + 1 + stores));
     let mut words = words(["playground", "--scheduler-addr", &scheduler]);
     words.extend(["--store-addr", &store, "--status-addr", &status].map(OsString::from));
@@ -79,7 +83,7 @@ fn playground(spec: &ServerSpec, directory: &Path) -> Result<ServerCommand> {
 }
 
 fn separate(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
-    let first = free_ports(1 + 2 * spec.stores, |_| false)?;
+    let first = free_ports(PORTS, 1 + 2 * spec.stores, |_| false)?;
     let scheduler = at(first);
     let words = words(["scheduler", "--addr", &scheduler]);
     let mut calls = vec![ServerCommand {
@@ -122,7 +126,7 @@ pub(super) fn store(
 
 fn etcd(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
     installed("etcd", "etcd-server")?;
-    let first = free_ports(2 * spec.stores, |_| false)?;
+    let first = free_ports(PORTS, 2 * spec.stores, |_| false)?;
     let name = |number: u16| format!("member-{number}");
     let peer = |number: u16| format!("http://{}", at(first + spec.stores + number));
     let members = (0..spec.stores).map(|number| format!("{}={}", name(number), peer(number)));
@@ -149,7 +153,7 @@ fn etcd(spec: &ServerSpec, directory: &Path) -> Result<Vec<ServerCommand>> {
 
 fn redis(directory: &Path) -> Result<ServerCommand> {
     installed("redis-server", "redis-server")?;
-    let port = free_ports(1, |_| false)?;
+    let port = free_ports(PORTS, 1, |_| false)?;
     let mut words = words(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""]);
     words.extend(["--appendonly", "yes", "--appendfsync", "always"].map(OsString::from));
     words.extend(["--dir".into(), directory.as_os_str().to_os_string()]);
@@ -173,4 +177,35 @@ fn installed(program: &str, package: &str) -> Result<()> {
              `apt-get install {package}`"
         ))
     })
+}
+
+/// Describes the servers to start.
+#[derive(Clone, Debug)]
+pub(crate) struct ServerSpec {
+    pub(crate) system: System,
+    /// Number of stores or etcd members.
+    pub(crate) stores: u16,
+    /// One process per server, as in production; otherwise a playground.
+    pub(crate) is_separate: bool,
+    pub(crate) has_tls: bool,
+    /// The build of Skerry to start, if not this one.
+    pub(crate) program: Option<PathBuf>,
+    /// Skerry's configuration, as TOML.
+    pub(crate) settings: String,
+    /// Where the scratch directory is made.
+    pub(crate) scratch: PathBuf,
+}
+
+/// A server's command line and addresses.
+#[derive(Clone, Debug)]
+pub(super) struct ServerCommand {
+    pub(super) name: String,
+    pub(super) program: OsString,
+    pub(super) words: Vec<OsString>,
+    /// Where clients are served.
+    pub(super) address: String,
+    /// Text that the server prints when ready. `None` for etcd and Redis, which are probed instead.
+    pub(super) ready_line: Option<&'static str>,
+    /// Status addresses of the Skerry stores in this process.
+    pub(super) statuses: Vec<String>,
 }

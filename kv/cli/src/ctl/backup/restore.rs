@@ -17,10 +17,12 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::{KeyspaceConfig, NewKeyspace, NewState, ResetTs};
 
-use super::{Place, keys_of, some_of, with_jobs};
+use super::place::{Place, keys_of, some_of, with_jobs};
 use crate::backup::{Connected, time_of, ts_before};
-use crate::ctl::Answer;
+use crate::ctl::answer::Answer;
 use crate::ctl::checkpoint::Run;
 use crate::ctl::gauge::with_gauge;
 use crate::ctl::selection::{Destination, Selection};
@@ -37,7 +39,7 @@ const LEAD_MS_MAX: u64 = 5_000;
 const STATES: [&str; 4] = ["ENABLED", "DISABLED", "ARCHIVED", "TOMBSTONE"];
 
 #[derive(Debug, Args)]
-pub(in crate::ctl) struct Arguments {
+pub(crate) struct Arguments {
     #[command(flatten)]
     place: Place,
     /// The moment: a time in UTC such as 2026-12-25T22:30:00Z, or a timestamp; default: the newest backup
@@ -344,16 +346,18 @@ async fn restore_keyspace(
 ) -> Result<Option<String>> {
     let (http, KeyspaceSettings { state, config }) = (&cluster.http, wanted);
     let Some(found) = found else {
-        http.keyspaces("POST", "", Some(&json!({ "name": name, "config": config }))).await?;
+        let new = NewKeyspace { name: name.into(), config: Some(config) };
+        http.change_keyspace("POST", paths::KEYSPACES, &new).await?;
         for state in &STATES[..=STATES.iter().position(|it| *it == state).unwrap_or(0)] {
-            http.keyspaces("PUT", &format!("/{name}/state"), Some(&json!({ "state": state })))
-                .await?;
+            let body = NewState { state: state.to_string() };
+            http.change_keyspace("PUT", &paths::with(paths::KEYSPACE_STATE, name), &body).await?;
         }
         return Ok(None);
     };
     if is_successor {
-        http.keyspaces("PATCH", &format!("/{name}/config"), Some(&json!({ "config": config })))
-            .await?;
+        let config = config.into_iter().map(|(key, value)| (key, Some(value))).collect();
+        let path = paths::with(paths::KEYSPACE_CONFIG, name);
+        http.change_keyspace("PATCH", &path, &KeyspaceConfig { config }).await?;
     }
     Ok((found.state != state)
         .then(|| format!("Keyspace {name} stays {}, and not {state}.", found.state)))
@@ -426,8 +430,8 @@ fn target_names<'a>(
 async fn succeed(cluster: &Connected, manifest: &Manifest) -> Result<()> {
     let old_clock_ms = cluster.clock.wall_ms() + manifest.cluster.clock_lead_ms + LEAD_MS_MAX;
     let floor = Ts::compose(old_clock_ms, 0).get().max(manifest.ts);
-    let body = json!({ "tso": floor.to_string(), "force-use-larger": true });
-    cluster.http.post("/admin/reset-ts", &body).await.map(drop)
+    let body = ResetTs { tso: floor.to_string(), force_use_larger: true };
+    cluster.http.post(paths::RESET_TS, &body).await.map(drop)
 }
 
 #[cfg(test)]

@@ -3,9 +3,16 @@
 
 use ratatui::style::{Color, Stylize};
 use ratatui::text::{Line, Text};
-use serde_json::Value;
+use skerry_base::size::size;
+use skerry_scheduler::api::page::shapes::{
+    Activity, HotKeyRow, MemberRow, Operators, Overview, SlowRow, StoreRow,
+};
+use skerry_scheduler::api::shapes::{EndedShape, OperatorShape};
+use skerry_scheduler::health::{Command, Level};
+use skerry_scheduler::state::activity::Sample;
 
-use crate::ctl::{shown, table, titled};
+use crate::ctl::answer::titled;
+use crate::text::table;
 
 /// The most rows of operators, hot keys and slow requests.
 const ROWS_MAX: usize = 5;
@@ -15,14 +22,13 @@ const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█']
 
 type Lines = Vec<Line<'static>>;
 
-pub(super) fn report(json: &Value) -> Text<'static> {
-    let (overview, activity) = (&json["overview"], &json["activity"]);
-    let now_ms = number(&overview["now_ms"]);
+pub(super) fn report(overview: &Overview, activity: &Activity) -> Text<'static> {
+    let now_ms = overview.now_ms;
     let sections = [
         findings(overview),
         stores(overview),
         rates(activity, now_ms),
-        operators(&overview["operators"], now_ms),
+        operators(&overview.operators, now_ms),
         hot_keys(activity),
         slow_requests(activity, now_ms),
         summary(overview, now_ms),
@@ -31,14 +37,13 @@ pub(super) fn report(json: &Value) -> Text<'static> {
     sections.join(&Line::default()).into()
 }
 
-fn findings(overview: &Value) -> Lines {
+fn findings(overview: &Overview) -> Lines {
     let mut lines = Lines::new();
-    for finding in list(&overview["findings"]) {
-        let colour = if finding["level"] == "fault" { Color::Red } else { Color::Yellow };
-        lines.push(shown(&finding["title"]).fg(colour).bold().into());
-        lines.push(format!("  {}", shown(&finding["advice"])).into());
-        if let command @ Value::Object(_) = &finding["command"] {
-            let (purpose, words) = (shown(&command["purpose"]), shown(&command["words"]));
+    for finding in &overview.findings {
+        let colour = if finding.level == Level::Fault { Color::Red } else { Color::Yellow };
+        lines.push(finding.title.clone().fg(colour).bold().into());
+        lines.push(format!("  {}", finding.advice).into());
+        if let Some(Command { purpose, words }) = &finding.command {
             lines.push(format!("  {purpose}: skerry ctl {words}").into());
         }
     }
@@ -48,95 +53,95 @@ fn findings(overview: &Value) -> Lines {
     lines
 }
 
-fn stores(overview: &Value) -> Lines {
-    let row = |store: &Value| {
-        let state = match (shown(&store["state"]), store["silent_seconds"].as_u64()) {
+fn stores(overview: &Overview) -> Lines {
+    let row = |store: &StoreRow| {
+        let state = match (store.state.clone(), store.silent_seconds) {
             (state, None) => state,
             (state, Some(seconds)) => format!("{state}, not responding for {seconds} s"),
         };
-        let counts = ["replicas", "leaders"].map(|name| shown(&store[name]));
-        let sizes = ["read_bytes", "written_bytes", "available"].map(|name| size(&store[name]));
-        [&[shown(&store["id"]), shown(&store["address"]), state][..], &counts, &sizes].concat()
+        let counts = [store.replicas, store.leaders].map(|count| count.to_string());
+        let sizes = [store.read_bytes, store.written_bytes, store.available].map(size);
+        [&[store.id.to_string(), store.address.clone(), state][..], &counts, &sizes].concat()
     };
     let heading =
         ["store", "address", "state", "replicas", "leaders", "read/s", "written/s", "free"];
-    tabulated(&heading, list(&overview["stores"]).iter().map(row))
+    tabulated(&heading, overview.stores.iter().map(row))
 }
 
-fn rates(activity: &Value, now_ms: f64) -> Lines {
-    let samples = list(&activity["samples"]);
+fn rates(activity: &Activity, now_ms: u64) -> Lines {
+    let samples = &activity.samples;
     // The newest sample is up to two steps old. An older one means that the reports have stopped.
-    let is_recent = |sample: &&Value| {
-        now_ms - number(&sample["at_ms"]) < 3_000.0 * number(&activity["step_seconds"])
-    };
+    let is_recent =
+        |sample: &&Sample| now_ms.saturating_sub(sample.at_ms) < 3_000 * activity.step_seconds;
     let Some(latest) = samples.last().filter(is_recent) else { return Lines::new() };
-    let row = |(kind, bytes): (&str, &str)| {
-        let count = format!("{kind}s");
-        let counts: Vec<f64> = samples.iter().map(|sample| number(&sample[&count])).collect();
-        let [median, p99] = ["p50", "p99"].map(|it| millis(&latest[format!("{kind}_{it}_us")]));
-        let rate = format!("{:.0}", number(&latest[&count]));
-        vec![count, rate, size(&latest[bytes]), median, p99, history(&counts)]
+    let row = |kind: &str, count: fn(&Sample) -> f64, bytes: f64, median, p99| {
+        let counts: Vec<f64> = samples.iter().map(count).collect();
+        let rate = format!("{:.0}", count(latest));
+        vec![kind.into(), rate, size(bytes as u64), millis(median), millis(p99), history(&counts)]
     };
-    let rows = [("read", "read_bytes"), ("write", "written_bytes")].map(row);
+    let rows = [
+        row("reads", |it| it.reads, latest.read_bytes, latest.read_p50_us, latest.read_p99_us),
+        row(
+            "writes",
+            |it| it.writes,
+            latest.written_bytes,
+            latest.write_p50_us,
+            latest.write_p99_us,
+        ),
+    ];
     tabulated(&["requests", "per second", "bytes/s", "median", "p99", "history"], rows.into_iter())
 }
 
-fn operators(operators: &Value, now_ms: f64) -> Lines {
-    let row = |operator: &Value| {
-        let state = match operator["ending"].as_str() {
-            Some(ending) => format!("{ending}, {}", ago(&operator["ended_ms"], now_ms)),
-            None => format!("{} of {} steps", operator["done"], list(&operator["steps"]).len()),
-        };
-        vec![
-            shown(&operator["desc"]),
-            shown(&operator["region_id"]),
-            state,
-            shown(&operator["why"]),
-        ]
+fn operators(operators: &Operators, now_ms: u64) -> Lines {
+    let row = |(it, state): (&OperatorShape, String)| {
+        vec![it.desc.clone(), it.region_id.to_string(), state, it.why.clone()]
     };
-    let all = list(&operators["running"]).iter().chain(list(&operators["ended"]));
+    let running =
+        operators.running.iter().map(|it| (it, format!("{} of {} steps", it.done, it.steps.len())));
+    let ending = |it: &EndedShape| format!("{}, {}", it.ending, ago(it.ended_ms, now_ms));
+    let all = running.chain(operators.ended.iter().map(|it| (&it.operator, ending(it))));
     tabulated(&["operator", "region", "state", "because"], all.take(ROWS_MAX).map(row))
 }
 
-fn hot_keys(activity: &Value) -> Lines {
-    let row = |hot: &Value| {
-        let [reads, writes] = ["reads", "writes"].map(|name| format!("{:.0}", number(&hot[name])));
-        vec![key(hot), shown(&hot["region"]), shown(&hot["store"]), reads, writes]
+fn hot_keys(activity: &Activity) -> Lines {
+    let row = |hot: &HotKeyRow| {
+        let [reads, writes] = [hot.reads, hot.writes].map(|rate| format!("{rate:.0}"));
+        vec![key(hot.key.as_deref()), hot.region.to_string(), hot.store.to_string(), reads, writes]
     };
-    let rows = list(&activity["hot_keys"]).iter().take(ROWS_MAX).map(row);
+    let rows = activity.hot_keys.iter().take(ROWS_MAX).map(row);
     tabulated(&["hot key", "region", "store", "reads/s", "writes/s"], rows)
 }
 
-fn slow_requests(activity: &Value, now_ms: f64) -> Lines {
-    let row = |slow: &Value| {
+fn slow_requests(activity: &Activity, now_ms: u64) -> Lines {
+    let row = |slow: &SlowRow| {
         let stages = ["queue", "latch", "lock", "log", "apply"].into_iter();
-        let longest = stages.max_by_key(|stage| slow[format!("{stage}_us")].as_u64());
+        let times = [slow.queue_us, slow.latch_us, slow.lock_us, slow.log_us, slow.apply_us];
+        let longest = stages.zip(times).max_by_key(|(_, time)| *time).map(|(stage, _)| stage);
         vec![
-            shown(&slow["method"]),
-            ago(&slow["at_ms"], now_ms),
-            millis(&slow["total_us"]),
+            slow.method.clone(),
+            ago(slow.at_ms, now_ms),
+            millis(Some(slow.total_us)),
             longest.unwrap_or_default().to_string(),
-            shown(&slow["region"]),
-            key(slow),
+            slow.region.to_string(),
+            key(slow.key.as_deref()),
         ]
     };
-    let rows = list(&activity["slow"]).iter().take(ROWS_MAX).map(row);
+    let rows = activity.slow.iter().take(ROWS_MAX).map(row);
     tabulated(&["slow request", "when", "took", "longest in", "region", "key"], rows)
 }
 
-fn summary(overview: &Value, now_ms: f64) -> Lines {
-    let member =
-        |member: &Value| format!("{} ({})", shown(&member["name"]), shown(&member["role"]));
-    let members: Vec<String> = list(&overview["members"]).iter().map(member).collect();
-    let (regions, operators) = (&overview["region_count"], &overview["operators"]["count"]);
+fn summary(overview: &Overview, now_ms: u64) -> Lines {
+    let member = |member: &MemberRow| format!("{} ({})", member.name, member.role);
+    let members: Vec<String> = overview.members.iter().map(member).collect();
+    let (regions, operators) = (&overview.region_count, &overview.operators.count);
     let mut lines = vec![
         format!("regions: {regions}, of which {operators} are being changed"),
         format!("schedulers: {}", members.join(", ")),
     ];
-    if let collection @ Value::Object(_) = &overview["collection"] {
-        let (phase, last) =
-            (shown(&collection["phase"]), ago(&collection["last_round_ms"], now_ms));
-        let held = collection["held_back_by"].as_str().map(|it| format!("; held back: {it}"));
+    if let Some(collection) = &overview.collection {
+        let phase = &collection.phase;
+        let last = collection.last_round_ms.map_or("none yet".to_string(), |it| ago(it, now_ms));
+        let held = collection.held_back_by.as_ref().map(|it| format!("; held back: {it}"));
         lines.push(format!("collection: {phase}; last round: {last}{}", held.unwrap_or_default()));
     }
     lines.into_iter().map(Line::from).collect()
@@ -162,32 +167,16 @@ fn history(values: &[f64]) -> String {
     parts.map(|part| if top > f64::MIN_POSITIVE { bar(part) } else { BARS[0] }).collect()
 }
 
-fn key(row: &Value) -> String {
-    row["key"].as_str().unwrap_or("(hidden)").to_string()
+fn key(key: Option<&str>) -> String {
+    key.unwrap_or("(hidden)").to_string()
 }
 
-fn size(bytes: &Value) -> String {
-    let units = ["B", "KiB", "MiB", "GiB", "TiB"];
-    let power = ((number(bytes).max(1.0).log2() / 10.0) as usize).min(units.len() - 1);
-    let scaled = number(bytes) / (1_u64 << (10 * power)) as f64;
-    format!("{scaled:.*} {}", usize::from(power > 0 && scaled < 10.0), units[power])
+fn millis(micros: Option<u64>) -> String {
+    micros.map_or("-".to_string(), |micros| format!("{:.1} ms", micros as f64 / 1_000.0))
 }
 
-fn millis(micros: &Value) -> String {
-    micros.as_f64().map_or("-".to_string(), |micros| format!("{:.1} ms", micros / 1_000.0))
-}
-
-fn ago(then_ms: &Value, now_ms: f64) -> String {
-    let seconds = then_ms.as_f64().map(|then_ms| (now_ms - then_ms).max(0.0) / 1_000.0);
-    seconds.map_or("none yet".to_string(), |seconds| format!("{seconds:.0} s ago"))
-}
-
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn number(value: &Value) -> f64 {
-    value.as_f64().unwrap_or(0.0)
+fn ago(then_ms: u64, now_ms: u64) -> String {
+    format!("{:.0} s ago", now_ms.saturating_sub(then_ms) as f64 / 1_000.0)
 }
 
 #[cfg(test)]
@@ -201,11 +190,5 @@ mod tests {
         hour[359] = 9.0;
         assert_eq!(history(&hour), "▁".repeat(HISTORY_WIDTH - 1) + "█");
         assert_eq!(history(&[1.0, 4.0, 8.0]), "▁▄█");
-    }
-
-    #[test]
-    fn sizes_are_short() {
-        let sizes = [0_u64, 1_000, 1_536, 20 << 30, 1 << 52].map(|bytes| size(&bytes.into()));
-        assert_eq!(sizes, ["0 B", "1000 B", "1.5 KiB", "20 GiB", "4096 TiB"]);
     }
 }

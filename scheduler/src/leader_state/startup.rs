@@ -10,8 +10,8 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::format;
 use slog::error;
 
+use super::LeaderState;
 use crate::Result;
-use crate::leader_state::LeaderState;
 use crate::members::clock::MajorityClock;
 
 /// The longest wait of a request. Stores look for a scheduler twice a second, and clients give up after two.
@@ -76,7 +76,7 @@ impl LeaderState {
     }
 
     /// Checks the disk against a store's report, and only then counts its clock, which may let timestamps begin.
-    pub(super) async fn examine(
+    pub(crate) async fn examine(
         self: &Arc<Self>,
         store: StoreId,
         report: &StoreReport,

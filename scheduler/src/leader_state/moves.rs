@@ -1,4 +1,4 @@
-//! Split, scatter and operator status: the bodies of these RPCs of `placement.rs`.
+//! Split, scatter and operator status: what the gRPC service and the JSON interface share of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use bytes::Bytes;
 use skerry_proto::pdpb::{GetOperatorResponse, OperatorStatus, ResponseHeader};
 use skerry_proto::types::RegionId;
 
+use super::LeaderState;
 use crate::cluster::Cluster;
 use crate::cluster::scatter::BatchOutcome;
-use crate::leader_state::LeaderState;
 use crate::schedule::operator::Ending;
 use crate::{Error, Result};
 
@@ -66,7 +66,7 @@ pub(crate) async fn scatter(
 }
 
 /// The region's running operator, or else its last finished one.
-pub(super) fn operator(
+pub(crate) fn operator(
     cluster: &Cluster,
     region: RegionId,
     header: Option<ResponseHeader>,

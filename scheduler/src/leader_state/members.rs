@@ -9,14 +9,15 @@ use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::PeerId;
 use skerry_raftstore::message::effects::RegionReport;
 
-use super::COMPATIBLE_VERSION;
+use super::LeaderState;
 use crate::cluster::Decision;
-use crate::leader_state::LeaderState;
 use crate::members::Group;
 use crate::persist::Change;
 use crate::state::member_list::{MemberList, is_healthy};
 use crate::{Error, Result};
 
+/// The PD version whose behaviour Skerry follows. Clients use it to enable features.
+pub(crate) const COMPATIBLE_VERSION: &str = "8.5.5";
 /// A new leader ignores priorities for this long. The Rust client does not survive two changes in quick succession.
 const SETTLING: Duration = Duration::from_secs(10);
 

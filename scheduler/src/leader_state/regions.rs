@@ -9,8 +9,8 @@ use bytes::Bytes;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 
+use super::LeaderState;
 use crate::Result;
-use crate::leader_state::LeaderState;
 use crate::state::region_tree::RegionRecord;
 
 /// Regions per chunk: a few hundred microseconds of work.
@@ -101,7 +101,7 @@ mod tests {
             config,
             id,
             rows.collect(),
-            crate::server::Home::Single(storage),
+            crate::leader_state::Home::Single(storage),
             Arc::new(clock),
             logger,
         )

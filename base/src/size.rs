@@ -1,0 +1,24 @@
+//! Sizes as commands print them. The configuration has [`crate::config::ByteSize`], which is exact.
+
+const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+
+/// Formats a size in the largest unit that leaves at least 1: `340 KiB`, or from MiB on with a decimal, `12.3 MiB`.
+pub fn size(bytes: u64) -> String {
+    let power = (bytes.max(1).ilog2() as usize / 10).min(UNITS.len() - 1);
+    let (unit, name) = (1_u64 << (10 * power), UNITS[power]);
+    match power {
+        0 | 1 => format!("{} {name}", bytes.div_ceil(unit)),
+        _ => format!("{:.1} {name}", bytes as f64 / unit as f64),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sizes_are_short() {
+        let sizes = [0, 1_000, 1_536, 3 << 19, 20 << 30, 1 << 52].map(size);
+        assert_eq!(sizes, ["0 B", "1000 B", "2 KiB", "1.5 MiB", "20.0 GiB", "4096.0 TiB"]);
+    }
+}

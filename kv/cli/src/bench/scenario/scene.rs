@@ -1,0 +1,200 @@
+//! What every scenario works with: its arguments, its servers and clients, and the report that it fills in.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
+
+use crate::bench::servers::Servers;
+use crate::bench::target::{System, Target};
+use crate::bench::workload::RunParams;
+use crate::cluster::Api;
+use crate::error::Result;
+use crate::peers::{self, ClientOptions};
+
+/// How long an operation is retried: longer than any event may take.
+const PATIENCE: Duration = Duration::from_secs(60);
+const KEY_BYTES: usize = 21;
+/// Timeout of one etcd attempt.
+const ATTEMPT: Duration = Duration::from_millis(250);
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// The scenario to run
+    #[arg(value_enum)]
+    pub(super) name: Name,
+    /// The system to measure; etcd supports only `failover`, Redis no scenario
+    #[arg(long, value_enum, default_value = "skerry", hide = peers::installed().is_err())]
+    pub(super) target: System,
+    /// Split the keys into this many regions
+    #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
+    pub(super) regions: u64,
+    /// Number of stores; the default depends on the scenario
+    #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=9))]
+    pub(super) stores: Option<u16>,
+    /// How many times the event happens
+    #[arg(long, default_value_t = 3, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1_000))]
+    pub(super) trials: u32,
+    /// Clients, each with one operation at a time
+    #[arg(long, default_value_t = 16, value_name = "COUNT", value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    pub(super) clients: u16,
+    /// How long to observe before and after the event
+    #[arg(long, default_value_t = 3, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(super) seconds: u32,
+    /// Amount of data for `fill` and `data`, in MiB
+    #[arg(long, default_value_t = 256, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    pub(super) data: u64,
+    /// The longest list or history, for `lists` and `histories`
+    #[arg(long, default_value_t = 10_000, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    pub(super) length: u64,
+    /// The configuration of the servers
+    #[arg(long, value_name = "FILE")]
+    pub(super) config: Option<PathBuf>,
+    /// Start the servers with mutual TLS
+    #[arg(long)]
+    pub(super) tls: bool,
+    /// Where the servers keep their data
+    #[arg(long, value_name = "DIR")]
+    pub(super) scratch: Option<PathBuf>,
+    /// Start the servers from another build of skerry, to compare it with this one
+    #[arg(long, value_name = "FILE")]
+    pub(super) program: Option<PathBuf>,
+    /// Print JSON instead of a table
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(super) enum Name {
+    /// A store is killed: how long until every region takes writes again
+    Failover,
+    /// Leaders are evicted from a store: the worst latency, and how many operations fail
+    LeaderEviction,
+    /// A region is split under write load: the worst latency, and how many operations fail
+    Split,
+    /// One region is split into as many as --regions says: how long until all of them serve
+    Cut,
+    /// A store is killed and restarted: how long until it serves
+    Restart,
+    /// Two empty stores join one: how fast they get the data
+    Fill,
+    /// Like fill, without the snapshot rate limit
+    FillUnlimited,
+    /// Nothing happens: the resources that an idle cluster uses
+    Idle,
+    /// Timestamp throughput with many clients
+    Timestamps,
+    /// The data grows up to --data: what gets, scans and puts cost at each step
+    Data,
+    /// Lists grow up to --length keys: what it costs to read them
+    Lists,
+    /// A key gets up to --length versions: what it costs to read and write it
+    Histories,
+}
+
+impl Name {
+    pub(super) fn name(self) -> String {
+        self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
+    }
+
+    pub(super) fn stores(self) -> u16 {
+        match self {
+            Name::Restart | Name::Timestamps => 1,
+            Name::Fill | Name::FillUnlimited => 1,
+            Name::Data | Name::Lists | Name::Histories => 1,
+            Name::Failover | Name::LeaderEviction | Name::Idle => 3,
+            Name::Split | Name::Cut => 3,
+        }
+    }
+
+    /// The default server configuration.
+    pub(super) fn settings(self) -> &'static str {
+        match self {
+            Name::FillUnlimited => "[raftstore]\nsnapshot-bytes-per-second = \"0B\"\n",
+            _ => "",
+        }
+    }
+}
+
+/// One number, with its unit.
+#[derive(Clone, Debug)]
+pub(super) struct Figure {
+    pub(super) what: String,
+    pub(super) value: f64,
+    pub(super) unit: &'static str,
+}
+
+/// A scenario's results so far.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Report {
+    pub(super) figures: Vec<Figure>,
+    /// Throughput over time: (seconds since the event, operations per second).
+    pub(super) rates: Vec<(f64, f64)>,
+}
+
+impl Report {
+    pub(super) fn add(&mut self, what: impl Into<String>, value: f64, unit: &'static str) {
+        self.figures.push(Figure { what: what.into(), value, unit });
+    }
+
+    /// Adds the median and the maximum of several trials.
+    pub(super) fn add_trials(&mut self, what: &str, mut values: Vec<f64>, unit: &'static str) {
+        values.sort_by(f64::total_cmp);
+        let (Some(middle), Some(most)) = (values.get(values.len() / 2), values.last()) else {
+            return;
+        };
+        self.add(format!("{what}, median of {}", values.len()), *middle, unit);
+        self.add(format!("{what}, most"), *most, unit);
+    }
+}
+
+/// The servers and the client that a scenario runs with.
+pub(super) struct Scene<'a> {
+    pub(super) arguments: &'a Arguments,
+    pub(super) servers: Servers,
+    pub(super) target: Arc<Target>,
+}
+
+impl Scene<'_> {
+    pub(super) fn watched(&self) -> Duration {
+        Duration::from_secs(self.arguments.seconds.into())
+    }
+
+    /// Returns the parameters of one quiet client, over `mib` of pairs.
+    pub(super) fn params(&self, mib: u64, value_size: usize) -> RunParams {
+        RunParams {
+            clients: 1,
+            batch_size: 1,
+            keys: (mib << 20) / (KEY_BYTES + value_size) as u64,
+            key_size: KEY_BYTES,
+            value_size,
+            distribution: None,
+            reads: 0,
+            scan_length: 0,
+            warm_up: Duration::ZERO,
+            time: self.watched(),
+            operations: None,
+            rate: None,
+            seed: 1,
+            is_quiet: true,
+        }
+    }
+
+    /// Connects a new client, with an up-to-date view of the servers.
+    pub(super) async fn connect(&self) -> Result<Arc<Target>> {
+        connect(self.arguments, &self.servers).await
+    }
+}
+
+pub(super) async fn connect(arguments: &Arguments, servers: &Servers) -> Result<Arc<Target>> {
+    let options = ClientOptions {
+        api: Api::Unary,
+        connections: 4,
+        clients: arguments.clients.into(),
+        patience: PATIENCE,
+        replica_read: false,
+        attempt: ATTEMPT,
+    };
+    let target = Target::connect(arguments.target, &servers.addresses(), options).await?;
+    Ok(Arc::new(target))
+}

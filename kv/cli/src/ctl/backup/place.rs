@@ -1,0 +1,58 @@
+//! What backing up and restoring share: the flags that name a repository, and parts of their reports.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use skerry_backup::encryption::Key;
+use skerry_backup::jobs::Workers;
+use skerry_backup::manifest::Gap;
+use skerry_backup::range::describe;
+use skerry_backup::{Manifest, Repository};
+use skerry_proto::backuppb::Space;
+
+use crate::backup::on_blocking_thread;
+use crate::ctl::answer::Answer;
+use crate::error::Result;
+
+#[derive(Debug, Args)]
+pub(crate) struct Place {
+    /// A folder, or s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH
+    pub(super) url: String,
+    /// The backups are encrypted with the key in this file, from `backup keygen` or `age-keygen`
+    #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
+    pub(super) key_file: Option<PathBuf>,
+}
+
+impl Place {
+    pub(super) fn key(&self) -> Result<Option<Key>> {
+        Ok(self.key_file.as_deref().map(Key::read).transpose()?)
+    }
+
+    pub(super) fn open(&self) -> Result<Repository> {
+        Ok(Repository::open(&self.url)?.with_key(self.key()?).with_threads(on_blocking_thread))
+    }
+}
+
+/// Adds what the stores have done themselves.
+pub(super) fn with_jobs(Answer { mut text, mut json }: Answer, workers: &Workers) -> Answer {
+    text.extend(
+        workers.trouble().map(|reason| format!("Files went through this machine ({reason}).\n")),
+    );
+    (json["store_jobs"], json["store_trouble"]) = (workers.done().into(), workers.trouble().into());
+    Answer { text, json }
+}
+
+pub(super) fn keys_of(gap: &Gap, manifest: &Manifest) -> String {
+    describe(Space::Transactional, gap.bounds(), &manifest.cluster)
+}
+
+/// Joins the first few texts, and counts the rest.
+pub(super) fn some_of(texts: impl Iterator<Item = String>) -> String {
+    let mut texts = Vec::from_iter(texts);
+    texts.dedup();
+    if texts.len() > 6 {
+        let rest = texts.split_off(5);
+        texts.push(format!("and {} more", rest.len()));
+    }
+    texts.join("; ")
+}

@@ -1,0 +1,182 @@
+//! The flags that several commands share, and how they override the configuration file.
+
+use std::path::{Path, PathBuf};
+
+use clap::builder::BoolishValueParser;
+use clap::{Args, ValueEnum};
+use skerry_base::time::cores;
+use skerry_kv::config::address::{is_address, listed};
+use skerry_kv::config::load::{self, Loaded};
+use skerry_kv::config::{Config, StorageConfig};
+use skerry_kv::logging::LogLevel;
+use skerry_kv::node::limits;
+use skerry_security::authority::{Folder, NODE};
+use skerry_security::{Mode, SecurityConfig};
+
+use crate::error::{Error, Result};
+
+pub(crate) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
+/// Appended to a scheduler address that has no port.
+pub(crate) const SCHEDULER_PORT: &str = ":2379";
+
+/// The environment variable that supplies the default for `--scheduler-addr`.
+pub(crate) const SCHEDULER_VARIABLE: &str = "SKERRY_SCHEDULER_ADDR";
+/// Flags shared by all server commands.
+#[derive(Debug, Args)]
+pub(crate) struct Common {
+    /// Read settings from this TOML file; flags override it
+    #[arg(long, value_name = "FILE")]
+    pub(crate) config: Option<PathBuf>,
+    /// The lowest level that is logged
+    #[arg(long, value_enum, value_name = "LEVEL")]
+    log_level: Option<LevelFlag>,
+    #[command(flatten)]
+    pub(crate) security: ServerFlags,
+}
+
+impl Common {
+    /// Loads the configuration, and records which keys were set explicitly.
+    pub(crate) fn load(&self) -> Result<Loaded> {
+        let mut loaded = load::read(self.config.as_deref())?;
+        if let Some(level) = self.log_level {
+            loaded.config.log.level = level.into();
+            loaded.given.insert("log.level".to_string());
+        }
+        self.security.apply(&mut loaded.config.security);
+        Ok(loaded)
+    }
+}
+
+/// The values of `--log-level`. Separate from [`LogLevel`], so that the library does not depend on clap.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum LevelFlag {
+    /// Needs an operator's attention.
+    Error,
+    /// Unexpected, but the process carried on.
+    Warn,
+    /// Changes of state.
+    Info,
+    /// Individual messages.
+    Debug,
+}
+
+impl From<LevelFlag> for LogLevel {
+    fn from(flag: LevelFlag) -> LogLevel {
+        match flag {
+            LevelFlag::Error => LogLevel::Error,
+            LevelFlag::Warn => LogLevel::Warn,
+            LevelFlag::Info => LogLevel::Info,
+            LevelFlag::Debug => LogLevel::Debug,
+        }
+    }
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct ServerFlags {
+    /// Use TLS, with this folder of `skerry cert create`
+    #[arg(long, value_name = "DIR")]
+    certs: Option<PathBuf>,
+    /// With --certs: whether plain connections still work; default `require`
+    #[arg(long, value_enum, value_name = "MODE", requires = "certs")]
+    tls_mode: Option<ModeFlag>,
+    /// Serve a new data directory beyond loopback without requiring TLS
+    #[arg(long, env = "SKERRY_INSECURE", value_parser = BoolishValueParser::new())]
+    insecure: bool,
+}
+
+impl ServerFlags {
+    pub(crate) fn folder(&self) -> Option<Folder> {
+        self.certs.as_deref().map(Folder::at)
+    }
+
+    pub(crate) fn apply(&self, config: &mut SecurityConfig) {
+        if let Some(folder) = self.folder() {
+            config.use_folder(&folder, NODE.file);
+        }
+        let mode = self.tls_mode.map(|flag| match flag {
+            ModeFlag::Accept => Mode::Accept,
+            ModeFlag::Prefer => Mode::Prefer,
+            ModeFlag::Require => Mode::Require,
+        });
+        set(&mut config.mode, mode);
+        config.insecure |= self.insecure;
+    }
+}
+
+/// The values of `--tls-mode`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum ModeFlag {
+    /// Take plain connections and TLS; dial plain.
+    Accept,
+    /// Take both; dial TLS.
+    Prefer,
+    /// Take and dial only TLS.
+    Require,
+}
+
+/// Sizes a store for this machine.
+pub(crate) fn fit(loaded: &mut Loaded) {
+    loaded.fit(limits::memory(), cores());
+}
+
+/// Returns the API version set by `flag` or in the file, or `None` if neither sets it.
+pub(crate) fn wanted_version(loaded: &mut Loaded, flag: Option<u32>) -> Option<u32> {
+    if flag.is_some() {
+        loaded.given.insert("storage.api-version".to_string());
+    }
+    set(&mut loaded.config.storage.api_version, flag);
+    let asked = loaded.given.contains("storage.api-version");
+    asked.then_some(loaded.config.storage.api_version)
+}
+
+/// Validates the configuration, reporting all problems at once.
+pub(crate) fn checked(config: Config) -> Result<Config> {
+    let config = config.with_plain_addresses();
+    let problems = config.problems();
+    if problems.is_empty() { Ok(config) } else { Err(Error(problems.join("; "))) }
+}
+
+/// Parses a list of scheduler addresses. A host without a port gets the default port.
+pub(crate) fn schedulers(addresses: &str) -> Result<Vec<String>> {
+    let mut schedulers = listed(addresses);
+    for host in schedulers.iter_mut().filter(|it| !it.is_empty() && !it.contains(':')) {
+        host.push_str(SCHEDULER_PORT);
+    }
+    match schedulers.iter().find(|it| !is_address(it)) {
+        None => Ok(schedulers),
+        Some(wrong) => {
+            let reason = format!("{wrong:?} is not a scheduler address; write HOST:PORT");
+            Err(Error(reason))
+        }
+    }
+}
+
+/// Reads [`SCHEDULER_VARIABLE`], for a command whose other flags decide whether it applies.
+#[allow(clippy::disallowed_methods)] // The variable is a flag that need not be typed.
+pub(crate) fn schedulers_in_environment() -> Option<String> {
+    std::env::var(SCHEDULER_VARIABLE).ok().filter(|addresses| !addresses.is_empty())
+}
+
+/// Overrides a setting if the flag was given.
+pub(crate) fn set<T>(setting: &mut T, flag: Option<T>) {
+    if let Some(value) = flag {
+        *setting = value;
+    }
+}
+
+/// Returns a process's default data directory, below the shared `storage.data-dir`.
+pub(crate) fn data_directory(storage: &StorageConfig, name: &str) -> PathBuf {
+    Path::new(&storage.data_dir).join(name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_scheduler_without_a_port_has_the_usual_one() {
+        let addresses = schedulers("localhost, http://a:1/").expect("both are addresses");
+        assert_eq!(addresses, ["localhost:2379", "a:1"]);
+        assert!(schedulers("localhost:").is_err() && schedulers("").is_err());
+    }
+}

@@ -1,0 +1,118 @@
+//! This process: its runtime, its standard output, and the signals that stop it.
+
+use std::io::Write;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use skerry_base::time::{Clock, SystemClock, cores};
+use skerry_kv::config::Config;
+use skerry_kv::logging::{self, Logging};
+use skerry_kv::node::limits;
+use slog::Logger;
+use tokio::runtime::{Builder, Runtime};
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::watch;
+
+use crate::error::{Error, Result};
+
+/// Up to this many cores, each gets a request thread. Beyond, raft and the engines need half of them.
+const FEW_CORES: usize = 4;
+/// How long shutdown waits for leftover tasks, which no longer hold any resources.
+const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Signals within this time count as one: `timeout` sends two, and Ctrl-C can be pressed twice by accident.
+const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(400);
+/// Prints to stdout. Ignores errors, such as a closed pipe.
+pub(crate) fn say(text: &str) {
+    let mut output = std::io::stdout().lock();
+    let _ = output.write_all(text.as_bytes()).and_then(|()| output.flush());
+}
+
+/// Runs `serving` on a new runtime with logging; returns when it has stopped.
+pub(crate) fn serve<F>(config: &Config, serving: impl FnOnce(Logger) -> F) -> Result<()>
+where
+    F: Future<Output = Result<()>>,
+{
+    limits::use_small_pages();
+    let logging: Logging = logging::start(&config.log);
+    let runtime = runtime(config.server.worker_threads)?;
+    let served = runtime.block_on(serving(logging.logger.clone()));
+    // Any remaining tasks belong to dropped connections.
+    runtime.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
+    served
+}
+
+pub(crate) fn runtime(threads: u32) -> Result<Runtime> {
+    let threads = match threads {
+        0 => cores().min(FEW_CORES).max(cores() / 2),
+        threads => threads as usize,
+    };
+    let built = Builder::new_multi_thread()
+        .worker_threads(threads)
+        .thread_name("skerry-edge")
+        .enable_all()
+        .build();
+    built.map_err(|error| Error(format!("the runtime cannot be started: {error}")))
+}
+
+/// Handles SIGINT and SIGTERM from the start of the process.
+pub(crate) struct StopSignals {
+    interrupt: Signal,
+    terminate: Signal,
+    /// A directory to remove even on a forced exit.
+    pub(crate) temporary: Option<PathBuf>,
+}
+
+impl StopSignals {
+    pub(crate) fn catch() -> Result<StopSignals> {
+        let failed = |error| Error(format!("signals cannot be caught: {error}"));
+        let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
+        let terminate = signal(SignalKind::terminate()).map_err(failed)?;
+        Ok(StopSignals { interrupt, terminate, temporary: None })
+    }
+
+    pub(crate) async fn next(&mut self) {
+        tokio::select! {
+            _ = self.interrupt.recv() => {}
+            _ = self.terminate.recv() => {}
+        }
+    }
+
+    /// Runs `starting`. On a signal, sets `halt` and waits for `starting` to return.
+    pub(crate) async fn halting<T>(
+        &mut self,
+        halt: &watch::Sender<bool>,
+        starting: impl Future<Output = T>,
+    ) -> T {
+        let mut starting = std::pin::pin!(starting);
+        tokio::select! {
+            started = &mut starting => return started,
+            () = self.next() => halt.send_replace(true),
+        };
+        self.or_force_exit(starting).await
+    }
+
+    /// Runs `stopping`, but exits the process at once on a second signal.
+    pub(crate) async fn or_force_exit<T>(&mut self, stopping: impl Future<Output = T>) -> T {
+        tokio::select! {
+            stopped = stopping => stopped,
+            () = self.second_signal() => {
+                eprintln!("skerry: second signal, exiting immediately");
+                if let Some(temporary) = &self.temporary {
+                    // Try twice, because other threads may still be creating files.
+                    let _ = std::fs::remove_dir_all(temporary).or_else(|_| std::fs::remove_dir_all(temporary));
+                }
+                std::process::exit(1)
+            }
+        }
+    }
+
+    async fn second_signal(&mut self) {
+        let begun = SystemClock.monotonic();
+        loop {
+            self.next().await;
+            if SystemClock.monotonic().saturating_sub(begun) > SIGNAL_DEBOUNCE {
+                return;
+            }
+        }
+    }
+}

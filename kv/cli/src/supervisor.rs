@@ -1,0 +1,154 @@
+//! The server processes of a benchmark or a demo, with their data and output in one scratch directory.
+//!
+//! A parent that is killed cannot stop its servers. So each is started through the hidden command `skerry guarded`,
+//! which asks the kernel for a parent-death signal and then execs the program. The setting survives `exec`.
+//!
+//! **Invariant.** Servers are started from the main thread, because the kernel sends the signal when the parent
+//! *thread* exits. Checked by `servers_end_even_if_it_is_killed` and
+//! `a_killed_store_is_found_to_be_replaced_in_every_region`.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::net::TcpListener;
+use std::ops::Range;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use clap::Args;
+use rustix::process::getppid;
+use tempfile::TempDir;
+
+use crate::error::{Error, Result};
+use crate::security;
+
+/// Dropping it kills every process and removes the directory.
+pub(crate) struct Supervisor {
+    /// By name. Declared before `directory`, so that the processes end first.
+    running: BTreeMap<String, Process>,
+    directory: TempDir,
+}
+
+struct Process(Child);
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // The process may have exited already.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+impl Supervisor {
+    /// Makes the scratch directory in `parent`, and with TLS the certificates in it.
+    pub(crate) fn new(parent: &Path, prefix: &str, has_tls: bool) -> Result<Supervisor> {
+        let made = tempfile::Builder::new().prefix(prefix).tempdir_in(parent);
+        let directory = made.map_err(|error| {
+            Error(format!("cannot create a scratch directory in {}: {error}", parent.display()))
+        })?;
+        if has_tls {
+            security::secure_scratch(directory.path())?;
+        }
+        Ok(Supervisor { running: BTreeMap::new(), directory })
+    }
+
+    pub(crate) fn directory(&self) -> &Path {
+        self.directory.path()
+    }
+
+    /// Starts a process, without waiting for it to be ready.
+    pub(crate) fn start(&mut self, name: &str, program: &OsStr, words: &[OsString]) -> Result<()> {
+        let failed = |error| Error(format!("{name} cannot be started: {error}"));
+        let file = |stream| File::create(self.output_path(name, stream)).map_err(failed);
+        let mut command = Command::new(std::env::current_exe().map_err(failed)?);
+        command
+            .arg("guarded")
+            .arg(std::process::id().to_string())
+            .arg("--")
+            .arg(program)
+            .args(words);
+        command.stdin(Stdio::null()).stdout(file("stdout")?).stderr(file("stderr")?);
+        // A separate process group keeps Ctrl-C from the servers: they must run until their parent has finished.
+        let child = command.process_group(0).spawn().map_err(failed)?;
+        self.running.insert(name.to_string(), Process(child));
+        Ok(())
+    }
+
+    /// Kills a process with SIGKILL.
+    pub(crate) fn kill(&mut self, name: &str) {
+        self.running.remove(name);
+    }
+
+    /// Returns `None` for a process that was killed.
+    pub(crate) fn process_id(&self, name: &str) -> Option<u32> {
+        self.running.get(name).map(|process| process.0.id())
+    }
+
+    /// Fails, with its last line, if the process has exited unexpectedly.
+    pub(crate) fn check(&mut self, name: &str) -> Result<()> {
+        let waited = self.running.get_mut(name).map(|process| process.0.try_wait());
+        let Some(Ok(Some(status))) = waited else { return Ok(()) };
+        let stderr = self.output(name, "stderr");
+        let last = stderr.lines().last().unwrap_or("it said nothing");
+        Err(Error(format!("{name} ended with {status}: {last}")))
+    }
+
+    /// Returns what a process has written to `stdout` or `stderr` since it was last started.
+    pub(crate) fn output(&self, name: &str, stream: &str) -> String {
+        std::fs::read_to_string(self.output_path(name, stream)).unwrap_or_default()
+    }
+
+    fn output_path(&self, name: &str, stream: &str) -> PathBuf {
+        self.directory().join(format!("{name}.{stream}"))
+    }
+}
+
+/// Returns the first of `count` consecutive ports in `range` that are neither bound nor assigned.
+pub(crate) fn free_ports(
+    range: Range<u16>,
+    count: u16,
+    is_taken: impl Fn(u16) -> bool,
+) -> Result<u16> {
+    let is_free = |port| !is_taken(port) && TcpListener::bind(("127.0.0.1", port)).is_ok();
+    // Concurrent runs start searching at different ports.
+    let begin = range.start + (std::process::id() % 500) as u16 * 20;
+    let runs = (begin..range.end).chain(range.start..begin).step_by(usize::from(count));
+    let mut free = runs.filter(|first| (0..count).all(|port| is_free(first + port)));
+    free.next().ok_or_else(|| Error(format!("cannot find {count} consecutive free ports")))
+}
+
+// The arguments of `skerry guarded`.
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// The parent's process id
+    parent: i32,
+    /// What to run
+    #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
+    command: Vec<OsString>,
+}
+
+pub(super) fn run(arguments: Arguments) -> Result<()> {
+    ends_with_parent()?;
+    // The parent may have exited before the signal was set up.
+    if getppid().map(|parent| parent.as_raw_pid()) != Some(arguments.parent) {
+        return Err(Error(format!("process {} has ended", arguments.parent)));
+    }
+    let (program, words) = arguments.command.split_first().expect("clap wants at least one");
+    let failure = Command::new(program).args(words).exec();
+    Err(Error(format!("{} cannot be run: {failure}", program.display())))
+}
+
+/// Uses SIGKILL: the data is discarded, so a clean shutdown is not needed.
+#[cfg(any(target_os = "linux", target_os = "freebsd"))]
+fn ends_with_parent() -> Result<()> {
+    use rustix::process::{Signal, set_parent_process_death_signal};
+    set_parent_process_death_signal(Some(Signal::KILL))
+        .map_err(|error| Error(format!("the kernel will not guard a process: {error}")))
+}
+
+/// Other systems have no parent-death signal; there, only a clean exit stops the servers.
+#[cfg(not(any(target_os = "linux", target_os = "freebsd")))]
+fn ends_with_parent() -> Result<()> {
+    Ok(())
+}

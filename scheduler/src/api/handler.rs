@@ -1,0 +1,87 @@
+//! What all handlers share: their state, and the forms of their responses and errors.
+
+use std::sync::Arc;
+
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use serde::Serialize;
+use serde_json::{Value, json};
+use skerry_security::Dialer;
+use tokio::task::spawn_blocking;
+
+use super::shapes::ErrorShape;
+use crate::Error;
+use crate::leader_state::LeaderState;
+
+/// State shared by all handlers.
+#[derive(Clone)]
+pub(super) struct Api {
+    pub(super) leader_state: Arc<LeaderState>,
+    /// The advertised address.
+    pub(super) address: Arc<str>,
+    /// Has this node's certificates.
+    pub(super) dialer: Dialer,
+}
+
+/// A handler's result.
+pub(super) type Answer<T> = Result<Json<T>, Refusal>;
+
+/// A JSON response, indented to be readable with `curl`.
+pub(super) struct Json<T>(pub(super) T);
+
+impl<T: serde::Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        match serde_json::to_string_pretty(&self.0) {
+            Ok(text) => ([(header::CONTENT_TYPE, "application/json")], text + "\n").into_response(),
+            Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+        }
+    }
+}
+
+/// An error status and its message, sent as JSON.
+pub(super) struct Refusal(pub(super) StatusCode, pub(super) String);
+
+impl IntoResponse for Refusal {
+    fn into_response(self) -> Response {
+        (self.0, Json(ErrorShape { error: self.1 })).into_response()
+    }
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Refusal {
+        let status = match error {
+            Error::NoSuchStore(_) | Error::UnknownRegion(_) | Error::NoOperator(_) => {
+                StatusCode::NOT_FOUND
+            }
+            Error::NotLeader => StatusCode::MISDIRECTED_REQUEST,
+            Error::StoreTombstone(_) => StatusCode::GONE,
+            Error::InvalidValue(_) | Error::Malformed(_) => StatusCode::BAD_REQUEST,
+            _ => StatusCode::INTERNAL_SERVER_ERROR,
+        };
+        Refusal(status, error.to_string())
+    }
+}
+
+/// Builds a large response on the blocking thread pool.
+pub(super) async fn build_blocking<T: Serialize + Send + 'static>(
+    make: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Answer<T> {
+    let made = spawn_blocking(make).await;
+    let stopped = |_| Refusal(StatusCode::SERVICE_UNAVAILABLE, "stopping".to_string());
+    Ok(Json(made.map_err(stopped)??))
+}
+
+/// Builds and serialises a response on the blocking thread pool, without indentation.
+pub(super) async fn compact<T: Serialize>(
+    build: impl FnOnce() -> crate::Result<T> + Send + 'static,
+) -> Result<Response, Refusal> {
+    let serialised = move || Ok(serde_json::to_string(&build()?).expect("it is plain data"));
+    let Json(text) = build_blocking(serialised).await?;
+    let headers = [(header::CONTENT_TYPE, "application/json"), (header::CACHE_CONTROL, "no-store")];
+    Ok((headers, text).into_response())
+}
+
+/// Puts the fields of a response in alphabetical order, whatever their order in its type.
+pub(super) fn sorted(shape: impl Serialize) -> Value {
+    json!(shape)
+}

@@ -1,0 +1,130 @@
+//! The [verdict on health](crate::health), whose facts the page and `/metrics` share; alarms; and stores that are lost
+//! or corrupted. These paths are Skerry's own.
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::routing::{get, post};
+use serde_json::Value;
+use skerry_proto::region::KeyBounds;
+use slog::warn;
+
+use super::handler::{Answer, Api, Json, build_blocking, sorted};
+use super::input::{parsed, store_id};
+use super::paths;
+use super::shapes::VerdictShape;
+use crate::Result;
+use crate::cluster::alarms::Alarm;
+use crate::cluster::corruption::{Release, Request};
+use crate::health::{Condition, Facts, Survey, Verdict};
+use crate::state::region_tree::RegionRecord;
+
+pub(super) fn router() -> Router<Api> {
+    Router::new()
+        .route(paths::VERDICT, get(verdict))
+        .route(paths::STORE_LOST, post(declare_lost))
+        .route(paths::STORE_CORRUPTION, post(release))
+        .route("/stores/corruption", get(corruptions))
+        .route(paths::ALARMS, get(alarms).post(raise_alarm).delete(disarm))
+}
+
+async fn declare_lost(State(api): State<Api>, Path(id): Path<String>) -> Answer<String> {
+    let id = store_id(&id)?;
+    api.leader_state.decide(move |cluster, now| cluster.declare_lost(id, now)).await?;
+    Ok(Json("The store is refused from now on.".to_string()))
+}
+
+/// A store asks to be released from corrupted replicas.
+async fn release(State(api): State<Api>, Path(id): Path<String>, body: Bytes) -> Answer<Release> {
+    let (id, request) = (store_id(&id)?, parsed::<Request>(&body)?);
+    let what = request.what.clone();
+    let release =
+        api.leader_state.decide(move |cluster, now| cluster.release(id, &request, now)).await?;
+    api.leader_state.wake_streams();
+    if release == Release::Done {
+        warn!(api.leader_state.logger, "a store has given up corrupted replicas"; "store" => id.get(), "corrupted" => what);
+    }
+    Ok(Json(release))
+}
+
+async fn corruptions(State(api): State<Api>) -> Json<Vec<String>> {
+    Json(
+        api.leader_state
+            .cluster()
+            .corruptions(api.leader_state.now())
+            .map(ToString::to_string)
+            .collect(),
+    )
+}
+
+async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {
+    Json(api.leader_state.cluster().alarms())
+}
+
+async fn raise_alarm(State(api): State<Api>, body: Bytes) -> Answer<()> {
+    let alarm = parsed::<Alarm>(&body)?;
+    warn!(api.leader_state.logger, "{}. {}", alarm.title, alarm.advice);
+    Ok(Json(api.leader_state.decide(|cluster, _| Ok(cluster.raise_alarm(&alarm))).await?))
+}
+
+async fn disarm(State(api): State<Api>) -> Answer<Vec<Alarm>> {
+    Ok(Json(api.leader_state.decide(|cluster, _| Ok(cluster.disarm())).await?))
+}
+
+async fn verdict(State(api): State<Api>) -> Answer<Value> {
+    build_blocking(move || {
+        let facts = api.facts()?;
+        let silent = facts.stores.iter().filter(|it| facts.is_silent(it));
+        let Verdict { healthy, findings } = facts.verdict();
+        let days = facts.certificate_days().map(|(holder, days)| (holder.to_string(), days));
+        Ok(sorted(VerdictShape {
+            healthy,
+            findings,
+            silent_stores: silent.map(|it| it.record.store.id).collect(),
+            leaderless_regions: facts.ids(Condition::Leaderless).count(),
+            certificate_days_left: days.collect(),
+        }))
+    })
+    .await
+}
+
+impl Api {
+    /// Returns every region with its condition, in the order of keys; none before bootstrap.
+    pub(super) fn surveyed_regions(&self) -> Result<Vec<(Arc<RegionRecord>, Condition)>> {
+        if !self.leader_state.cluster().is_bootstrapped() {
+            return Ok(Vec::new());
+        }
+        let survey = Survey::new(&self.leader_state.cluster(), self.leader_state.now())?;
+        Ok(survey.judge(self.leader_state.regions_in(KeyBounds::ALL, usize::MAX)?))
+    }
+
+    /// Visits all regions, and so belongs on a blocking thread.
+    pub(super) fn facts(&self) -> Result<Facts> {
+        let (leader_state, regions) = (&self.leader_state, self.surveyed_regions()?);
+        let (members, knows_time) =
+            (leader_state.members(&self.address), leader_state.knows_time());
+        let mut facts = Facts::of(&leader_state.cluster(), regions, leader_state.now());
+        (facts.knows_time, facts.is_time_disputed) = (knows_time, leader_state.is_time_disputed());
+        let (clock, mut nodes) = (leader_state.majority_clock.as_ref(), Vec::new());
+        for listed in members {
+            let address = listed.member.client_urls[0].split_once("://").unwrap_or_default().1;
+            let name = format!("{} at {address}", listed.member.name);
+            match (listed.leads, listed.is_healthy) {
+                (true, _) => nodes.push((name, clock.map(|it| it.own_report(&self.dialer)))),
+                (false, true) => nodes.push((name, clock.and_then(|it| it.report_of(address)))),
+                (false, false) => facts.silent_members.push(name),
+            }
+        }
+        for store in
+            facts.stores.iter().filter(|it| !facts.is_silent(it)).map(|it| &it.record.store)
+        {
+            let name = format!("store {} at {}", store.id, store.address);
+            nodes.push((name, clock.and_then(|it| it.report_of(&store.address))));
+        }
+        facts.nodes =
+            nodes.into_iter().filter_map(|(name, report)| Some((name, report?))).collect();
+        Ok(facts)
+    }
+}

@@ -1,0 +1,139 @@
+//! The responses of `/page/overview` and `/page/activity`, which `skerry ctl top` reads. As in [`crate::api::shapes`],
+//! a missing field has its default.
+
+use serde::{Deserialize, Serialize};
+
+use crate::api::shapes::{EndedShape, OperatorShape};
+use crate::cluster::quotas::TenantUsage;
+use crate::health::{Command, Finding};
+use crate::state::activity::Sample;
+
+/// One field for each section of the page.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Overview {
+    /// A string, because JavaScript would round the number.
+    pub cluster_id: String,
+    pub version: String,
+    pub now_ms: u64,
+    pub findings: Vec<Finding>,
+    pub region_count: usize,
+    pub stores: Vec<StoreRow>,
+    pub operators: Operators,
+    pub balancers: Vec<BalancerRow>,
+    pub tenants: Tenants,
+    pub members: Vec<MemberRow>,
+    pub collection: Option<Collection>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StoreRow {
+    pub id: u64,
+    pub address: String,
+    pub labels: Vec<String>,
+    pub state: String,
+    pub silent_seconds: Option<u64>,
+    pub leaving: Option<String>,
+    pub replicas: usize,
+    pub leaders: usize,
+    pub capacity: u64,
+    pub available: u64,
+    pub used: u64,
+    pub is_short: bool,
+    pub read_bytes: u64,
+    pub written_bytes: u64,
+    pub commands: Vec<Command>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Operators {
+    /// Of all running operators, listed or not.
+    pub count: usize,
+    pub running: Vec<OperatorShape>,
+    pub ended: Vec<EndedShape>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BalancerRow {
+    pub name: String,
+    pub paused_seconds: Option<u64>,
+    pub summary: String,
+    pub reasons: Vec<String>,
+    pub command: Command,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Tenants {
+    pub count: usize,
+    pub first: Vec<TenantUsage>,
+    pub command: Command,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MemberRow {
+    pub name: String,
+    pub url: Option<String>,
+    pub role: String,
+    pub is_healthy: bool,
+    pub command: Option<Command>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Collection {
+    pub phase: String,
+    pub safe_point_ms: Option<u64>,
+    pub last_round_ms: Option<u64>,
+    pub life_time_seconds: u64,
+    pub held_back_by: Option<String>,
+    pub barriers: Vec<BarrierRow>,
+    pub command: Command,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BarrierRow {
+    pub name: String,
+    pub at_ms: Option<u64>,
+}
+
+/// The requests of the last hour. Keys are included only on request.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Activity {
+    pub step_seconds: u64,
+    pub samples: Vec<Sample>,
+    pub slow: Vec<SlowRow>,
+    pub hot_keys: Vec<HotKeyRow>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlowRow {
+    pub at_ms: u64,
+    pub store: u64,
+    pub region: u64,
+    pub method: String,
+    pub key: Option<String>,
+    pub total_us: u64,
+    pub queue_us: u64,
+    pub latch_us: u64,
+    pub lock_us: u64,
+    pub log_us: u64,
+    pub apply_us: u64,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HotKeyRow {
+    pub store: u64,
+    pub region: u64,
+    pub key: Option<String>,
+    pub reads: f64,
+    pub writes: f64,
+}

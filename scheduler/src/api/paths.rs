@@ -1,0 +1,58 @@
+//! The paths that both the router and `skerry ctl` name. They lie under [`PREFIX`], unless they say otherwise.
+
+pub const PREFIX: &str = "/pd/api/v1";
+pub const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";
+
+pub const STATUS: &str = "/status";
+pub const VERDICT: &str = "/verdict";
+pub const ALARMS: &str = "/alarms";
+pub const HEALTH: &str = "/health";
+pub const MEMBER: &str = "/members/name/{name}";
+pub const LEADER: &str = "/leader";
+pub const LEADER_RESIGN: &str = "/leader/resign";
+pub const LEADER_TRANSFER: &str = "/leader/transfer/{name}";
+pub const STORES: &str = "/stores";
+pub const TOMBSTONES: &str = "/stores/remove-tombstone";
+pub const STORE: &str = "/store/{id}";
+pub const STORE_STATE: &str = "/store/{id}/state";
+pub const STORE_LABEL: &str = "/store/{id}/label";
+pub const STORE_WEIGHT: &str = "/store/{id}/weight";
+pub const STORE_LIMIT: &str = "/store/{id}/limit";
+pub const STORE_LOST: &str = "/store/{id}/lost";
+pub const STORE_CORRUPTION: &str = "/store/{id}/corruption";
+pub const REGIONS: &str = "/regions";
+pub const REGIONS_CHECK: &str = "/regions/check/{fault}";
+pub const REGIONS_SPLIT: &str = "/regions/split";
+pub const OPERATORS: &str = "/operators";
+pub const OPERATOR_RECORDS: &str = "/operators/records";
+pub const OPERATOR: &str = "/operators/{region}";
+pub const OPERATOR_EXPLAIN: &str = "/operators/{region}/explain";
+pub const BALANCERS: &str = "/schedulers";
+pub const BALANCER: &str = "/schedulers/{name}";
+pub const DIAGNOSES: &str = "/schedulers/diagnostic";
+pub const CONFIG: &str = "/config";
+pub const RULES: &str = "/config/rules";
+pub const QUOTAS: &str = "/quotas";
+pub const GC_STATUS: &str = "/gc/status";
+pub const GC_RUN: &str = "/gc/run";
+pub const GC_BARRIER: &str = "/gc/barrier/{name}";
+pub const RESET_TS: &str = "/admin/reset-ts";
+pub const UPGRADE: &str = "/upgrade";
+pub const UPGRADE_FINISH: &str = "/upgrade/finish";
+
+// Under `PREFIX_OF_KEYSPACES`.
+pub const KEYSPACES: &str = "/keyspaces";
+pub const KEYSPACE: &str = "/keyspaces/{name}";
+pub const KEYSPACE_CONFIG: &str = "/keyspaces/{name}/config";
+pub const KEYSPACE_STATE: &str = "/keyspaces/{name}/state";
+
+// Without a prefix.
+pub const FORMAT: &str = "/pd/format";
+pub const PAGE_OVERVIEW: &str = "/page/overview";
+pub const PAGE_ACTIVITY: &str = "/page/activity";
+
+/// Puts `value` in the place of the parameter of `path`.
+pub fn with(path: &str, value: impl std::fmt::Display) -> String {
+    let (start, end) = path.find('{').zip(path.find('}')).expect("the path has a parameter");
+    format!("{}{value}{}", &path[..start], &path[end + 1..])
+}
