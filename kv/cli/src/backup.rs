@@ -197,7 +197,7 @@ pub(crate) fn time_of(ts: u64) -> String {
 /// Returns the first timestamp of the moment that lies `time` before `wall_ms`.
 pub(crate) fn ts_before(wall_ms: u64, time: Duration) -> u64 {
     let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-    Ts::compose(wall_ms.saturating_sub(time_ms), 0).get()
+    Ts::compose(wall_ms.saturating_sub(time_ms).min(Ts::PHYSICAL_MS_MAX), 0).get()
 }
 
 #[cfg(test)]

@@ -167,8 +167,7 @@ impl Healer<'_> {
 
     /// Returns the reason to exit with.
     async fn report_divergence(&self, store_id: u64, corruption: &str) -> Error {
-        let region =
-            corruption.split_once(" is corrupted").map_or("a region", |(region, _)| region);
+        let region = corruption.split_once(" is ").map_or("a region", |(region, _)| region);
         let advice = format!(
             "To keep these writes, stop the region's other stores, delete {}, start store {store_id} and run `skerry \
              ctl recover --lost` with the others. To give them up, empty its data directory.",

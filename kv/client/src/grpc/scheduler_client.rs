@@ -126,6 +126,9 @@ impl SchedulerClient {
 
     /// Like [`SchedulerClient::new`], with TLS if `dialer` has certificates.
     pub fn with(addresses: &[String], dialer: Dialer) -> Result<SchedulerClient> {
+        if addresses.is_empty() {
+            return Err(Error::Invalid("no address of a scheduler is given".to_string()));
+        }
         let connect = |address: &String| Ok((address.clone(), dialer.lazy(&endpoint(address)?)));
         let endpoints = addresses.iter().map(connect).collect::<Result<_>>()?;
         Ok(SchedulerClient { dialer, ..SchedulerClient::over(endpoints) })

@@ -428,7 +428,13 @@ fn target_names<'a>(
 /// Makes a cluster the successor of the one that was backed up: its timestamps go on above all that clients of the old
 /// one can have seen, even after the backup.
 async fn succeed(cluster: &Connected, manifest: &Manifest) -> Result<()> {
-    let old_clock_ms = cluster.clock.wall_ms() + manifest.cluster.clock_lead_ms + LEAD_MS_MAX;
+    let old_clock_ms =
+        (cluster.clock.wall_ms() + LEAD_MS_MAX).saturating_add(manifest.cluster.clock_lead_ms);
+    if old_clock_ms > Ts::PHYSICAL_MS_MAX {
+        return Err(Error(
+            "the clock of this cluster or of the backup is beyond all timestamps".into(),
+        ));
+    }
     let floor = Ts::compose(old_clock_ms, 0).get().max(manifest.ts);
     let body = ResetTs { tso: floor.to_string(), force_use_larger: true };
     cluster.http.post(paths::RESET_TS, &body).await.map(drop)
