@@ -1,7 +1,7 @@
 //! The seeded random number generator of the scheduler, the load generators, the simulator and the tests.
 //!
-//! **Invariant.** The sequence of a seed never changes, because kept seeds and golden scripts depend on it. *Checked
-//! by* `sequences_stay_the_same`.
+//! **Invariant.** The sequence of a seed never changes, because kept seeds and golden scripts depend on it. Checked
+//! by `sequences_stay_the_same`.
 
 use crate::time::splitmix64;
 

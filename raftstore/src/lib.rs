@@ -25,7 +25,7 @@ pub mod background;
 pub mod config;
 pub mod corruption;
 pub mod engine;
-pub mod error;
+mod error;
 pub mod message;
 pub mod peer;
 pub mod planted;

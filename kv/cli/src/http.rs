@@ -130,7 +130,10 @@ impl Http {
     }
 
     /// Splits regions at hexadecimal keys, and waits as long as the scheduler allows.
-    pub(crate) async fn split(&self, split_keys: Vec<String>) -> Result<WithJson<SplitOutcome>> {
+    pub(crate) async fn split_regions(
+        &self,
+        split_keys: Vec<String>,
+    ) -> Result<WithJson<SplitOutcome>> {
         decoded(self.post(paths::REGIONS_SPLIT, &Split { split_keys, retry_limit: 100 }).await?)
     }
 

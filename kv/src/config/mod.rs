@@ -26,7 +26,7 @@ use crate::logging::LogConfig;
 pub mod address;
 pub mod load;
 pub mod reference;
-pub mod sections;
+pub(crate) mod sections;
 mod sizing;
 mod suggest;
 #[cfg(test)]

@@ -22,7 +22,7 @@ const STEP_BYTES: usize = 64 << 10;
 
 /// Removes the versions that no read at or above `safe_point` can see. Returns the lowest safe point at which the
 /// remaining ones will have garbage. Awaits `pace` with the bytes and the removed records of each step.
-pub async fn collect_region<P, F>(
+pub(crate) async fn collect_region<P, F>(
     store: &TxnStore,
     context: &RequestContext,
     safe_point: Ts,

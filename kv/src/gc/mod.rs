@@ -14,9 +14,9 @@
 //!
 //! **Invariant.** A store never collects above the safe point that it already enforces. Asserted in `collect_region`.
 
-pub mod collect;
-pub mod config;
-pub mod resolve;
+pub(crate) mod collect;
+pub(crate) mod config;
+pub(crate) mod resolve;
 pub mod worker;
 
 pub use config::GcConfig;

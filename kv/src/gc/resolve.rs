@@ -20,7 +20,7 @@ use crate::txn::resolver::Resolver;
 use crate::txn::{ReadCommand, Result, TxnStore};
 
 /// Resolves all locks of transactions that began at or below `up_to`, in the region of `context`.
-pub async fn resolve_region(
+pub(crate) async fn resolve_region(
     store: &TxnStore,
     context: &RequestContext,
     up_to: Ts,

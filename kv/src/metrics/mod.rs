@@ -22,8 +22,8 @@ use skerry_base::metrics::{process, render};
 use skerry_proto::kvrpcpb::KeyError;
 
 mod hot_keys;
-pub mod requests;
-pub mod slow_score;
+pub(crate) mod requests;
+pub(crate) mod slow_score;
 
 use requests::{RequestLog, SlowLog};
 

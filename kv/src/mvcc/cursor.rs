@@ -16,7 +16,7 @@ use skerry_raftstore::region::size::FlowTally;
 use crate::error::Result;
 
 /// Steps to try before seeking. A seek costs about this many steps.
-pub const STEPS_BEFORE_SEEK: usize = 10;
+pub(crate) const STEPS_BEFORE_SEEK: usize = 10;
 
 /// The cost of a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Statistics {
 }
 
 /// An engine cursor that tries a few steps before it seeks.
-pub struct SteppingCursor<'view, C = Box<dyn Cursor + 'view>> {
+pub(crate) struct SteppingCursor<'view, C = Box<dyn Cursor + 'view>> {
     pub(super) inner: C,
     view: PhantomData<&'view ()>,
     valid: bool,
@@ -56,21 +56,21 @@ pub struct SteppingCursor<'view, C = Box<dyn Cursor + 'view>> {
 
 impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
     /// Creates an unpositioned cursor.
-    pub fn new(inner: C) -> Self {
+    pub(crate) fn new(inner: C) -> Self {
         SteppingCursor { inner, view: PhantomData, valid: false, statistics: Statistics::default() }
     }
 
     /// Returns the current key and value.
-    pub fn pair(&self) -> Option<(&[u8], &[u8])> {
+    pub(crate) fn pair(&self) -> Option<(&[u8], &[u8])> {
         self.valid.then(|| (self.inner.key(), self.inner.value()))
     }
 
-    pub fn key(&self) -> Option<&[u8]> {
+    pub(crate) fn key(&self) -> Option<&[u8]> {
         self.valid.then(|| self.inner.key())
     }
 
     /// Moves to the first key at or after `target`.
-    pub fn seek(&mut self, target: &[u8]) -> Result<bool> {
+    pub(crate) fn seek(&mut self, target: &[u8]) -> Result<bool> {
         let ahead = self.key().is_some_and(|key| key <= target);
         for _ in 0..if ahead { STEPS_BEFORE_SEEK } else { 0 } {
             match self.key() {
@@ -87,7 +87,7 @@ impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
     }
 
     /// Moves to the last key at or before `target`.
-    pub fn seek_for_previous(&mut self, target: &[u8]) -> Result<bool> {
+    pub(crate) fn seek_for_previous(&mut self, target: &[u8]) -> Result<bool> {
         let behind = self.key().is_some_and(|key| key >= target);
         for _ in 0..if behind { STEPS_BEFORE_SEEK } else { 0 } {
             match self.key() {
@@ -104,21 +104,21 @@ impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
     }
 
     /// Moves to the first key of its range.
-    pub fn seek_to_first(&mut self) -> Result<bool> {
+    pub(crate) fn seek_to_first(&mut self) -> Result<bool> {
         self.statistics.seeks += 1;
         self.valid = self.inner.seek_to_first()?;
         Ok(self.valid)
     }
 
     /// Moves to the last key of its range.
-    pub fn seek_to_last(&mut self) -> Result<bool> {
+    pub(crate) fn seek_to_last(&mut self) -> Result<bool> {
         self.statistics.seeks += 1;
         self.valid = self.inner.seek_to_last()?;
         Ok(self.valid)
     }
 
     /// Moves to the next key. Does nothing if unpositioned.
-    pub fn forward(&mut self) -> Result<bool> {
+    pub(crate) fn forward(&mut self) -> Result<bool> {
         if self.valid {
             self.statistics.steps += 1;
             self.valid = self.inner.next()?;
@@ -127,7 +127,7 @@ impl<C: DerefMut<Target: Cursor>> SteppingCursor<'_, C> {
     }
 
     /// Moves to the previous key. Does nothing if unpositioned.
-    pub fn back(&mut self) -> Result<bool> {
+    pub(crate) fn back(&mut self) -> Result<bool> {
         if self.valid {
             self.statistics.steps += 1;
             self.valid = self.inner.previous()?;

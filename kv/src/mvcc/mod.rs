@@ -169,16 +169,16 @@
 //! further rule there: a pessimistic prewrite of a key without a reservation, and a read that already knows the outcome
 //! of a lock ([`rules`]).
 
-pub mod changes;
-pub mod cursor;
+pub(crate) mod changes;
+pub(crate) mod cursor;
 pub mod error;
 mod fields;
 pub mod key;
 mod lock;
-pub mod reader;
+pub(crate) mod reader;
 mod record;
-pub mod rules;
-pub mod scan;
+pub(crate) mod rules;
+pub(crate) mod scan;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;

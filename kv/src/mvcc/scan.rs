@@ -38,7 +38,7 @@ pub enum Found {
 }
 
 /// A key that a scan has passed, and its item.
-pub type Step = (Key, Option<Found>);
+pub(crate) type Step = (Key, Option<Found>);
 
 /// A put or delete, with its commit timestamp.
 type Change = Option<(Ts, WriteRecord)>;

@@ -31,7 +31,7 @@ use crate::transport::framing::{self, ANSWER_INTERVAL, Answer};
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Checks that this store is not a copy, then registers `store`. Returns whether the scheduler has answered.
-pub async fn claim(
+pub(crate) async fn claim(
     cluster_id: u64,
     store: metapb::Store,
     scheduler: &SchedulerClient,

@@ -62,8 +62,8 @@ use crate::tasks::resolved::Advancer;
 use crate::tasks::scrub::Scrubber;
 use crate::txn::{SafePoints, TxnStore};
 
-pub mod claim;
-pub mod corruption;
+pub(crate) mod claim;
+pub(crate) mod corruption;
 mod disk;
 mod generation;
 mod hand_over;

@@ -45,9 +45,9 @@ use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext};
 
 /// The longest that a write waits for a cut.
-pub const HOLD_MAX: Duration = Duration::from_millis(500);
+pub(crate) const HOLD_MAX: Duration = Duration::from_millis(500);
 /// A cut is dropped after this time without use. Its views keep deleted files on the disk.
-pub const IDLE_MAX: Duration = Duration::from_secs(60);
+pub(crate) const IDLE_MAX: Duration = Duration::from_secs(60);
 /// How long one step waits for regions to confirm their leadership, while no write is held.
 const CONFIRM_PATIENCE: Duration = Duration::from_secs(1);
 /// A further cut displaces the oldest.

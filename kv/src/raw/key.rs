@@ -28,7 +28,7 @@ const PREFIX_BYTES: usize = 4;
 
 /// Validates and encodes keys for the cluster's API version.
 #[derive(Clone, Copy, Debug)]
-pub struct KeyForm {
+pub(crate) struct KeyForm {
     /// Fixed at bootstrap.
     pub version: ApiVersion,
     /// The longest key accepted, as sent by the client.
@@ -39,7 +39,7 @@ pub struct KeyForm {
 
 /// The ends of a range in the form of region boundaries.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RawRange {
+pub(crate) struct RawRange {
     /// Inclusive.
     pub start: Bytes,
     /// Exclusive; empty for no bound.
@@ -47,7 +47,7 @@ pub struct RawRange {
 }
 
 impl RawRange {
-    pub fn bounds(&self) -> KeyBounds<'_> {
+    pub(crate) fn bounds(&self) -> KeyBounds<'_> {
         KeyBounds::new(&self.start, &self.end)
     }
 }
@@ -55,7 +55,7 @@ impl RawRange {
 impl KeyForm {
     /// Selects the data space for a request's column family. In API V1 each of TiKV's three families holds its own
     /// pairs; V2 has only one.
-    pub fn in_family(self, family: &str) -> Result<KeyForm> {
+    pub(crate) fn in_family(self, family: &str) -> Result<KeyForm> {
         let space = match (family, self.version) {
             ("" | "default", _) => DataSpace::Main,
             ("lock", ApiVersion::V1) => DataSpace::RawLock,
@@ -68,7 +68,7 @@ impl KeyForm {
     }
 
     /// Validates a point key and returns its data key.
-    pub fn point(&self, key: &[u8]) -> Result<Bytes> {
+    pub(crate) fn point(&self, key: &[u8]) -> Result<Bytes> {
         let (bytes, bytes_max) = (key.len(), self.key_bytes_max);
         if bytes > bytes_max {
             return Err(Error::KeyTooLong { bytes, bytes_max });
@@ -87,7 +87,7 @@ impl KeyForm {
 
     /// Validates and encodes `start..end`. The bounds have no length limit: a client that resumes after a key of
     /// maximum length starts at a longer one.
-    pub fn range(&self, start: &[u8], end: &[u8]) -> Result<RawRange> {
+    pub(crate) fn range(&self, start: &[u8], end: &[u8]) -> Result<RawRange> {
         if self.version == ApiVersion::V1 {
             let (start, end) = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
             return Ok(RawRange { start, end });
@@ -102,7 +102,7 @@ impl KeyForm {
     }
 
     /// Decodes a data key into the client's key.
-    pub fn client_key(&self, data_key: &[u8]) -> Result<Bytes> {
+    pub(crate) fn client_key(&self, data_key: &[u8]) -> Result<Bytes> {
         let corrupted = |reason: String| skerry_raftstore::Error::Corrupted {
             what: "a raw key".to_string(),
             reason,

@@ -46,15 +46,15 @@ use skerry_raftstore::engine::keys::DataSpace;
 use crate::error::Result;
 use crate::storage::{ApiVersion, Latches, Permits, ReadPool, RequestContext, Storage};
 
-pub mod checksum;
-pub mod compare_and_swap;
-pub mod cut;
-pub mod delete_range;
-pub mod export;
-pub mod get;
-pub mod key;
-pub mod put;
-pub mod scan;
+pub(crate) mod checksum;
+pub(crate) mod compare_and_swap;
+pub(crate) mod cut;
+pub(crate) mod delete_range;
+pub(crate) mod export;
+pub(crate) mod get;
+pub(crate) mod key;
+pub(crate) mod put;
+pub(crate) mod scan;
 pub mod value;
 mod walk;
 

@@ -98,7 +98,7 @@ impl RawStore {
 
 /// Returns one TTL per pair of a RawBatchPut. `ttls` holds one for each pair, one for all, or none. In the last case
 /// `ttl`, which old clients send, applies to all.
-pub fn spread_ttls(ttls: &[u64], ttl: u64, pairs: usize) -> Result<Vec<u64>> {
+pub(crate) fn spread_ttls(ttls: &[u64], ttl: u64, pairs: usize) -> Result<Vec<u64>> {
     match ttls {
         each if each.len() == pairs => Ok(each.to_vec()),
         [] => Ok(vec![ttl; pairs]),

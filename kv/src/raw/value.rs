@@ -15,7 +15,6 @@
 //! same amount, and can revive an expired pair that has not been removed yet.
 
 use bytes::Bytes;
-use skerry_base::time::Clock;
 
 use crate::error::{Error, Refusal, Result};
 

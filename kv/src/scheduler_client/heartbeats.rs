@@ -34,7 +34,7 @@ const SHORT_STREAMS_MAX: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Supplies the contents of heartbeats.
-pub trait StatsSource: Send + Sync {
+pub(crate) trait StatsSource: Send + Sync {
     /// Capacity, use and load of the store.
     fn store_stats(&self) -> pdpb::StoreStats;
     /// Prompts the leaders to report. Sleeping ones are needed only on a new stream, whose scheduler may not know them.
@@ -51,7 +51,7 @@ pub trait StatsSource: Send + Sync {
 
 /// Heartbeat intervals.
 #[derive(Clone, Copy, Debug)]
-pub struct Intervals {
+pub(crate) struct Intervals {
     pub store: Duration,
     /// For regions that have not changed.
     pub region: Duration,
@@ -67,7 +67,7 @@ enum BeatResult {
 }
 
 /// The heartbeat task.
-pub struct Heartbeats {
+pub(crate) struct Heartbeats {
     scheduler: Arc<SchedulerClient>,
     stats_source: Arc<dyn StatsSource>,
     intervals: Intervals,
@@ -86,7 +86,7 @@ pub struct Heartbeats {
 }
 
 impl Heartbeats {
-    pub fn new(
+    pub(crate) fn new(
         scheduler: Arc<SchedulerClient>,
         stats_source: Arc<dyn StatsSource>,
         intervals: Intervals,
@@ -109,7 +109,7 @@ impl Heartbeats {
     }
 
     /// Runs until the future is dropped.
-    pub async fn run(mut self) {
+    pub(crate) async fn run(mut self) {
         let mut ticks = tokio::time::interval(self.intervals.store);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {

@@ -19,9 +19,9 @@ use tonic::Status;
 
 use crate::error::Error;
 
-pub mod heartbeats;
-pub mod reporter;
-pub mod timestamps;
+pub(crate) mod heartbeats;
+pub(crate) mod reporter;
+pub(crate) mod timestamps;
 
 /// The file in a data directory by which an old copy of it is recognised.
 pub const GENERATION_FILE: &str = "generation";

@@ -213,7 +213,7 @@ impl Reporter {
 }
 
 /// Adapts a shared [`Reporter`] to raftstore's scheduler interface.
-pub struct ReportTo(pub Arc<Reporter>);
+pub(crate) struct ReportTo(pub Arc<Reporter>);
 
 impl outside::ReportSink for ReportTo {
     fn report(&self, reports: Vec<RegionReport>) {

@@ -22,17 +22,17 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A timestamp source that retries forever. Callers enforce their own deadlines.
-pub struct PatientTimestamps {
+pub(crate) struct PatientTimestamps {
     scheduler: Arc<SchedulerClient>,
     logger: Logger,
 }
 
 impl PatientTimestamps {
-    pub fn new(scheduler: Arc<SchedulerClient>, logger: Logger) -> Arc<PatientTimestamps> {
+    pub(crate) fn new(scheduler: Arc<SchedulerClient>, logger: Logger) -> Arc<PatientTimestamps> {
         Arc::new(PatientTimestamps { scheduler, logger })
     }
 
-    pub fn scheduler(&self) -> Arc<SchedulerClient> {
+    pub(crate) fn scheduler(&self) -> Arc<SchedulerClient> {
         Arc::clone(&self.scheduler)
     }
 }
@@ -68,7 +68,7 @@ impl DeletionLog for PatientTimestamps {
 
 /// Keeps a store close to the scheduler's time, so that it can judge locally whether a timestamp could have been
 /// issued, even before any read. Runs until the future is dropped.
-pub async fn keep_time(store: Arc<TxnStore>) {
+pub(crate) async fn keep_time(store: Arc<TxnStore>) {
     loop {
         store.fresh_ts().await;
         tokio::time::sleep(POLL_INTERVAL).await;

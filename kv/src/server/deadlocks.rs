@@ -22,7 +22,7 @@ use crate::txn::deadlock::Detector;
 const ANSWERS_MAX: usize = 1_024;
 
 /// Whether this store is the detector now.
-pub type IsDetector = Arc<dyn Fn() -> bool + Send + Sync>;
+pub(crate) type IsDetector = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// Serves the streams. Clones share state.
 #[derive(Clone)]

@@ -36,12 +36,12 @@ use crate::transport::receiver::divert_raft_connections;
 
 mod attempts;
 mod connections;
-pub mod deadlocks;
+pub(crate) mod deadlocks;
 mod dispatch;
 mod encoding;
 pub mod kv_service;
-pub mod repair;
-pub mod status;
+pub(crate) mod repair;
+pub(crate) mod status;
 
 use deadlocks::DeadlockService;
 use dispatch::Dispatch;

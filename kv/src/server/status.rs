@@ -31,7 +31,7 @@ const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The contents of the pages.
 #[derive(Clone)]
-pub struct Pages {
+pub(crate) struct Pages {
     /// For `/metrics`.
     pub metrics: Arc<Metrics>,
     /// Guards the port, and adds to `/metrics`.
@@ -48,7 +48,7 @@ pub struct Pages {
 
 /// Returns the effective configuration, plus the TiKV keys that clients and a real PD read: the split settings, the
 /// engine type and TTL support.
-pub fn config_page(config: &Config) -> Value {
+pub(crate) fn config_page(config: &Config) -> Value {
     let mut page = serde_json::to_value(config).expect("a configuration is plain data");
     let raftstore = &config.raftstore;
     page["coprocessor"] = json!({
@@ -66,7 +66,7 @@ pub fn config_page(config: &Config) -> Value {
 }
 
 /// Serves the pages on `listener` until `stop` is ready.
-pub async fn serve(
+pub(crate) async fn serve(
     listener: TcpListener,
     pages: Pages,
     stop: impl Future<Output = ()> + Send + 'static,

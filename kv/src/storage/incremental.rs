@@ -111,7 +111,7 @@ fn position_of(
 }
 
 /// Notes that this store is about to destroy a range without raft.
-pub fn note_destruction(engine: &dyn Engine) -> Result<()> {
+pub(crate) fn note_destruction(engine: &dyn Engine) -> Result<()> {
     let mut batch = WriteBatch::new();
     batch.put(
         ColumnFamily::Raft,

@@ -50,13 +50,13 @@ pub mod answer;
 mod api_version;
 pub mod disk_space;
 pub mod fair_queue;
-pub mod incremental;
+pub(crate) mod incremental;
 pub mod latches;
 pub(crate) mod page;
 pub mod permits;
-pub mod quotas;
+pub(crate) mod quotas;
 pub mod read_pool;
-pub mod replicated;
+pub(crate) mod replicated;
 pub mod stages;
 #[cfg(test)]
 pub(crate) mod tests;

@@ -34,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE: Duration = Duration::from_millis(500);
 
 /// Spawns the streaming task on the current runtime. It exits when the last clone of the reporter is dropped.
-pub fn start(scheduler: Arc<SchedulerClient>, logger: Logger) -> DeadlockReporter {
+pub(crate) fn start(scheduler: Arc<SchedulerClient>, logger: Logger) -> DeadlockReporter {
     let (queue, waiting) = mpsc::channel(QUEUED_MAX);
     let telling = DeadlockReporter::new(Arc::new(DetectorQueue { queue }));
     let resolver = Resolver::new(scheduler.clone());

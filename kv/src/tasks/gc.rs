@@ -34,10 +34,10 @@ const SOON: Duration = Duration::from_millis(100);
 const PASS_PAUSE: Duration = Duration::from_millis(500);
 
 /// Whether this store leads a region.
-pub type Leads = Box<dyn Fn(RegionId) -> bool + Send + Sync>;
+pub(crate) type Leads = Box<dyn Fn(RegionId) -> bool + Send + Sync>;
 
 /// The garbage collection task.
-pub struct Collector {
+pub(crate) struct Collector {
     scheduler: Arc<SchedulerClient>,
     part: GcWorker,
     poll_interval: Duration,
@@ -51,7 +51,7 @@ pub struct Collector {
 }
 
 /// The dependencies of a [`Collector`].
-pub struct CollectorParts {
+pub(crate) struct CollectorParts {
     pub scheduler: Arc<SchedulerClient>,
     pub store_id: StoreId,
     pub txn: Arc<TxnStore>,
@@ -66,7 +66,7 @@ pub struct CollectorParts {
 }
 
 impl Collector {
-    pub fn new(parts: CollectorParts) -> Collector {
+    pub(crate) fn new(parts: CollectorParts) -> Collector {
         let CollectorParts {
             scheduler,
             store_id,
@@ -105,7 +105,7 @@ impl Collector {
     }
 
     /// Runs until the future is dropped.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         tokio::join!(self.ask(), self.work());
     }
 

@@ -7,7 +7,7 @@
 //! | `deadlocks` | reports lock waits to the cluster's deadlock detector |
 //! | `scrub` | reads all data once in a while, and compares it with the other replicas |
 
-pub mod deadlocks;
-pub mod gc;
-pub mod resolved;
+pub(crate) mod deadlocks;
+pub(crate) mod gc;
+pub(crate) mod resolved;
 pub mod scrub;

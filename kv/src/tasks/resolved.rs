@@ -27,7 +27,7 @@ const PAUSE_PER_WORK: u32 = 2_000;
 const STRETCHED_PAUSE_MAX: Duration = Duration::from_secs(20);
 
 /// The task that advances resolved timestamps.
-pub struct Advancer {
+pub(crate) struct Advancer {
     pub cluster_id: u64,
     pub store_id: StoreId,
     pub txn: Arc<TxnStore>,
@@ -41,7 +41,7 @@ pub struct Advancer {
 
 impl Advancer {
     /// Runs until the future is dropped.
-    pub async fn run(self) {
+    pub(crate) async fn run(self) {
         let Some(resolved) = self.txn.resolved().filter(|_| !self.interval.is_zero()) else {
             return;
         };

@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 use self::hash::{Piece, ROUNDS};
 use crate::scheduler_client::SchedulerClient;
 
-pub mod hash;
+pub(crate) mod hash;
 
 /// A store that is restarted more often than the interval must still be checked.
 const FIRST_PAUSE_MAX: Duration = Duration::from_secs(3_600);

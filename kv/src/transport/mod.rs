@@ -44,9 +44,9 @@ use crate::storage::DiskSpace;
 mod connection;
 pub mod framing;
 mod queue;
-pub mod receiver;
-pub mod resolver;
-pub mod snapshots;
+pub(crate) mod receiver;
+pub(crate) mod resolver;
+pub(crate) mod snapshots;
 
 /// The header with the cluster id of a stream between stores.
 pub const CLUSTER_HEADER: &str = "skerry-cluster-id";

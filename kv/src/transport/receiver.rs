@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
-pub use self::connections::divert_raft_connections;
+pub(crate) use self::connections::divert_raft_connections;
 use super::resolver::Resolver;
 use super::snapshots;
 use crate::config::address::is_address;

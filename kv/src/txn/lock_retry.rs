@@ -18,7 +18,7 @@ use crate::txn::commands::pessimistic_lock::KeyLocked;
 
 /// Calls `ask`, with the turn from the previous wait, until it succeeds or `timeout` completes. Before each wait, calls
 /// `waits` with the blocking lock, and holds the returned guard until that wait ends.
-pub async fn until_locked<E, F, G>(
+pub(crate) async fn until_locked<E, F, G>(
     mut ask: impl FnMut(Option<Turn>) -> F,
     timeout: impl Future<Output = ()>,
     mut waits: impl FnMut(&Error) -> G,

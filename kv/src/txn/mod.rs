@@ -41,15 +41,15 @@ pub use crate::mvcc::{Released, error};
 use crate::storage::{RegionView, check_key, clamp};
 
 pub mod commands;
-pub mod contention;
+pub(crate) mod contention;
 pub mod deadlock;
 pub mod deadlock_reporter;
-pub mod executor;
-pub mod form;
-pub mod lock_retry;
+pub(crate) mod executor;
+pub(crate) mod form;
+pub(crate) mod lock_retry;
 pub mod lock_waits;
 pub mod resolved;
-pub mod resolver;
+pub(crate) mod resolver;
 pub mod timestamps;
 
 pub use error::{Error, Result};

@@ -60,20 +60,20 @@ struct Map {
 impl SplitCheck<'_> {
     /// Returns the split keys (none if no split is needed) and a new size estimate. `known` is the previous estimate.
     pub(super) fn run(&self, known: Estimate) -> Result<(Vec<Bytes>, Estimate)> {
-        if known.is_bound && !known.region_size.is_large(&self.config) {
+        if known.is_bound && !known.region_size.is_large(self.config) {
             return Ok((Vec::new(), known));
         }
         let mut occupied = 0;
         for map in self.maps() {
             occupied += self.engine.table_size(map.family, &map.range)?;
         }
-        if !bound(occupied, known).is_large(&self.config) {
+        if !bound(occupied, known).is_large(self.config) {
             for map in self.maps() {
                 occupied += self.engine.buffered_size(map.family, &map.range)?;
             }
         }
         let bound = bound(occupied, known);
-        if bound.is_large(&self.config) {
+        if bound.is_large(self.config) {
             return self.find_keys(false);
         }
         let region_size = match known.is_bound {

@@ -32,8 +32,8 @@ use crate::engine::{KeyRange, View, WriteBatch};
 use crate::region::size::{Estimate, FlowTally, RegionSize};
 use crate::snapshot::SnapshotId;
 
-pub mod context;
-pub mod credits;
+pub(crate) mod context;
+pub(crate) mod credits;
 pub mod effects;
 pub mod outside;
 pub mod reply;

@@ -17,7 +17,7 @@ use skerry_proto::types::StoreId;
 use crate::planted::planted;
 
 pub mod size;
-pub mod state;
+pub(crate) mod state;
 
 /// Whether a region is in a joint configuration.
 pub fn is_joint(region: &metapb::Region) -> bool {

@@ -21,12 +21,12 @@ use crate::engine::{ColumnFamily, Engine, WriteBatch, keys};
 use crate::{Error, Result};
 
 /// A new region's log starts after this index.
-pub const INITIAL_INDEX: u64 = 5;
+pub(crate) const INITIAL_INDEX: u64 = 5;
 /// The term at [`INITIAL_INDEX`].
-pub const INITIAL_TERM: u64 = 5;
+pub(crate) const INITIAL_TERM: u64 = 5;
 
 /// The apply state of a region that was bootstrapped or split off just now.
-pub fn initial_apply_state() -> RaftApplyState {
+pub(crate) fn initial_apply_state() -> RaftApplyState {
     let truncated = RaftTruncatedState { index: INITIAL_INDEX, term: INITIAL_TERM };
     RaftApplyState {
         applied_index: INITIAL_INDEX,
@@ -37,13 +37,13 @@ pub fn initial_apply_state() -> RaftApplyState {
 }
 
 /// The state of a replica that has its region's data.
-pub fn normal(region: &metapb::Region, merge: Option<mergepb::Step>) -> RegionLocalState {
+pub(crate) fn normal(region: &metapb::Region, merge: Option<mergepb::Step>) -> RegionLocalState {
     RegionLocalState { region: Some(region.clone()), merge, ..RegionLocalState::default() }
 }
 
 /// The state of the destroyed replica `own`. It lists that replica even if the region no longer does, so that late
 /// messages for it can be recognised.
-pub fn tombstone(region: &metapb::Region, own: metapb::Peer) -> RegionLocalState {
+pub(crate) fn tombstone(region: &metapb::Region, own: metapb::Peer) -> RegionLocalState {
     let mut region = region.clone();
     if region.peer_by_id(own.peer_id()).is_none() {
         region.peers.push(own);
@@ -52,18 +52,18 @@ pub fn tombstone(region: &metapb::Region, own: metapb::Peer) -> RegionLocalState
 }
 
 /// The state of a replica whose whole region no longer exists.
-pub fn gone(region: &metapb::Region) -> RegionLocalState {
+pub(crate) fn gone(region: &metapb::Region) -> RegionLocalState {
     let state = PeerState::Tombstone.into();
     RegionLocalState { state, is_region_gone: true, ..normal(region, None) }
 }
 
-pub fn put_region_state(batch: &mut WriteBatch, state: &RegionLocalState) {
+pub(crate) fn put_region_state(batch: &mut WriteBatch, state: &RegionLocalState) {
     let region = state.region.as_ref().expect("every state has a region");
     batch.put(ColumnFamily::Raft, keys::region_state(region.id), state.encode_to_vec());
 }
 
 /// Adds the states of a region that has just come into being.
-pub fn put_new_region(batch: &mut WriteBatch, region: &metapb::Region) {
+pub(crate) fn put_new_region(batch: &mut WriteBatch, region: &metapb::Region) {
     put_region_state(batch, &normal(region, None));
     batch.put(
         ColumnFamily::Raft,
@@ -73,7 +73,10 @@ pub fn put_new_region(batch: &mut WriteBatch, region: &metapb::Region) {
 }
 
 /// Returns `None` if this store has never had the region's data or tombstone.
-pub fn region_state(engine: &dyn Engine, region_id: RegionId) -> Result<Option<RegionLocalState>> {
+pub(crate) fn region_state(
+    engine: &dyn Engine,
+    region_id: RegionId,
+) -> Result<Option<RegionLocalState>> {
     let stored = engine.get(ColumnFamily::Raft, &keys::region_state(region_id.get()))?;
     stored.map(RegionLocalState::decode).transpose().map_err(|error| Error::Corrupted {
         what: format!("the state of {region_id}"),
@@ -82,7 +85,7 @@ pub fn region_state(engine: &dyn Engine, region_id: RegionId) -> Result<Option<R
 }
 
 /// The hard state of a new region. Keeps any vote cast by an uninitialised predecessor on this store.
-pub fn initial_hard_state(former: &HardState) -> HardState {
+pub(crate) fn initial_hard_state(former: &HardState) -> HardState {
     let mut state = HardState { commit: INITIAL_INDEX, ..HardState::default() };
     state.term = former.term.max(INITIAL_TERM);
     if former.term == state.term {
@@ -93,7 +96,7 @@ pub fn initial_hard_state(former: &HardState) -> HardState {
 
 /// Returns the raft state to store with a log that ends at `last_index`. Caps the commit index: later entries may be
 /// committed but not yet written, and raft refuses to start with a commit index past the end of the log.
-pub fn local_state(hard_state: &HardState, last_index: u64) -> RaftLocalState {
+pub(crate) fn local_state(hard_state: &HardState, last_index: u64) -> RaftLocalState {
     let commit = hard_state.commit.min(last_index);
     let bytes = HardState { commit, ..hard_state.clone() }.write_to_bytes();
     let bytes = bytes.expect("a hard state has no required fields");
@@ -101,13 +104,13 @@ pub fn local_state(hard_state: &HardState, last_index: u64) -> RaftLocalState {
 }
 
 /// The hard state in a stored raft state.
-pub fn hard_state(region_id: RegionId, state: &RaftLocalState) -> Result<HardState> {
+pub(crate) fn hard_state(region_id: RegionId, state: &RaftLocalState) -> Result<HardState> {
     HardState::parse_from_bytes(&state.hard_state)
         .map_err(|error| corrupted(region_id, format!("its raft state: {error}")))
 }
 
 /// Converts a region's peers to a raft configuration.
-pub fn conf_state(region: &metapb::Region) -> ConfState {
+pub(crate) fn conf_state(region: &metapb::Region) -> ConfState {
     let mut state = ConfState::default();
     let mut is_joint = false;
     for peer in &region.peers {

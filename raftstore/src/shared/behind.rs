@@ -10,7 +10,7 @@ use std::time::Duration;
 use skerry_proto::types::{PeerId, RegionId, StoreId};
 
 /// The lag in bytes at which a replica counts as far behind.
-pub const FAR: u64 = 4 << 20;
+pub(crate) const FAR: u64 = 4 << 20;
 
 /// How far behind a replica is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -82,7 +82,7 @@ impl DiskHealth {
 }
 
 /// Whether a mean sync time of `own` is slow compared with `other`. A hung disk's time counts as infinite.
-pub fn is_slow(own: Duration, other: Duration) -> bool {
+pub(crate) fn is_slow(own: Duration, other: Duration) -> bool {
     own >= SLOW_FROM && other < own / SLOW_FACTOR
 }
 

@@ -9,11 +9,11 @@
 //! | `disk_health`, `worker_ticks` | whether the disk and the raft workers still make progress |
 //! | `behind`, `latencies` | replicas that lag, and the duration of writes |
 
-pub mod behind;
+pub(crate) mod behind;
 pub mod changes;
-pub mod disk_health;
+pub(crate) mod disk_health;
 pub mod environment;
 pub mod latencies;
 pub mod local_reader;
-pub mod meta;
-pub mod worker_ticks;
+pub(crate) mod meta;
+pub(crate) mod worker_ticks;

@@ -46,7 +46,7 @@ pub use self::transfer::{CHUNK_BYTES_MAX, Incoming, Outgoing, copy};
 
 mod build;
 mod disk;
-pub mod format;
+pub(crate) mod format;
 mod install;
 mod message;
 mod rate;

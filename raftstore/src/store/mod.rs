@@ -57,7 +57,7 @@ mod outbox;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod raft_worker;
-pub mod recover;
+pub(crate) mod recover;
 pub mod repair;
 mod router;
 mod store_worker;

@@ -30,7 +30,7 @@ use crate::{Error, Result};
 const RAFT: ColumnFamily = ColumnFamily::Raft;
 
 /// Durably increments the store's incarnation and returns the new value.
-pub fn next_incarnation(engine: &dyn Engine) -> Result<u64> {
+pub(crate) fn next_incarnation(engine: &dyn Engine) -> Result<u64> {
     let stored = engine.get(RAFT, keys::STORE_INCARNATION)?;
     let former =
         stored.and_then(|bytes| Some(u64::from_be_bytes(*bytes.first_chunk()?))).unwrap_or(0);
@@ -42,7 +42,7 @@ pub fn next_incarnation(engine: &dyn Engine) -> Result<u64> {
 }
 
 /// Completes work that a crash interrupted, and returns the replicas to start.
-pub fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
+pub(crate) fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
     let mut found = Vec::new();
     for state in region_states(environment.engine.as_ref())? {
         let region = state.region.clone().unwrap_or_default();
@@ -164,7 +164,7 @@ fn log_begins_at(environment: &Environment, region_id: RegionId, index: u64) -> 
 }
 
 /// Returns a region's apply state and the term of its last applied entry.
-pub fn stored_apply_state(
+pub(crate) fn stored_apply_state(
     environment: &Environment,
     region_id: RegionId,
 ) -> Result<(RaftApplyState, u64)> {

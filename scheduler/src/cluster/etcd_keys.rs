@@ -22,35 +22,35 @@ const KEYS_MAX: usize = 1_000;
 const PAIR_BYTES_MAX: usize = 64 << 10;
 
 #[derive(Clone, Debug, Default)]
-pub struct EtcdKeys {
+pub(crate) struct EtcdKeys {
     revision: i64,
     pairs: BTreeMap<Bytes, KeyValue>,
 }
 
 impl EtcdKeys {
     /// The latest revision. An empty etcd is at revision 1.
-    pub fn revision(&self) -> i64 {
+    pub(crate) fn revision(&self) -> i64 {
         self.revision.max(1)
     }
 
     /// Applies a persisted put.
-    pub fn install(&mut self, pair: KeyValue) {
+    pub(crate) fn install(&mut self, pair: KeyValue) {
         self.revision = self.revision.max(pair.mod_revision);
         self.pairs.insert(pair.key.clone(), pair);
     }
 
     /// Applies a persisted delete.
-    pub fn remove(&mut self, key: &[u8]) {
+    pub(crate) fn remove(&mut self, key: &[u8]) {
         self.pairs.remove(key);
     }
 
     /// Applies a persisted revision. It is stored separately because deletes leave no pair to carry it.
-    pub fn install_revision(&mut self, revision: i64) {
+    pub(crate) fn install_revision(&mut self, revision: i64) {
         self.revision = self.revision.max(revision);
     }
 
     /// Overlays a pair that is stored elsewhere.
-    pub fn show(&mut self, key: &'static [u8], value: Bytes) {
+    pub(crate) fn show(&mut self, key: &'static [u8], value: Bytes) {
         let (key, revision) = (Bytes::from_static(key), self.revision());
         let (create_revision, mod_revision) = (1, revision);
         let pair = KeyValue {
@@ -64,7 +64,7 @@ impl EtcdKeys {
         self.pairs.insert(pair.key.clone(), pair);
     }
 
-    pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+    pub(crate) fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         if request.revision > 0 && request.revision != self.revision() {
             let text = "etcdserver: mvcc: only the newest revision is kept here";
             return Err(Error::Malformed(text.to_string()));
@@ -102,7 +102,7 @@ impl EtcdKeys {
     }
 
     /// Evaluates the comparisons and runs the matching branch. Returns the response and the changes to persist.
-    pub fn txn(&self, request: &TxnRequest) -> Result<(TxnResponse, Vec<Change>)> {
+    pub(crate) fn txn(&self, request: &TxnRequest) -> Result<(TxnResponse, Vec<Change>)> {
         let succeeded = request.compare.iter().all(|it| self.holds(it));
         let operations = if succeeded { &request.success } else { &request.failure };
         // Later operations must see the earlier ones, but nothing may change before it is durable.

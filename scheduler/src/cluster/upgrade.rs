@@ -20,7 +20,7 @@ use crate::Result;
 use crate::persist::Change;
 
 /// The newest format that a store's program reads.
-pub fn newest_format(store: &Store) -> u32 {
+pub(crate) fn newest_format(store: &Store) -> u32 {
     store.newest_format.max(format::FIRST)
 }
 

@@ -22,7 +22,7 @@ use crate::state::moment::Moment;
 use crate::{Error, Result};
 
 /// The longest lifetime of a temporary override.
-pub const TTL_MAX: Duration = Duration::from_secs(30 * 86_400);
+pub(crate) const TTL_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// The three layers of settings. See the module docs.
 #[derive(Debug)]

@@ -12,9 +12,9 @@ use crate::state::stores::StoreTimeouts;
 use crate::{Error, Result};
 
 pub mod durations;
-pub mod effective;
+pub(crate) mod effective;
 pub mod names;
-pub mod settings;
+pub(crate) mod settings;
 
 /// The highest `replicas-max`, in the file and at runtime, so that a typo cannot copy every region to every store.
 pub(crate) const REPLICAS_LIMIT: u32 = 9;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// A barrier with this name is internal: clients neither set nor see it. It records the latest client target, which
 /// automatic collection does not pass. A keyspace's target acts as a barrier for the cluster.
-pub const DRIVER: &str = "gc_worker";
+pub(crate) const DRIVER: &str = "gc_worker";
 
 /// A keyspace id, or `None` for the whole cluster.
 pub type Scope = Option<u32>;

@@ -41,9 +41,9 @@
 //! 3. A round collects nothing above the lowest barrier at its start.
 //!    Checked by `a_barrier_holds_it_back_until_it_falls`.
 
-pub mod marks;
-pub mod ranges;
-pub mod round;
+pub(crate) mod marks;
+pub(crate) mod ranges;
+pub(crate) mod round;
 
 use std::time::Duration;
 

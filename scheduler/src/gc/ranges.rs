@@ -7,13 +7,13 @@ use skerry_proto::region::EndKey;
 
 /// Ranges that neither overlap nor touch, by start key.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Ranges {
+pub(crate) struct Ranges {
     ends: BTreeMap<Bytes, EndKey>,
 }
 
 impl Ranges {
     /// Adds `start..end`. An empty `end` is unbounded.
-    pub fn insert(&mut self, start: Bytes, end: &Bytes) {
+    pub(crate) fn insert(&mut self, start: Bytes, end: &Bytes) {
         let (mut start, mut end) = (start, EndKey::from_wire(end));
         if end <= EndKey::Key(start.clone()) {
             return;
@@ -38,13 +38,13 @@ impl Ranges {
     }
 
     /// Whether all keys are in it.
-    pub fn is_everything(&self) -> bool {
+    pub(crate) fn is_everything(&self) -> bool {
         let reach = self.ends.get(&Bytes::new());
         reach.is_some_and(|reach| *reach == EndKey::from_wire(&Bytes::new()))
     }
 
     /// The first key that is not in it.
-    pub fn first_missing(&self) -> Option<Bytes> {
+    pub(crate) fn first_missing(&self) -> Option<Bytes> {
         match self.ends.get(&Bytes::new()) {
             None => Some(Bytes::new()),
             Some(EndKey::Key(key)) => Some(key.clone()),

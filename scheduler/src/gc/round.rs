@@ -11,7 +11,7 @@ use super::ranges::Ranges;
 use crate::state::moment::Moment;
 
 /// How long a store may rely on the safe point it last received.
-pub const LEASE: Duration = Duration::from_secs(300);
+pub(crate) const LEASE: Duration = Duration::from_secs(300);
 
 /// After this long every earlier lease has expired, assuming that clock rates differ by less than an eighth.
 const LEASE_OVER: Duration = Duration::from_secs(300 + 300 / 8);

@@ -136,7 +136,7 @@ impl fmt::Display for Refusal {
 }
 
 /// Checks that `store` may take a new replica of the region now. The replica on `leaves` is ignored.
-pub fn replica_target(
+pub(crate) fn replica_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
@@ -147,7 +147,7 @@ pub fn replica_target(
 }
 
 /// The part of [`replica_target`] that is about the store's current load.
-pub fn takes_replica_now(
+pub(crate) fn takes_replica_now(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
@@ -159,7 +159,7 @@ pub fn takes_replica_now(
 }
 
 /// Like [`replica_target`], but ignores the store's current load.
-pub fn replica_place(
+pub(crate) fn replica_place(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: &StoreRecord,
@@ -169,7 +169,7 @@ pub fn replica_place(
 }
 
 /// Like [`replica_place`], but checks the isolation level against `others` instead of the present replicas.
-pub fn replica_place_among<'a>(
+pub(crate) fn replica_place_among<'a>(
     view: &ClusterView<'a>,
     record: &RegionRecord,
     store: &StoreRecord,
@@ -203,7 +203,7 @@ fn keeps_rules(fit: &Fit<'_>, store: &StoreRecord, leaves: Option<StoreId>) -> R
 }
 
 /// Whether moving a replica would put the region's replicas closer together.
-pub fn crowds(
+pub(crate) fn crowds(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     from: &StoreRecord,
@@ -217,7 +217,7 @@ pub fn crowds(
 }
 
 /// Checks that the leader on `store` may send a snapshot to a new replica.
-pub fn snapshot_sender(
+pub(crate) fn snapshot_sender(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: StoreId,
@@ -234,7 +234,7 @@ pub fn snapshot_sender(
 }
 
 /// Checks that a replica may be moved off `store` for balance.
-pub fn replica_source(
+pub(crate) fn replica_source(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     store: StoreId,
@@ -243,7 +243,7 @@ pub fn replica_source(
 }
 
 /// Whether the replica `peer` may lead its region.
-pub fn leader_target(
+pub(crate) fn leader_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     peer: &Peer,

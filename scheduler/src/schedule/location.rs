@@ -58,7 +58,7 @@ impl Crowding {
 }
 
 /// Describes the conflict if a replica on `store` would violate the isolation level.
-pub fn broken_isolation(
+pub(crate) fn broken_isolation(
     store: &StoreRecord,
     others: &[&StoreRecord],
     places: Topology<'_>,

@@ -10,10 +10,10 @@
 //! | `balance` | spreads healthy regions evenly |
 
 pub mod balance;
-pub mod checkers;
-pub mod cluster_view;
-pub mod filter;
-pub mod location;
+pub(crate) mod checkers;
+pub(crate) mod cluster_view;
+pub(crate) mod filter;
+pub(crate) mod location;
 pub mod operator;
-pub mod rules;
-pub mod waiting;
+pub(crate) mod rules;
+pub(crate) mod waiting;

@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use skerry_proto::types::{RegionId, StoreId};
 
 /// A region's urgency: the number of its live replicas, so lower is more urgent.
-pub type Need = usize;
+pub(crate) type Need = usize;
 
 /// The urgency of optional moves, such as balancing.
-pub const NOT_URGENT: Need = Need::MAX;
+pub(crate) const NOT_URGENT: Need = Need::MAX;
 
 /// Queued regions checked per tick.
 const LOOKS_MAX: usize = 256;

@@ -4,14 +4,14 @@
 use crate::planted::planted;
 
 /// No cluster gets this far. A higher id is not believed, so that the sequence cannot overflow.
-pub const ID_MAX: u64 = 1 << 63;
+pub(crate) const ID_MAX: u64 = 1 << 63;
 
 /// The sequence. Ids begin at 1.
 ///
 /// **Invariant.** Every id that has left the process is at most the durable bound, and a restart continues above that
 /// bound. A crash wastes the rest of the batch. Checked by `replicas_restart`.
 #[derive(Debug)]
-pub struct IdAllocator {
+pub(crate) struct IdAllocator {
     /// The newest id taken.
     last: u64,
     /// The bound that is durable.
@@ -22,7 +22,7 @@ pub struct IdAllocator {
 
 /// Allocated ids, and the bound to persist before handing them out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TakenIds {
+pub(crate) struct TakenIds {
     /// The largest of the consecutive ids.
     pub last: u64,
     /// The bound to be made durable first, unless the old one suffices.
@@ -30,13 +30,13 @@ pub struct TakenIds {
 }
 
 impl IdAllocator {
-    pub fn new(batch: u64) -> IdAllocator {
+    pub(crate) fn new(batch: u64) -> IdAllocator {
         assert!(batch > 0, "ids are reserved in batches of at least one");
         IdAllocator { last: 0, durable: 0, batch }
     }
 
     /// Takes `count` consecutive ids. They are gone even if the bound never becomes durable.
-    pub fn take(&mut self, count: u64) -> TakenIds {
+    pub(crate) fn take(&mut self, count: u64) -> TakenIds {
         assert!(count > 0, "no ids asked for");
         self.last = self.last.checked_add(count).expect("2^64 ids outlast every cluster");
         let is_beyond = self.last > self.durable;
@@ -47,23 +47,23 @@ impl IdAllocator {
     }
 
     /// Reports that `bound` is durable, by this process or one before it.
-    pub fn reserved(&mut self, bound: u64) {
+    pub(crate) fn reserved(&mut self, bound: u64) {
         assert!(bound >= self.durable, "id bound goes back from {} to {bound}", self.durable);
         self.durable = bound;
     }
 
-    pub fn bound(&self) -> u64 {
+    pub(crate) fn bound(&self) -> u64 {
         self.durable
     }
 
     /// Skips all ids up to `id`, and returns the bound to be made durable.
-    pub fn skip_to(&mut self, id: u64) -> u64 {
+    pub(crate) fn skip_to(&mut self, id: u64) -> u64 {
         self.last = self.last.max(self.durable).max(id);
         self.last
     }
 
     /// Skips the rest of the last batch. Called once after a restart, when the bound has been loaded.
-    pub fn skip_to_bound(&mut self) {
+    pub(crate) fn skip_to_bound(&mut self) {
         self.last = self.last.max(self.durable);
     }
 }

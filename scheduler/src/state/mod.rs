@@ -8,7 +8,7 @@
 //! | `activity` | the requests of the last hour, for display |
 
 pub mod activity;
-pub mod ids;
+pub(crate) mod ids;
 pub mod keyspace;
 pub mod member_list;
 pub mod moment;

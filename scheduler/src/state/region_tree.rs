@@ -32,7 +32,7 @@ use crate::state::moment::Moment;
 use crate::{Error, Result};
 
 mod load;
-pub mod tally;
+pub(crate) mod tally;
 
 pub use self::load::Flow;
 use self::load::Load;

@@ -62,7 +62,7 @@ async fn split_at(schedulers: &[String], cuts: &[String], began: Duration) -> Re
     let http = Http::new(schedulers.to_vec());
     for part in cuts.chunks(CUTS_MAX) {
         loop {
-            let WithJson { shape, json: done } = http.split(part.to_vec()).await?;
+            let WithJson { shape, json: done } = http.split_regions(part.to_vec()).await?;
             if shape.processed_percentage == 100 {
                 break;
             }

@@ -213,7 +213,7 @@ impl Director {
         keys: Vec<String>,
     ) -> std::result::Result<WithJson<SplitOutcome>, Stop> {
         tokio::select! {
-            answer = self.http.split(keys) => Ok(answer?),
+            answer = self.http.split_regions(keys) => Ok(answer?),
             () = self.signals.next() => Err(Stop::Quit),
         }
     }

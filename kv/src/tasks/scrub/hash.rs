@@ -24,12 +24,12 @@ use crate::raw::value::expiry_of;
 use crate::storage::incremental::destroyed_at;
 
 /// For how many rounds a difference must stand still. A key that is set and deleted in turns could fake a few.
-pub const ROUNDS: usize = 8;
+pub(crate) const ROUNDS: usize = 8;
 
 const UNCOMPARED_SECONDS: u64 = 86_400;
 
 /// A hashed piece of a replica.
-pub struct Piece {
+pub(crate) struct Piece {
     /// Has the applied index 0 if it must not be compared.
     pub digest: DigestResponse,
     /// Where it ends: where the request does, unless it has become too large before.
@@ -38,7 +38,7 @@ pub struct Piece {
 }
 
 /// The requests that together cover all data of a region.
-pub fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
+pub(crate) fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
     let request = |family: ColumnFamily, space: DataSpace| {
         let (start, end) = space.range(&region.start_key, &region.end_key);
         let (region_id, version, family) =
@@ -57,7 +57,7 @@ pub fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
 
 /// Hashes about `bytes_max` of the requested range. Returns `None` if this store has no such replica. Blocks on the
 /// disk.
-pub fn hash(
+pub(crate) fn hash(
     replicas: &dyn StoredReplicas,
     request: &DigestRequest,
     bytes_max: u64,
@@ -94,14 +94,14 @@ fn has_just_destroyed(view: &dyn View) -> Result<bool> {
 
 /// Whether the first replica of each round is the odd one out, as the module documentation describes it. Needs at least
 /// two others: of two replicas that differ, either may be wrong.
-pub fn is_outvoted(rounds: &[Vec<DigestResponse>]) -> bool {
+pub(crate) fn is_outvoted(rounds: &[Vec<DigestResponse>]) -> bool {
     differs(rounds)
         && rounds[0].len() > 2
         && rounds[0][2..].iter().all(|it| it.hash == rounds[0][1].hash)
 }
 
 /// Whether the first replica of each round differs from the second for another reason than lag.
-pub fn differs(rounds: &[Vec<DigestResponse>]) -> bool {
+pub(crate) fn differs(rounds: &[Vec<DigestResponse>]) -> bool {
     let Some([own, other, ..]) = rounds.first().map(Vec::as_slice) else { return false };
     let stands_still = |round: &Vec<DigestResponse>| {
         round.iter().map(|it| it.hash).eq(rounds[0].iter().map(|it| it.hash))

@@ -23,7 +23,7 @@ const LINGER: Duration = Duration::from_secs(1);
 type RaftConnection = BufReader<Connection>;
 
 /// Serves the raft connections among a port's connections, and returns the others. `bytes_max` limits a batch.
-pub fn divert_raft_connections(
+pub(crate) fn divert_raft_connections(
     incoming: impl Stream<Item = io::Result<Connection>>,
     bytes_max: usize,
     receiver: impl Fn() -> Option<RaftReceiver>,

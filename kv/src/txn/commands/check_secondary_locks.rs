@@ -16,7 +16,7 @@ use crate::txn::timestamps::concurrency::Concurrency;
 use crate::txn::{Effect, WriteCommand};
 
 #[derive(Clone, Debug)]
-pub struct CheckSecondaryLocks {
+pub(crate) struct CheckSecondaryLocks {
     /// Some of the transaction's keys.
     pub keys: Vec<Key>,
     pub start_ts: Ts,
@@ -24,7 +24,7 @@ pub struct CheckSecondaryLocks {
 
 /// The transaction's status at the checked keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SecondaryLocks {
+pub(crate) enum SecondaryLocks {
     /// All keys are locked.
     Locked(Vec<(Key, Lock)>),
     /// One key is committed, and therefore the transaction.
@@ -34,7 +34,7 @@ pub enum SecondaryLocks {
 }
 
 impl SecondaryLocks {
-    pub fn to_wire(&self) -> Result<CheckSecondaryLocksResponse> {
+    pub(crate) fn to_wire(&self) -> Result<CheckSecondaryLocksResponse> {
         let (locks, commit_ts) = match self {
             SecondaryLocks::Locked(locks) => (lock_infos(locks)?, Ts::ZERO),
             SecondaryLocks::Committed(at) => (Vec::new(), *at),

@@ -34,7 +34,7 @@ use crate::txn::timestamps::concurrency::Concurrency;
 const LOCKS_MAX: usize = 1_024;
 
 #[derive(Clone, Debug, Default)]
-pub struct Export {
+pub(crate) struct Export {
     /// The range, as region boundaries.
     pub start: Bytes,
     pub end: Bytes,

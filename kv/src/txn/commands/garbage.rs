@@ -40,7 +40,7 @@ const RECORDS_IN_A_SEARCH: usize = 16_384;
 
 /// Drops garbage of some keys.
 #[derive(Clone, Debug)]
-pub struct CollectGarbage {
+pub(crate) struct CollectGarbage {
     pub keys: Vec<Key>,
     /// Reads below it are refused everywhere.
     pub safe_point: Ts,
@@ -54,7 +54,7 @@ pub struct CollectGarbage {
 
 /// The record at which a command stopped, and the state needed to resume there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ResumePoint {
+pub(crate) struct ResumePoint {
     /// An index into the command's keys.
     key: usize,
     ts: Ts,
@@ -65,7 +65,7 @@ pub struct ResumePoint {
 
 /// The result of one run of [`CollectGarbage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Collected {
+pub(crate) struct Collected {
     /// Records that were dropped.
     pub records: usize,
     /// The size of the batch.
@@ -173,7 +173,7 @@ impl Judge {
 
 /// Searches a region for garbage.
 #[derive(Clone, Debug)]
-pub struct CollectRegion {
+pub(crate) struct CollectRegion {
     safe_point: Ts,
     /// Where to resume; `None` at the start.
     from: Option<Key>,
@@ -185,12 +185,12 @@ pub struct CollectRegion {
 }
 
 impl CollectRegion {
-    pub fn new(safe_point: Ts) -> CollectRegion {
+    pub(crate) fn new(safe_point: Ts) -> CollectRegion {
         CollectRegion { safe_point, from: None, is_done: false, bytes: 0, next_garbage: Ts::MAX }
     }
 
     /// Returns the bytes scanned since the last call.
-    pub fn take_bytes(&mut self) -> u64 {
+    pub(crate) fn take_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.bytes)
     }
 

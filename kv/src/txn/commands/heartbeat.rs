@@ -11,7 +11,7 @@ use crate::txn::timestamps::concurrency::Concurrency;
 use crate::txn::{Effect, WriteCommand};
 
 #[derive(Clone, Debug)]
-pub struct HeartBeat {
+pub(crate) struct HeartBeat {
     pub primary: Key,
     pub start_ts: Ts,
     /// Raises the lock's TTL to at least this.

@@ -13,7 +13,7 @@ use crate::txn::error::{Result, lock_op};
 use crate::txn::range_in;
 
 /// Returns everything that the view holds for `key`, newest first. Does not raise `max_ts`.
-pub fn of_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
+pub(crate) fn of_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
     check_key(&view.region, key.as_bytes())?;
     let mut info = MvccInfo::default();
     if let Some(bytes) = view.view.get(ColumnFamily::Lock, key.as_bytes())? {
@@ -34,7 +34,7 @@ pub fn of_key(view: &RegionView, key: &Key) -> Result<MvccInfo> {
 
 /// Returns everything stored about the first key in the region that transaction `start_ts` touched, if any. May scan
 /// the whole region.
-pub fn of_transaction(view: &RegionView, start_ts: Ts) -> Result<Option<(Key, MvccInfo)>> {
+pub(crate) fn of_transaction(view: &RegionView, start_ts: Ts) -> Result<Option<(Key, MvccInfo)>> {
     let Some(range) = range_in(view, b"", b"") else { return Ok(None) };
     let mut touched = BTreeSet::new();
     let mut locks = view.view.cursor(ColumnFamily::Lock, &range)?;

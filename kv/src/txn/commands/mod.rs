@@ -15,21 +15,21 @@
 //! | [`export`] | Export | read values or versions for a backup |
 //! | [`delete_range`], [`garbage`] | DeleteRange, UnsafeDestroyRange, GC | remove data |
 
-pub mod check_secondary_locks;
+pub(crate) mod check_secondary_locks;
 pub mod check_txn_status;
 pub mod commit;
 pub mod delete_range;
-pub mod export;
-pub mod garbage;
+pub(crate) mod export;
+pub(crate) mod garbage;
 pub mod get;
-pub mod heartbeat;
-pub mod history;
+pub(crate) mod heartbeat;
+pub(crate) mod history;
 pub mod pessimistic_lock;
-pub mod pessimistic_rollback;
-pub mod pipelined;
+pub(crate) mod pessimistic_rollback;
+pub(crate) mod pipelined;
 pub mod prewrite;
-pub mod read_index;
+pub(crate) mod read_index;
 pub mod resolve_lock;
 pub mod rollback;
 pub mod scan;
-pub mod scan_lock;
+pub(crate) mod scan_lock;

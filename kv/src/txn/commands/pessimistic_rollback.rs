@@ -17,7 +17,7 @@ use crate::txn::{Effect, Steps, WriteCommand};
 
 /// Releases the locks of some keys.
 #[derive(Clone, Debug)]
-pub struct PessimisticRollback {
+pub(crate) struct PessimisticRollback {
     pub keys: Vec<Key>,
     pub start_ts: Ts,
     /// Locks with a higher `for_update_ts` stay, because a later request took them.
@@ -25,7 +25,7 @@ pub struct PessimisticRollback {
 }
 
 impl PessimisticRollback {
-    pub fn releases(&self, lock: &Lock) -> bool {
+    pub(crate) fn releases(&self, lock: &Lock) -> bool {
         lock.is_pessimistic()
             && lock.start_ts == self.start_ts
             && lock.for_update_ts <= self.for_update_ts
@@ -57,14 +57,14 @@ impl WriteCommand for PessimisticRollback {
 
 /// Searches a region for the pessimistic locks of a transaction.
 #[derive(Clone, Debug)]
-pub struct PessimisticRollbackRegion {
+pub(crate) struct PessimisticRollbackRegion {
     command: PessimisticRollback,
     search: LockSearch,
 }
 
 impl PessimisticRollbackRegion {
     /// A search for the locks of this transaction up to `for_update_ts`.
-    pub fn new(start_ts: Ts, for_update_ts: Ts) -> PessimisticRollbackRegion {
+    pub(crate) fn new(start_ts: Ts, for_update_ts: Ts) -> PessimisticRollbackRegion {
         let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
         PessimisticRollbackRegion { command, search: LockSearch::default() }
     }

@@ -22,7 +22,7 @@ use crate::txn::timestamps::concurrency::Concurrency;
 
 /// Reads what a transaction has flushed.
 #[derive(Clone, Debug)]
-pub struct BufferBatchGet {
+pub(crate) struct BufferBatchGet {
     /// The keys, in any order.
     pub keys: Vec<Key>,
     pub start_ts: Ts,

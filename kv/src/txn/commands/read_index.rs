@@ -20,7 +20,7 @@ use crate::txn::timestamps::concurrency::Concurrency;
 use crate::txn::{ReadCommand, range_of};
 
 #[derive(Clone, Debug)]
-pub struct ReadIndex {
+pub(crate) struct ReadIndex {
     /// The rules of the upcoming read.
     pub rules: ReadRules,
     /// The ranges of user keys that it will read.

@@ -20,7 +20,7 @@ use crate::txn::timestamps::concurrency::Concurrency;
 use crate::txn::{ReadCommand, range_in, range_of};
 
 #[derive(Clone, Debug)]
-pub struct ScanLock {
+pub(crate) struct ScanLock {
     /// The highest start timestamp to include.
     pub max_ts: Ts,
     /// The inclusive lower bound, as a user key; empty for the region's start.
@@ -33,7 +33,7 @@ pub struct ScanLock {
 }
 
 impl ScanLock {
-    pub fn new(max_ts: Ts, start: Bytes, end: Bytes, limit: usize) -> ScanLock {
+    pub(crate) fn new(max_ts: Ts, start: Bytes, end: Bytes, limit: usize) -> ScanLock {
         ScanLock { max_ts, start, end, limit, in_memory: Vec::new() }
     }
 }

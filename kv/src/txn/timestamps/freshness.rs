@@ -25,14 +25,14 @@ const REGIONS_MAX: usize = 65_536;
 
 /// The regions for which `max_ts` is fresh. One per store.
 #[derive(Default)]
-pub struct Freshness {
+pub(crate) struct Freshness {
     /// By region id. Never held across an await.
     fresh: Mutex<BTreeMap<u64, LeaderTerm>>,
 }
 
 /// One leader's term over one key range. The region version identifies the range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderTerm {
+pub(crate) struct LeaderTerm {
     region_id: u64,
     term: Term,
     version: u64,
@@ -40,7 +40,7 @@ pub struct LeaderTerm {
 
 impl LeaderTerm {
     /// Returns the term in which `view` was taken.
-    pub fn of(view: &RegionView) -> LeaderTerm {
+    pub(crate) fn of(view: &RegionView) -> LeaderTerm {
         let version = view.region.region_epoch.unwrap_or_default().version;
         LeaderTerm { region_id: view.region.id, term: view.term, version }
     }
@@ -48,12 +48,12 @@ impl LeaderTerm {
 
 impl Freshness {
     /// Whether `max_ts` is above all reads served before `leader_term`.
-    pub fn is_fresh(&self, leader_term: LeaderTerm) -> bool {
+    pub(crate) fn is_fresh(&self, leader_term: LeaderTerm) -> bool {
         self.lock().get(&leader_term.region_id) == Some(&leader_term)
     }
 
     /// Records that `max_ts` was raised to a timestamp requested after `leader_term` began.
-    pub fn mark_fresh(&self, leader_term: LeaderTerm) {
+    pub(crate) fn mark_fresh(&self, leader_term: LeaderTerm) {
         let mut fresh = self.lock();
         if fresh.len() >= REGIONS_MAX {
             fresh.clear();

@@ -19,6 +19,6 @@
 //! What it does not do: it issues no timestamps and chooses no safe point. Both come from the scheduler.
 
 pub mod concurrency;
-pub mod freshness;
+pub(crate) mod freshness;
 pub mod horizon;
 pub mod safe_points;

@@ -9,7 +9,7 @@ use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
 use crate::state::region_tree::RegionRecord;
 
-pub fn check(_: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(_: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     planted!(JointNeverLeft, return Verdict::Well);
     if !is_joint(&record.region) {
         return Verdict::Well;

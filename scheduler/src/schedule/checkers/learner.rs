@@ -18,9 +18,9 @@ use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::state::region_tree::RegionRecord;
 
 /// The name of the operator that abandons a learner.
-pub const GIVE_UP: &str = "remove-starved-learner";
+pub(crate) const GIVE_UP: &str = "remove-starved-learner";
 
-pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let learners = || record.region.peers.iter().filter(|peer| peer.is_learner());
     let plan = |name, task| {
         let (kind, priority) = (Kind::Replica, Priority::Repair);

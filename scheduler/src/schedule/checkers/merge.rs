@@ -35,7 +35,7 @@ use crate::state::region_tree::RegionRecord;
 /// Why a merge does not start.
 type Obstacle = String;
 
-pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     // A merge that has to wait is no problem, so it never counts as stuck.
     let has_slot = view.operators.count(Kind::Merge) < limit(Kind::Merge, view);
     let is_wanted = has_slot && !view.is_heartbeat && is_small(view, record);
@@ -49,7 +49,7 @@ pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
 }
 
 /// Says why a small region is not being merged.
-pub fn explain(view: &ClusterView<'_>, record: &RegionRecord) -> Option<String> {
+pub(crate) fn explain(view: &ClusterView<'_>, record: &RegionRecord) -> Option<String> {
     if !is_small(view, record) || view.operators.is_busy(record.id()) {
         return None;
     }
@@ -132,7 +132,7 @@ fn may_move_now(view: &ClusterView<'_>, source: &RegionRecord, target: &RegionRe
 }
 
 /// Returns the merge of `source` into `target`, if that is safe. Sizes and ages do not matter here.
-pub fn task(
+pub(crate) fn task(
     view: &ClusterView<'_>,
     source: &RegionRecord,
     target: &RegionRecord,
@@ -209,7 +209,7 @@ fn stats_of<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
 }
 
 /// Returns the reason if `operator` is a merge that can no longer succeed.
-pub fn cancel_reason(
+pub(crate) fn cancel_reason(
     view: &ClusterView<'_>,
     operator: &Operator,
     source: &RegionRecord,

@@ -21,16 +21,16 @@ use crate::schedule::operator::{Kind, Plan};
 use crate::schedule::waiting::Slot;
 use crate::state::region_tree::RegionRecord;
 
-pub mod joint;
-pub mod learner;
-pub mod merge;
-pub mod replica;
-pub mod rule;
-pub mod split;
+pub(crate) mod joint;
+pub(crate) mod learner;
+pub(crate) mod merge;
+pub(crate) mod replica;
+pub(crate) mod rule;
+pub(crate) mod split;
 
 /// A checker's result.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// Nothing is wrong.
     Well,
     /// This plan should start.
@@ -129,7 +129,7 @@ impl fmt::Display for Blocked {
 }
 
 /// Runs the checkers on a region.
-pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let at_any_time = [joint::check, learner::check];
     let placement = if view.is_plain(record) { replica::check } else { rule::check };
     let when_prepared = [placement, split::check];

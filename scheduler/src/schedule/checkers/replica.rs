@@ -34,9 +34,9 @@ use crate::state::stores::StoreRecord;
 mod planted;
 
 /// The name of the operator that replaces a dead replica.
-pub const REPLACE_DOWN: &str = "replace-down-replica";
+pub(crate) const REPLACE_DOWN: &str = "replace-down-replica";
 
-pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let (voters, wanted) = (record.voters().count(), view.replicas_max);
     if voters > wanted {
         return remove_voter(view, record);
@@ -186,7 +186,7 @@ fn misplaced(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
 }
 
 /// The best store for a new replica, or why no store will do.
-pub fn best_target(
+pub(crate) fn best_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     leaves: Option<StoreId>,
@@ -217,7 +217,7 @@ pub fn best_target(
 }
 
 /// Stores that may take over leadership when the leader's replica moves, fewest leaders first.
-pub fn heirs(view: &ClusterView<'_>, record: &RegionRecord) -> Vec<StoreId> {
+pub(crate) fn heirs(view: &ClusterView<'_>, record: &RegionRecord) -> Vec<StoreId> {
     let may_lead = |peer: &&Peer| leader_target(view, record, peer).is_ok();
     let mut heirs: Vec<StoreId> = record.voters().filter(may_lead).map(Peer::store).collect();
     let score = |store: &StoreId| view.leader_score(*store, 0);
@@ -227,7 +227,7 @@ pub fn heirs(view: &ClusterView<'_>, record: &RegionRecord) -> Vec<StoreId> {
 
 /// Whether a balancer may transfer the region's leadership: every replica is either settled and healthy, or dead.
 /// Missing replicas do not matter, as there may never be stores for them.
-pub fn is_steady(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+pub(crate) fn is_steady(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
     let is_well = |peer: &Peer| {
         view.is_dead(record, peer) || (is_settled(view, record, peer) && record.is_well(peer))
     };
@@ -237,7 +237,11 @@ pub fn is_steady(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
 
 /// Whether the region has exactly the required replicas, all healthy, so that a balancer may move one. The replica on
 /// `leaves` may be unhealthy.
-pub fn is_whole(view: &ClusterView<'_>, record: &RegionRecord, leaves: Option<StoreId>) -> bool {
+pub(crate) fn is_whole(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    leaves: Option<StoreId>,
+) -> bool {
     let peers = &record.region.peers;
     let is_well = |peer: &Peer| {
         is_settled(view, record, peer) && (Some(peer.store()) == leaves || record.is_well(peer))

@@ -30,7 +30,7 @@ use crate::state::stores::StoreRecord;
 /// Keys of one split; the last part is split again if there are more.
 const SPLIT_KEYS_MAX: usize = 64;
 
-pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let (Some(fit), Some(leader)) = (view.fit(record), record.leader) else {
         return Verdict::Well;
     };

@@ -8,7 +8,7 @@ use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{Kind, Plan, Priority, Step, Task};
 use crate::state::region_tree::RegionRecord;
 
-pub fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let limit = view.settings.split_size_mib;
     if limit == 0 || record.size_mib < limit {
         return Verdict::Well;

@@ -85,7 +85,7 @@ impl Goal {
 
 /// Builds the steps, taking the ids of new replicas from `ids`. The region must have a leader and not be in a joint
 /// configuration. Returns `None` if the goal is unreachable.
-pub fn steps(
+pub(crate) fn steps(
     record: &RegionRecord,
     goal: &Goal,
     ids: impl Iterator<Item = u64>,

@@ -30,9 +30,9 @@ use crate::planted::planted;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
-pub mod build;
+pub(crate) mod build;
 mod controller;
-pub mod limits;
+pub(crate) mod limits;
 mod step;
 
 pub use self::build::Goal;

@@ -31,9 +31,9 @@ mod book;
 mod fit;
 mod rule;
 
-pub use self::book::{Book, Bundle, Edit};
-pub use self::fit::{Claim, Fit, Replica};
-pub use self::rule::{Constraint, Role, Rule};
+pub(crate) use self::book::{Book, Bundle, Edit};
+pub(crate) use self::fit::{Claim, Fit, Replica};
+pub(crate) use self::rule::{Role, Rule};
 
 /// Limits the number of rules, since all are written as one row and indexed under the cluster's mutex.
 const RULES_MAX: usize = 4_096;

@@ -50,13 +50,13 @@ impl Tally {
 
 /// The tallies of all stores that have replicas.
 #[derive(Debug, Default)]
-pub struct Tallies {
+pub(crate) struct Tallies {
     by_store: BTreeMap<StoreId, Tally>,
     nothing: Tally,
 }
 
 impl Tallies {
-    pub fn get(&self, store: StoreId) -> &Tally {
+    pub(crate) fn get(&self, store: StoreId) -> &Tally {
         self.by_store.get(&store).unwrap_or(&self.nothing)
     }
 

@@ -82,7 +82,7 @@ pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<
         let key: String =
             cluster.boundary(&key_at(place)).iter().map(|byte| format!("{byte:02X}")).collect();
         cuts.push(clock.monotonic());
-        http.split(vec![key]).await?;
+        http.split_regions(vec![key]).await?;
         tokio::time::sleep(AFTER_CUT).await;
     }
     let history = background.stop().await;
