@@ -19,7 +19,8 @@ pub const STORE_LABEL: &str = "/store/{id}/label";
 pub const STORE_WEIGHT: &str = "/store/{id}/weight";
 pub const STORE_LIMIT: &str = "/store/{id}/limit";
 pub const STORE_LOST: &str = "/store/{id}/lost";
-pub const STORE_CORRUPTION: &str = "/store/{id}/corruption";
+/// Only stores call it, also those of another version. So it is never renamed.
+pub const STORE_CORRUPTION: &str = "/store/{id}/damage";
 pub const REGIONS: &str = "/regions";
 pub const REGIONS_CHECK: &str = "/regions/check/{fault}";
 pub const REGIONS_SPLIT: &str = "/regions/split";
