@@ -246,7 +246,7 @@ fn walks_over_what_is_corrupted() {
 /// As long as it leads, clients do not ask the other stores.
 #[test]
 fn a_store_that_others_can_replace_ends_when_it_reads_what_is_corrupted() {
-    for read in ["gets_what", "views_what", "walks_over_what"] {
+    for read in ["gets_what", "views_what", "walks_over_what", "blobs::collects_what"] {
         let said = last_words(&format!("engine::rocks::tests::{read}_is_corrupted"));
         assert!(said.contains("let the cluster replace this store by a new one"), "{said}");
     }

@@ -226,3 +226,19 @@ fn wrong_sizes_change_no_read() {
     delete(&engine, 1..2);
     assert!(get(1).is_none());
 }
+
+#[test]
+#[ignore = "ends its process: another test runs it in one of its own"]
+fn collects_what_is_corrupted() {
+    let (home, engine) = filled(true);
+    drop(engine);
+    for name in files(home.path(), ".blob") {
+        let path = home.path().join(name);
+        let mut bytes = fs::read(&path).unwrap();
+        bytes.iter_mut().step_by(1_000).skip(1).for_each(|byte| *byte ^= 1);
+        fs::write(path, bytes).unwrap();
+    }
+    let engine = start(&home, true).ending_when_corrupted();
+    delete(&engine, 0..50);
+    collected(&engine, false);
+}
