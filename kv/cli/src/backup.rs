@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::Duration;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use serde_json::{Value, json};
@@ -19,6 +19,7 @@ use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use skerry_raftstore::engine::format;
+use skerry_scheduler::api::calendar;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::NewKeyspace;
 use skerry_scheduler::api::shapes::{KeyspaceShape, KeyspacesShape, StatusShape};
@@ -185,13 +186,8 @@ fn keyspace_id(id: Option<u32>) -> Option<KeyspaceId> {
     id?.try_into().ok()
 }
 
-/// Formats a time as `2026-12-25T22:30:00.123Z`.
-pub(crate) fn time_of_ms(wall_ms: u64) -> String {
-    humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(wall_ms)).to_string()
-}
-
 pub(crate) fn time_of(ts: u64) -> String {
-    time_of_ms(Ts::from(ts).physical_ms())
+    calendar(Ts::from(ts).physical_ms())
 }
 
 /// Returns the first timestamp of the moment that lies `time` before `wall_ms`.

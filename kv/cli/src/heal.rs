@@ -221,6 +221,7 @@ impl Healer<'_> {
             }
             tokio::time::sleep(PAUSE).await;
         };
+        let corruption = corruption.trim_end_matches('.');
         Err(Error::Startup(format!("{corruption}. Its replicas are not given up: {reason}")))
     }
 }

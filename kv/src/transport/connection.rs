@@ -113,7 +113,7 @@ impl ConnectionTask {
         self.has_stopped |= answer == Some(Answer::Stopping);
         match answer {
             Some(Answer::Ok) => Ok(()),
-            Some(Answer::Stopping) => Err("the other store is stopping".to_string()),
+            Some(Answer::Stopping) => Err("it is stopping".to_string()),
             Some(Answer::Refused(reason)) => Err(reason),
             None => Err("the connection is broken".to_string()),
         }

@@ -57,6 +57,7 @@ use self::handler::{Api, Refusal};
 pub(crate) use self::metrics::page_of_follower as metrics_of_follower;
 use self::paths::{PREFIX, PREFIX_OF_KEYSPACES};
 pub(crate) use self::settings::overridden;
+pub use self::text::calendar;
 use crate::leader_state::LeaderState;
 
 /// The router with its fallback, to which the gRPC services are added.

@@ -43,7 +43,7 @@ pub(super) fn size(bytes: u64) -> String {
 }
 
 /// Formats a time as RFC 3339 in UTC: `2026-03-01T12:00:00.250Z`.
-pub(super) fn calendar(wall_ms: u64) -> String {
+pub fn calendar(wall_ms: u64) -> String {
     // A store may report any time, and formatting fails after the year 9999.
     const LATEST_MS: u64 = 253_402_300_799_999;
     let time = UNIX_EPOCH + Duration::from_millis(wall_ms.min(LATEST_MS));

@@ -19,12 +19,13 @@ use skerry_base::size::size;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::format;
+use skerry_scheduler::api::calendar;
 use skerry_scheduler::health::backups::Schedule;
 
 use self::place::{Place, keys_of, some_of, with_jobs};
 use super::answer::{Answer, passed_through, titled};
 use super::gauge::{MIB, with_gauge};
-use crate::backup::{Connected, on_blocking_thread, schedule, time_of, time_of_ms, ts_before};
+use crate::backup::{Connected, on_blocking_thread, schedule, time_of, ts_before};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 use crate::text::table;
@@ -349,7 +350,7 @@ async fn status(cluster: &Connected) -> Result<Answer> {
         ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
         ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),
         ("FAILED", trouble.map(|(_, title, advice)| format!("{title}. {advice}"))),
-        ("next", Some(if due_ms <= now_ms { "now".into() } else { time_of_ms(due_ms) })),
+        ("next", Some(if due_ms <= now_ms { "now".into() } else { calendar(due_ms) })),
     ];
     let rows = rows.into_iter().filter_map(|(what, is)| Some(vec![what.to_string(), is?]));
     Ok(Answer {

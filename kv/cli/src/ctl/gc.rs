@@ -32,7 +32,7 @@ pub(super) enum Barrier {
         ts: u64,
         /// Expire after this many seconds; default: never
         #[arg(long, value_name = "SECONDS")]
-        ttl: Option<u64>,
+        ttl: Option<i64>,
     },
     /// Remove a barrier
     Delete {
@@ -46,7 +46,7 @@ pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
         Command::Status => status(http).await,
         Command::Run => Ok(passed_through(http.post(paths::GC_RUN, &()).await?)),
         Command::Barrier(Barrier::Set { name, ts, ttl }) => {
-            let body = NewBarrier { ts, ttl_seconds: ttl.map(i64::try_from).transpose()? };
+            let body = NewBarrier { ts, ttl_seconds: ttl };
             Ok(passed_through(http.post(&paths::with(paths::GC_BARRIER, name), &body).await?))
         }
         Command::Barrier(Barrier::Delete { name }) => {

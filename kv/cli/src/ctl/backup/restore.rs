@@ -53,7 +53,7 @@ pub(crate) struct Arguments {
     #[command(flatten)]
     destination: Destination,
     /// Leave out the keys of missing and corrupt files, and list their ranges
-    #[arg(long, alias = "skip-corrupt")]
+    #[arg(long, aliases = ["skip-corrupt", "skip-damaged"])]
     skip_corrupted: bool,
     /// Leave out the keys that a range deletion has made unknown at that moment, and list their ranges
     #[arg(long)]
