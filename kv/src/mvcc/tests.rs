@@ -102,7 +102,7 @@ enum Command {
         cost: bool,
     },
     /// Looks up a transaction's record on a key.
-    WriteRecord { key: String, start: u64 },
+    Record { key: String, start: u64 },
 }
 
 #[derive(Default)]
@@ -268,7 +268,7 @@ impl Runner {
                 }
                 output
             }
-            Command::WriteRecord { key, start } => {
+            Command::Record { key, start } => {
                 let (view, key) = (self.engine.view(), Key::of(key.as_bytes()));
                 let (reader, start_ts) = (Reader::new(&*view), Ts::from(*start));
                 match Mvcc::new(Reader::new(&*view)).recorded_state(&key, start_ts).unwrap() {
