@@ -17,8 +17,8 @@
 //! | `peer` | one replica of one region, with its `RawNode` and `PeerStorage` |
 //! | `store` | all actors of one store: the `Router`, the `RaftWorker`s and the `StoreWorker` |
 //!
-//! **Invariant.** Nothing here reads a clock, draws a random number, starts a thread or sleeps except through [`time`].
-//! Checked by `clippy.toml` and `a_seed_is_a_run`.
+//! **Invariant.** Nothing here reads a clock, draws a random number, starts a thread or sleeps except through
+//! [`skerry_base::time`]. Checked by `clippy.toml` and `a_seed_is_a_run`.
 
 pub mod apply;
 pub mod background;

@@ -5,7 +5,7 @@
 //! 1. bind the ports, so that a port conflict is detected before any data is touched;
 //! 2. open the data directory and the engines ([`opened`]); any error aborts startup;
 //! 3. load or obtain the store's identity (`identity`), bootstrap or join the cluster
-//!    (`membership`), and check that no other store uses its id ([`claim`]);
+//!    (`membership`), and check that no other store uses its id (`claim`);
 //! 4. start the raftstore (`replicas`) and the raw and transactional APIs;
 //! 5. serve clients and the status pages, and monitor the disk (`disk`);
 //! 6. register with the scheduler and start heartbeats ([`crate::scheduler_client::heartbeats`]); clients now find the
