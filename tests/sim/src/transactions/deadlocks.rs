@@ -48,7 +48,7 @@ const LOOK: Moment = 100 * MILLISECOND;
 
 pub(crate) enum DetectorEvent {
     /// It is time to report a wait again.
-    Again { node: usize, life: u64, bell: Sender<()> },
+    Again { node: usize, life: u64, timer: Sender<()> },
     /// A report reaches the other end of a connection.
     Hear { conn: ConnectionId, message: DeadlockRequest },
     /// An answer comes back.
@@ -149,10 +149,10 @@ impl DetectorTransport for SimTransport {
     }
 
     fn pause(&self, span: Duration) -> Pause {
-        let (bell, rung) = Answer::channel();
-        self.said.lock().expect("no holder panics").pauses.push((span, bell));
+        let (timer, fired) = Answer::channel();
+        self.said.lock().expect("no holder panics").pauses.push((span, timer));
         Box::pin(async move {
-            if rung.await.is_err() {
+            if fired.await.is_err() {
                 std::future::pending().await
             }
         })
@@ -166,9 +166,9 @@ impl DetectorTransport for SimTransport {
 impl World {
     pub(super) fn talk(&mut self, talk: DetectorEvent) -> Result<(), Broken> {
         match talk {
-            DetectorEvent::Again { node, life, bell } => {
+            DetectorEvent::Again { node, life, timer } => {
                 if self.server_of(node, life).is_some() {
-                    let _ = bell.send(Ok(()));
+                    let _ = timer.send(Ok(()));
                     self.wake_executor(node);
                 }
                 Ok(())
@@ -196,9 +196,9 @@ impl World {
     /// Starts a store's timers and sends its reports.
     pub(super) fn send_outgoing(&mut self, node: usize, said: Outgoing) {
         let life = self.nodes[node].life;
-        for (span, bell) in said.pauses {
+        for (span, timer) in said.pauses {
             let span = Moment::try_from(span.as_micros()).expect("pauses are short");
-            self.plan_detector_event(self.now + span, DetectorEvent::Again { node, life, bell });
+            self.plan_detector_event(self.now + span, DetectorEvent::Again { node, life, timer });
         }
         for message in said.messages {
             self.send_to_detector(node, message);

@@ -113,7 +113,7 @@ pub(super) enum TxnEvent {
     /// An executor's tasks are polled.
     Poll { node: usize, life: u64 },
     /// A pause in an executor is over.
-    Ring { node: usize, life: u64, bell: Slot<()> },
+    TimerFires { node: usize, life: u64, timer: Slot<()> },
     /// A request's deadline passes.
     Deadline { node: usize, life: u64, task: u64 },
     /// A fault may be injected.
@@ -259,9 +259,9 @@ impl World {
             TxnEvent::StampStore(request) => self.stamp_store(request),
             TxnEvent::Arrive { client, life, rpc } => self.arrive(client, life, rpc),
             TxnEvent::Poll { node, life } => self.poll(node, life),
-            TxnEvent::Ring { node, life, bell } => {
+            TxnEvent::TimerFires { node, life, timer } => {
                 if let Some(server) = self.server_of(node, life) {
-                    server.ring(bell);
+                    server.fire(timer);
                     self.wake_executor(node);
                 }
                 Ok(())

@@ -447,8 +447,8 @@ impl Server {
     }
 
     /// Fires a timer. Its task resumes at the next poll.
-    pub(super) fn ring(&mut self, bell: Slot<()>) {
-        bell.fill(());
+    pub(super) fn fire(&mut self, timer: Slot<()>) {
+        timer.fill(());
         // Slots have no wakers, so wake every task.
         self.tasks.values().for_each(|task| task.woken.0.store(true, Ordering::Relaxed));
     }

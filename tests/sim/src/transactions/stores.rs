@@ -78,8 +78,8 @@ impl World {
 
     fn carry_polled(&mut self, node: usize, life: u64, polled: Polled) -> Result<(), Broken> {
         let Polled { ended, pauses, observed, stamps, questions, outgoing } = polled;
-        for (span, bell) in pauses {
-            self.plan_txn_event(self.now + span, TxnEvent::Ring { node, life, bell });
+        for (span, timer) in pauses {
+            self.plan_txn_event(self.now + span, TxnEvent::TimerFires { node, life, timer });
         }
         for request in stamps {
             self.trace.count("txn: fresh timestamp for a store");
