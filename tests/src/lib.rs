@@ -60,6 +60,7 @@ pub mod root;
 pub mod s3;
 pub mod slow_disk;
 pub mod small_disk;
+pub mod snippets;
 pub mod terminal;
 pub mod wait;
 pub mod wrong_clock;
