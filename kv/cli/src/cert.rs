@@ -4,11 +4,10 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use skerry_kv::config::address::{host_of, plain};
+use skerry_kv::config::address::{host_of, of_scheduler, plain};
 use skerry_security::authority::{ADMIN, Authority, CLIENT, Folder, METRICS, NODE, Subject};
 
 use crate::error::{Error, Result};
-use crate::flags::SCHEDULER_PORT;
 use crate::process::say;
 use crate::ready_file::quoted;
 
@@ -63,7 +62,7 @@ pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
                 .filter(|host| *host != "localhost")
                 .map_or("127.0.0.1".to_string(), |host| bare_host(host));
             let host = if host.contains(':') { format!("[{host}]") } else { host };
-            created(&folder, &shown, &format!("{host}{SCHEDULER_PORT}"), days)
+            created(&folder, &shown, &of_scheduler(&host), days)
         }
         Command::Issue { name } => {
             let is_file = |letter: char| letter.is_ascii_alphanumeric() || "-_.@".contains(letter);

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 use skerry_base::time::cores;
-use skerry_kv::config::address::{is_address, listed};
+use skerry_kv::config::address::{is_address, of_scheduler};
 use skerry_kv::config::load::{self, Loaded};
-use skerry_kv::config::{Config, StorageConfig};
+use skerry_kv::config::{Config, ServerConfig, StorageConfig};
 use skerry_kv::logging::LogLevel;
 use skerry_kv::node::limits;
 use skerry_security::authority::{Folder, NODE};
@@ -16,8 +16,6 @@ use skerry_security::{Mode, SecurityConfig};
 use crate::error::{Error, Result};
 
 pub(crate) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
-/// Appended to a scheduler address that has no port.
-pub(crate) const SCHEDULER_PORT: &str = ":2379";
 
 /// The environment variable that supplies the default for `--scheduler-addr`.
 pub(crate) const SCHEDULER_VARIABLE: &str = "SKERRY_SCHEDULER_ADDR";
@@ -114,6 +112,28 @@ enum ModeFlag {
     Require,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct LabelFlag {
+    /// The store's labels, such as zone=a,host=db1; added to those of the file
+    #[arg(long, env = "SKERRY_LABELS", value_name = "KEY=VALUE,...", value_delimiter = ',')]
+    labels: Vec<String>,
+}
+
+impl LabelFlag {
+    /// Skips empty values, which a template gives for a machine without a zone.
+    pub(crate) fn apply(&self, config: &mut ServerConfig) -> Result<()> {
+        for label in self.labels.iter().map(|label| label.trim()).filter(|label| !label.is_empty())
+        {
+            let wrong = || Error(format!("--labels has {label:?}; write KEY=VALUE"));
+            let (key, value) = label.split_once('=').ok_or_else(wrong)?;
+            if !value.is_empty() {
+                config.labels.insert(key.to_string(), value.to_string());
+            }
+        }
+        Ok(())
+    }
+}
+
 /// Sizes a store for this machine.
 pub(crate) fn fit(loaded: &mut Loaded) {
     loaded.fit(limits::memory(), cores());
@@ -138,10 +158,7 @@ pub(crate) fn checked(config: Config) -> Result<Config> {
 
 /// Parses a list of scheduler addresses. A host without a port gets the default port.
 pub(crate) fn schedulers(addresses: &str) -> Result<Vec<String>> {
-    let mut schedulers = listed(addresses);
-    for host in schedulers.iter_mut().filter(|it| !it.is_empty() && !it.contains(':')) {
-        host.push_str(SCHEDULER_PORT);
-    }
+    let schedulers = Vec::from_iter(addresses.split(',').map(of_scheduler));
     match schedulers.iter().find(|it| !is_address(it)) {
         None => Ok(schedulers),
         Some(wrong) => {

@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use tokio::task::block_in_place;
 
 use crate::error::{Error, Result};
-use crate::flags::{Common, checked, data_directory, schedulers, set, wanted_version};
+use crate::flags::{Common, LabelFlag, checked, data_directory, schedulers, set, wanted_version};
 use crate::heal;
 use crate::process::{StopSignals, say, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
@@ -39,9 +39,9 @@ const PORT_FLAGS: PortFlags = PortFlags { store: "--store-addr", status: "--stat
 pub(super) struct Arguments {
     #[command(flatten)]
     common: Common,
-    /// The scheduler addresses of all nodes, this one included; the default port is 2379
+    /// The scheduler addresses of all nodes, this one included; the default port is 2379. Or set `scheduler.join`
     #[arg(long, value_name = "HOST:PORT,...")]
-    join: String,
+    join: Option<String>,
     /// Where the scheduler listens; default: this machine's address in --join
     #[arg(long, value_name = "HOST:PORT")]
     addr: Option<String>,
@@ -51,12 +51,14 @@ pub(super) struct Arguments {
     /// Where the store serves clients; default: the same host, port 20160
     #[arg(long, value_name = "HOST:PORT")]
     store_addr: Option<String>,
-    /// Where the store serves /metrics, /status and /config; default: 127.0.0.1, 20 ports above the store
+    /// Where the store serves /metrics, /status and /config; default: 20 ports above the store
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
-    /// The name in lists of members
+    /// The name in lists of members; default: the host
     #[arg(long)]
     name: Option<String>,
+    #[command(flatten)]
+    labels: LabelFlag,
     /// Keep data here; default `node-PORT` below `storage.data-dir`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -131,7 +133,12 @@ async fn bind(
     Loaded { mut config, given, .. }: Loaded,
 ) -> Result<(Config, TcpListener)> {
     let Config { scheduler, server, security, .. } = &mut config;
-    scheduler.join = schedulers(&arguments.join)?;
+    set(&mut scheduler.join, arguments.join.as_deref().map(schedulers).transpose()?);
+    if scheduler.join.is_empty() {
+        let advice = "list the hosts of all nodes, this one included, in --join or in the file's scheduler.join";
+        return Err(Error(format!("this node is not configured: {advice}")));
+    }
+    arguments.labels.apply(server)?;
     set(&mut scheduler.name, arguments.name.clone());
     set(&mut scheduler.addr, arguments.addr.clone());
     set(&mut scheduler.advertise_addr, arguments.advertise_addr.clone());
@@ -176,7 +183,7 @@ async fn bind(
 
 /// Binds the first free address of this machine in `join`. Returns the listener, its address and the entry.
 async fn find_self(join: &[String]) -> Result<(TcpListener, String, String)> {
-    let mut reason = "belongs to another machine";
+    let (mut reasons, mut are_elsewhere) = (Vec::new(), true);
     for entry in join {
         match TcpListener::bind(entry).await {
             // Debian resolves a machine's own name to a loopback address, which the others cannot reach.
@@ -193,13 +200,24 @@ async fn find_self(join: &[String]) -> Result<(TcpListener, String, String)> {
                 ));
             }
             Ok(listener) => return Ok((listener, entry.clone(), entry.clone())),
-            Err(error) if error.kind() == ErrorKind::AddrInUse => {
-                reason = "is in use, or belongs to another machine"
+            Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
+                reasons.push(format!("{entry} is another machine"));
             }
-            Err(_) => {}
+            Err(error) => {
+                are_elsewhere = false;
+                reasons.push(format!("{entry}: {error}"));
+            }
         }
     }
-    Err(Error(format!("every entry of --join {reason}; add this node to the list, or set --addr")))
+    Err(Error(match are_elsewhere {
+        true => format!(
+            "every entry of --join belongs to another machine. To add only a store, run `skerry server` with \
+             --scheduler-addr {}. To add a scheduler too, add this machine to the list. Behind NAT, set --addr and \
+             --advertise-addr",
+            join.join(",")
+        ),
+        false => format!("this node can listen on no entry of --join: {}", reasons.join("; ")),
+    }))
 }
 
 fn is_name(address: &str) -> bool {

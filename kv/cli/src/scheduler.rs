@@ -35,7 +35,7 @@ pub(super) struct Arguments {
     /// Other schedulers, to join or to found a cluster with; may include this one
     #[arg(long, value_name = "HOST:PORT,...")]
     join: Option<String>,
-    /// The name in lists of members
+    /// The name in lists of members; default: the host
     #[arg(long)]
     name: Option<String>,
     /// Show how this member would go on alone after most of its group is lost for good, then exit

@@ -3,12 +3,15 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use skerry_kv::config::address::{host_of, is_address, plain, port_of};
 use skerry_kv::node::{Link, Listeners, PortFlags};
 use skerry_kv::storage::ApiVersion;
 use tokio::sync::watch;
 
 use crate::error::Result;
-use crate::flags::{Common, SCHEDULER_VARIABLE, checked, data_directory, set, wanted_version};
+use crate::flags::{
+    Common, LabelFlag, SCHEDULER_VARIABLE, checked, data_directory, set, wanted_version,
+};
 use crate::heal;
 use crate::process::{StopSignals, say, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
@@ -27,12 +30,14 @@ pub(super) struct Arguments {
     /// The address given to clients, if it differs from --addr
     #[arg(long, value_name = "HOST:PORT")]
     advertise_addr: Option<String>,
-    /// Where to serve /metrics, /status and /config; default: 127.0.0.1, 20 ports above --addr
+    /// Where to serve /metrics, /status and /config; default: 20 ports above --addr
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
     /// The schedulers, separated by commas
     #[arg(long, env = SCHEDULER_VARIABLE, value_name = "HOST:PORT,...")]
     scheduler_addr: Option<String>,
+    #[command(flatten)]
+    labels: LabelFlag,
     /// Keep data here; default `store-1` below `storage.data-dir`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
@@ -56,6 +61,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     set(&mut config.server.advertise_addr, arguments.advertise_addr);
     set(&mut config.server.status_addr, arguments.status_addr);
     set(&mut config.server.scheduler_addr, arguments.scheduler_addr);
+    arguments.labels.apply(&mut config.server)?;
     let mut config = checked(config)?;
     let ready_file = ReadyFile::at(arguments.ready_file)?;
     let wanted = wanted.and_then(ApiVersion::from_number);
@@ -85,15 +91,16 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     })
 }
 
-/// Derives the default status address from the store's, so that stores on one machine do not collide. Returns `None` if
-/// the port would be out of range.
+/// Derives the default status address from the store's. The pages are open only to networks that reach the data
+/// itself, and under the same TLS. Returns `None` if the port would be out of range.
 pub(super) fn status_beside(address: &str) -> Option<String> {
-    let port: u16 = address.rsplit_once(':')?.1.parse().ok()?;
-    match port {
+    let address = Some(plain(address)).filter(|address| is_address(address))?;
+    let port = match port_of(&address) {
         // The OS picks both ports.
-        0 => Some("127.0.0.1:0".to_string()),
-        port => port.checked_add(STATUS_PORT_ABOVE).map(|port| format!("127.0.0.1:{port}")),
-    }
+        0 => 0,
+        port => port.checked_add(STATUS_PORT_ABOVE)?,
+    };
+    Some(format!("{}:{port}", host_of(&address)))
 }
 
 #[cfg(test)]
@@ -102,8 +109,8 @@ mod tests {
 
     #[test]
     fn the_status_port_follows_that_of_the_store() {
-        assert_eq!(status_beside("10.0.0.1:20161").as_deref(), Some("127.0.0.1:20181"));
-        assert_eq!(status_beside("[::]:0").as_deref(), Some("127.0.0.1:0"));
+        assert_eq!(status_beside("10.0.0.1:20161").as_deref(), Some("10.0.0.1:20181"));
+        assert_eq!(status_beside("[::]:0").as_deref(), Some("[::]:0"));
         assert_eq!(status_beside("127.0.0.1:65530"), None);
         let default = skerry_kv::config::ServerConfig::default();
         assert_eq!(status_beside(&default.addr), Some(default.status_addr));

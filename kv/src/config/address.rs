@@ -20,6 +20,13 @@ pub fn listed(addresses: &str) -> Vec<String> {
     addresses.split(',').map(plain).collect()
 }
 
+/// Normalizes the address of a scheduler. A host without a port gets the default port.
+pub fn of_scheduler(address: &str) -> String {
+    let address = plain(address);
+    let is_host = address.ends_with(']') || !address.is_empty() && !address.contains(':');
+    if is_host { address + ":2379" } else { address }
+}
+
 /// Whether `address` is a normalized `HOST:PORT`.
 pub fn is_address(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| {

@@ -78,7 +78,9 @@ impl Config {
         for address in addresses {
             *address = address::plain(address);
         }
-        server.scheduler_addr = address::listed(&server.scheduler_addr).join(",");
+        scheduler.join.iter_mut().for_each(|entry| *entry = address::of_scheduler(entry));
+        let schedulers = server.scheduler_addr.split(',').map(address::of_scheduler);
+        server.scheduler_addr = Vec::from_iter(schedulers).join(",");
         self
     }
 

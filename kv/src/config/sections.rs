@@ -2,13 +2,15 @@
 //!
 //! The other sections are defined next to the code they configure.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, Check};
+use skerry_scheduler::state::stores::{is_reserved_label, label_problem};
 
-use super::address::{host_of, is_address, is_every_interface, listed, port_of};
+use super::address::{host_of, is_address, is_every_interface, is_loopback, listed, port_of};
 use crate::raw::RawLimits;
 use crate::storage::Permits;
 use crate::txn::TxnLimits;
@@ -32,13 +34,16 @@ skerry_base::section! {
         /// The address advertised to clients, if it differs from `addr`: behind NAT, or when `addr` is `0.0.0.0`. Empty
         /// means `addr`. Flag: `--advertise-addr`.
         advertise_addr: String = String::new(),
-        /// Where `/metrics`, `/status` and `/config` are served over HTTP; without it, `skerry server` takes the port
-        /// 20 above that of `addr`. If that is `0.0.0.0`, the host of `advertise-addr` is advertised. Flag:
-        /// `--status-addr`.
+        /// Where `/metrics`, `/status` and `/config` are served over HTTP; without it, a node or a server takes the
+        /// host of `addr`, and the port 20 above. There or on `0.0.0.0`, the host of `advertise-addr` is advertised.
+        /// Flag: `--status-addr`.
         status_addr: String = "127.0.0.1:20180".to_string(),
         /// The schedulers, `HOST:PORT`, several separated by commas. A playground starts its own and listens on it.
         /// Flag: `--scheduler-addr`.
         scheduler_addr: String = "127.0.0.1:2379".to_string(),
+        /// Labels that the store sets at every start, such as `{ zone = "a", host = "db1" }`. It keeps its others.
+        /// Flag: `--labels`.
+        labels: BTreeMap<String, String> = BTreeMap::new(),
         /// `gzip` compresses answers to clients that accept it, for slow networks. Requests may be compressed either
         /// way.
         response_compression: ResponseCompression = ResponseCompression::None,
@@ -82,9 +87,11 @@ impl ServerConfig {
         if self.advertise_addr.is_empty() { &self.addr } else { &self.advertise_addr }
     }
 
-    /// Returns the advertised status address: `status-addr`, with a wildcard host replaced by the advertised host.
+    /// Returns the advertised status address. Where the pages listen beside the store, they share its advertised host.
     pub fn advertised_status(&self) -> String {
-        match is_every_interface(&self.status_addr) {
+        let host = host_of(&self.status_addr);
+        let is_beside = host == host_of(&self.addr) && !is_loopback(host);
+        match is_beside || is_every_interface(&self.status_addr) {
             true => format!("{}:{}", host_of(self.advertised()), port_of(&self.status_addr)),
             false => self.status_addr.clone(),
         }
@@ -104,6 +111,15 @@ impl ServerConfig {
                 let reason = "no scheduler answers on port 0; its Ready: line shows its port";
                 check.problems.push(format!("server.scheduler-addr is {one:?}: {reason}"));
             }
+        }
+        for (key, value) in &self.labels {
+            let problem = match label_problem(key, value) {
+                Some(problem) => problem,
+                None if value.is_empty() => format!("{key} has no value"),
+                None if is_reserved_label(key) => format!("{key} is reserved"),
+                None => continue,
+            };
+            check.problems.push(format!("server.labels: {problem}"));
         }
         let advertised = self.advertised();
         if is_every_interface(advertised) {

@@ -87,6 +87,8 @@ pub(super) fn store_record(
         key: VERSION_LABEL.to_string(),
         value: identity.api_version.number().to_string(),
     };
+    let labels =
+        config.labels.clone().into_iter().map(|(key, value)| metapb::StoreLabel { key, value });
     metapb::Store {
         id: identity.store_id.get(),
         address: config.advertised().to_string(),
@@ -96,7 +98,7 @@ pub(super) fn store_record(
         start_timestamp: i64::try_from(metrics::start_time_seconds()).unwrap_or(i64::MAX),
         // Absolute, because its readers have other working directories.
         deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
-        labels: vec![version],
+        labels: [version].into_iter().chain(labels).collect(),
         newest_format: format::NEWEST,
         ..Default::default()
     }

@@ -16,6 +16,7 @@ use crate::cluster::store_life::DrainProgress;
 use crate::cluster::summaries::StoreSummary;
 use crate::config::durations::duration;
 use crate::health::Finding;
+use crate::state::host::host_name;
 use crate::state::region_tree::RegionRecord;
 
 /// A scheduler process.
@@ -199,6 +200,9 @@ pub struct StoreShape {
 #[serde(default)]
 pub struct StoreIdentity {
     pub id: u64,
+    /// The short name of its host; omitted on the loopback.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub name: String,
     pub address: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub labels: Vec<LabelShape>,
@@ -282,6 +286,7 @@ impl StoreIdentity {
         let label = |label: metapb::StoreLabel| LabelShape { key: label.key, value: label.value };
         StoreIdentity {
             id: store.id,
+            name: host_name(&store.address).unwrap_or_default().to_string(),
             address: store.address,
             labels: store.labels.into_iter().map(label).collect(),
             version: store.version,

@@ -27,7 +27,9 @@ use crate::schedule::checkers::Verdict;
 use crate::schedule::operator::limits::Way;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
-use crate::state::stores::{Liveness, StoreRecord, StoreTuning, is_reserved_label, merge_labels};
+use crate::state::stores::{
+    Liveness, StoreRecord, StoreTuning, is_reserved_label, label_problem, merge_labels,
+};
 use crate::{Error, Result};
 
 /// Regions sampled to explain why a store is not draining. Each is checked against all stores.
@@ -131,16 +133,7 @@ impl Cluster {
         if record.is_tombstone() {
             return Err(Error::StoreTombstone(id.get()));
         }
-        let is_sound =
-            |text: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./$".contains(it));
-        let bad = labels
-            .iter()
-            .find(|it| it.key.is_empty() || !is_sound(&it.key) || !is_sound(&it.value));
-        if let Some(bad) = bad {
-            let reason = format!(
-                "{:?}={:?} is not a valid label: use letters, digits and -_./$",
-                bad.key, bad.value
-            );
+        if let Some(reason) = labels.iter().find_map(|it| label_problem(&it.key, &it.value)) {
             return Err(invalid(reason));
         }
         let mut changed = labels.iter().filter(|it| record.label(&it.key) != Some(&it.value));

@@ -8,6 +8,7 @@ use skerry_base::config::{ByteSize, Check};
 use self::names::PAIRS;
 use self::settings::Settings;
 use crate::gc::GcSchedule;
+use crate::state::host::host_name;
 use crate::state::stores::StoreTimeouts;
 use crate::{Error, Result};
 
@@ -30,10 +31,12 @@ skerry_base::section! {
         /// Host names, without a port, under which browsers may use this scheduler and the status pages of stores,
         /// besides IP addresses, `localhost` and the advertised name. Other clients may use any name.
         allowed_hosts: Vec<String> = Vec::new(),
-        /// Name of this scheduler in lists of members.
-        name: String = "scheduler-1".to_string(),
-        /// Addresses of schedulers. Without data, this one joins their cluster, or founds one with them if none of them
-        /// has data. Empty: it founds a cluster by itself.
+        /// The name under which this scheduler joins. Empty means its host without the domain, or `scheduler-N` on the
+        /// loopback and where the name is taken. Flag: `--name`.
+        name: String = String::new(),
+        /// Addresses of schedulers; the default port is 2379. Without data, this one joins their cluster, or founds one
+        /// with them if none of them has data. Empty: it founds a cluster by itself, but a node refuses to start. Flag:
+        /// `--join`.
         join: Vec<String> = Vec::new(),
         /// With several schedulers, confirm the leader by a round of messages for each batch of timestamps, instead of
         /// by its lease. Safe even if a virtual machine is frozen together with its clock.
@@ -124,6 +127,13 @@ impl SchedulerConfig {
         if self.advertise_addr.is_empty() { &self.addr } else { &self.advertise_addr }
     }
 
+    pub fn member_name(&self) -> &str {
+        match &*self.name {
+            "" => host_name(self.advertised()).unwrap_or("scheduler-1"),
+            name => name,
+        }
+    }
+
     /// Rejects invalid values, naming each key and its allowed range.
     pub fn validate(&self) -> Result<()> {
         let problems = self.problems();
@@ -134,9 +144,6 @@ impl SchedulerConfig {
     pub fn problems(&self) -> Vec<String> {
         let mut check = Check::of(Self::SECTION);
         check.problems.extend(self.address_problems());
-        if self.name.is_empty() {
-            check.problems.push("scheduler.name is empty".to_string());
-        }
         check.within("replicas-max", self.replicas_max, 1..=REPLICAS_LIMIT);
         check.within("tso-window-ms", self.tso_window_ms, 100..=60_000);
         check.within("id-batch", self.id_batch, 1..=1_000_000);

@@ -264,8 +264,9 @@ fn stores(facts: &Facts) -> Vec<Finding> {
 
 fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
     let (record, id) = (&summary.record, summary.record.store.id);
-    let finding =
-        |level, state, advice: &str| Finding::new(level, format!("Store {id} {state}"), advice);
+    let finding = |level, state, advice: &str| {
+        Finding::new(level, format!("Store {} {state}", record.title()), advice)
+    };
     if summary.liveness == Liveness::Down {
         let advice = match summary.replicas {
             0 => "Its replicas were rebuilt on other stores. Start it again, or remove it.",

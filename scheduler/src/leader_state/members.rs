@@ -47,7 +47,7 @@ impl LeaderState {
     /// Lists the members by id. A single scheduler lists itself, at `address`.
     pub(crate) fn members(&self, address: &str) -> Vec<Listed> {
         let Ok((group, report)) = self.report() else {
-            let member = self.to_wire(1, &self.config.name, address, 0);
+            let member = self.to_wire(1, self.config.member_name(), address, 0);
             return vec![Listed { member, leads: true, votes: true, is_healthy: true }];
         };
         let members = self.cluster().member_list().members.clone().into_iter();
@@ -64,8 +64,10 @@ impl LeaderState {
     pub(crate) fn leader(&self, address: &str) -> Member {
         let listed = self.members(address).into_iter().find(|listed| listed.leads);
         let id = self.group().map_or(1, |(group, _)| group.member_id);
-        listed
-            .map_or_else(|| self.to_wire(id, &self.config.name, address, 0), |listed| listed.member)
+        listed.map_or_else(
+            || self.to_wire(id, self.config.member_name(), address, 0),
+            |listed| listed.member,
+        )
     }
 
     /// Changes the member list durably.

@@ -207,3 +207,22 @@ fn the_silence_of_a_store_adds_up_over_failovers() {
     save(&cluster.tick(Moment::now(&clock)).unwrap().changes);
     assert_eq!(silence(), Duration::ZERO);
 }
+
+#[test]
+fn only_a_name_from_the_host_moves_with_the_address_and_names_stay_distinct() {
+    let mut member_list = MemberList::default();
+    for (name, address) in [("db1", "db1:1"), ("db2", "db2:1"), ("own", "db3:1")] {
+        member_list.admit(&HelloMessage {
+            name: name.into(),
+            address: address.into(),
+            ..HelloMessage::default()
+        });
+    }
+    for (id, address) in [(1, "db4:1"), (2, "db4:2"), (3, "db5:1")] {
+        member_list.set_address(id, address.into());
+    }
+    assert_eq!(
+        Vec::from_iter(member_list.members.values().map(|it| &it.name)),
+        ["db4", "db2", "own"]
+    );
+}

@@ -21,6 +21,7 @@ use skerry_raftstore::message::effects::RegionReport;
 use skerry_raftstore::region::is_joint;
 
 use crate::planted::planted;
+use crate::state::host::host_name;
 use crate::{Error, Result};
 
 /// Further members stay learners, and get a vote when a voter is removed.
@@ -76,6 +77,16 @@ impl MemberList {
         self.members.insert(id, member);
         self.last_id = id;
         id
+    }
+
+    /// Records where a member is. One that was named after its old host takes the new host's name, if that is free.
+    pub fn set_address(&mut self, id: u64, address: String) {
+        let free = host_name(&address).filter(|name| self.named(name).is_err());
+        let Some(member) = self.members.get_mut(&id) else { return };
+        if let Some(name) = free.filter(|_| host_name(&member.address) == Some(&member.name)) {
+            member.name = name.to_string();
+        }
+        member.address = address;
     }
 
     /// Returns the id of the member with this name or address.

@@ -2,12 +2,13 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `moment` | one reading of the clock, handed in with every event |
+//! | `moment`, `host` | one reading of the clock, handed in with every event; the name of a machine |
 //! | `stores`, `region_tree` | stores and regions, as their heartbeats report them |
 //! | `ids`, `keyspace`, `member_list` | the id allocator, the keyspaces, and the schedulers of the group |
 //! | `activity` | the requests of the last hour, for display |
 
 pub mod activity;
+pub mod host;
 pub(crate) mod ids;
 pub mod keyspace;
 pub mod member_list;

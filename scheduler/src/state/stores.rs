@@ -10,6 +10,7 @@ use skerry_proto::nodepb::{StoreReport, Usage};
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::{RegionId, StoreId};
 
+use crate::state::host::host_name;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
@@ -180,6 +181,12 @@ impl StoreRecord {
             .iter()
             .filter(move |(_, since)| last.since(**since) > ELECTION_TIME)
             .map(|(id, _)| *id)
+    }
+
+    /// Returns the id and the host, for messages: `8 on db2`.
+    pub fn title(&self) -> String {
+        let metapb::Store { id, address, .. } = &self.store;
+        host_name(address).map_or_else(|| id.to_string(), |host| format!("{id} on {host}"))
     }
 
     /// The value of a label, if it has one.
@@ -443,8 +450,16 @@ impl Stores {
     }
 }
 
+/// Checks the spelling of a label.
+pub fn label_problem(key: &str, value: &str) -> Option<String> {
+    let is_sound =
+        |text: &str| text.chars().all(|it| it.is_ascii_alphanumeric() || "-_./$".contains(it));
+    (key.is_empty() || !is_sound(key) || !is_sound(value))
+        .then(|| format!("{key:?}={value:?} is not a valid label: use letters, digits and -_./$"))
+}
+
 /// Whether only the store itself may set this label. Its API version decides which stores may join.
-pub(crate) fn is_reserved_label(key: &str) -> bool {
+pub fn is_reserved_label(key: &str) -> bool {
     key.starts_with("skerry.")
 }
 

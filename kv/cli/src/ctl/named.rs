@@ -1,9 +1,9 @@
-//! Lets users name a store by its id or its address.
+//! Lets users name a store by its id, its address or its host.
 
 use std::convert::Infallible;
 use std::str::FromStr;
 
-use skerry_kv::config::address::plain;
+use skerry_kv::config::address::{host_of, plain};
 use skerry_scheduler::api::shapes::StoreShape;
 
 use crate::error::{Error, Result};
@@ -33,17 +33,24 @@ impl StoreName {
     }
 }
 
-/// Returns the id of the store at `address`. Removed stores may have had the same address, so the newest wins.
-fn id_at(address: &str, stores: &[StoreShape]) -> Result<u64> {
-    let all = stores.iter().map(|it| &it.store);
-    if let Some(id) =
-        all.clone().filter(|store| store.address == address).map(|store| store.id).max()
-    {
-        return Ok(id);
+/// Returns the id of the store with this address or host.
+fn id_at(name: &str, stores: &[StoreShape]) -> Result<u64> {
+    let all = Vec::from_iter(stores.iter().map(|it| &it.store));
+    let mut found = all.clone();
+    found.retain(|it| {
+        !name.is_empty() && [&it.address, host_of(&it.address), &it.name].contains(&name)
+    });
+    if found.iter().any(|it| it.state_name != "Tombstone") {
+        found.retain(|it| it.state_name != "Tombstone");
     }
-    let all = all.map(|store| format!("{} at {}", store.id, store.address));
-    let all = all.collect::<Vec<_>>().join(", ");
-    Err(Error(format!("no store is called {address:?}; there are: {all}")))
+    // A lost store may have had the same address, so the newest wins.
+    let (problem, choices) = match found.iter().max_by_key(|it| it.id) {
+        Some(newest) if found.iter().all(|it| it.address == newest.address) => return Ok(newest.id),
+        Some(_) => ("several stores are", found),
+        None => ("no store is", all),
+    };
+    let choices = Vec::from_iter(choices.iter().map(|it| format!("{} at {}", it.id, it.address)));
+    Err(Error(format!("{problem} called {name:?}; there are: {}", choices.join(", "))))
 }
 
 #[cfg(test)]

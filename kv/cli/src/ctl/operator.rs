@@ -16,7 +16,7 @@ use crate::text::{table, unescape};
 pub(super) enum Command {
     /// List the running operators
     List,
-    /// Start an operator; a store is named by its id or its address
+    /// Start an operator; a store is named by its id, host or address
     #[command(subcommand)]
     Add(NewOperator),
     /// Cancel a region's operator

@@ -30,7 +30,7 @@ pub(super) enum Command {
     List,
     /// Drain a store and remove it from the cluster; waits until it is empty
     Offline {
-        /// The store: its id or its address
+        /// The store: its id, host or address
         #[arg(value_name = "STORE")]
         name: StoreName,
         /// Start draining, but do not wait
@@ -42,13 +42,13 @@ pub(super) enum Command {
     },
     /// Stop draining a store and put it back in service
     CancelOffline {
-        /// The store: its id or its address
+        /// The store: its id, host or address
         #[arg(value_name = "STORE")]
         name: StoreName,
     },
     /// Set labels; KEY= removes one
     Label {
-        /// The store: its id or its address
+        /// The store: its id, host or address
         #[arg(value_name = "STORE")]
         name: StoreName,
         /// The labels
@@ -57,7 +57,7 @@ pub(super) enum Command {
     },
     /// Set a store's share of leaders and replicas, relative to a store of weight 1
     Weight {
-        /// The store: its id or its address
+        /// The store: its id, host or address
         #[arg(value_name = "STORE")]
         name: StoreName,
         /// The weight for leaders
@@ -67,7 +67,7 @@ pub(super) enum Command {
     },
     /// Limit how many replicas a store may gain, and lose, per minute
     Limit {
-        /// The store: its id or its address
+        /// The store: its id, host or address
         #[arg(value_name = "STORE")]
         name: StoreName,
         /// Replicas per minute
@@ -151,7 +151,7 @@ async fn list(http: &Http) -> Result<Answer> {
             store.deploy_path.clone(),
         ]);
         list.push(json!({
-            "id": store.id, "address": store.address, "state": store.state_name,
+            "id": store.id, "name": store.name, "address": store.address, "state": store.state_name,
             "answers": answers,
             "version": store.version, "status_address": store.status_address,
             "regions": status.region_count, "leaders": status.leader_count,

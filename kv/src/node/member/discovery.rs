@@ -115,7 +115,7 @@ impl Member {
         HelloMessage {
             process: self.process,
             address: self.config.advertised().to_string(),
-            name: self.config.name.clone(),
+            name: self.config.member_name().to_string(),
             identity: peers.identity,
             known: peers.known.first_hand(),
             leads,
@@ -282,7 +282,7 @@ impl Member {
         addresses.insert(own_id, self.config.advertised().to_string());
         let edited = leader_state.edit_member_list(|member_list, _| {
             for (id, address) in addresses {
-                member_list.members.entry(id).and_modify(|member| member.address = address);
+                member_list.set_address(id, address);
             }
             Ok(())
         });
