@@ -2,6 +2,12 @@
 //!
 //! A [`Folder`] has what servers and clients need. The authority's key lies in another folder beside it, so that
 //! copying the first to a machine does not hand out the power to issue. Keys are ECDSA P-256, which all clients take.
+//!
+//! Each machine has a folder of the same layout below `nodes`, with a key of its own. Renewing overwrites files that
+//! may still be in use elsewhere, so the authority records every serial number.
+//!
+//! **Invariant.** Revoking a certificate also revokes those that it has replaced, and no other holder's.
+//! Checked by `a_machine_is_revoked_alone_and_with_its_earlier_keys`.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::Write;
@@ -17,6 +23,7 @@ use rcgen::{
     RevokedCertParams, SerialNumber, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
+use skerry_base::hex::{from_hexadecimal, hexadecimal};
 use x509_parser::extensions::GeneralName;
 
 use crate::certificates::{all_in, parsed};
@@ -28,6 +35,10 @@ const AUTHORITY_DAYS: u64 = 3_650;
 const SKEW_S: u64 = 60 * 60;
 /// A node reaches its own ports under these names.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
+/// The folder that has a folder for each machine.
+const NODES: &str = "nodes";
+/// In the authority's folder: a line for each certificate, oldest first, with its serial number and its file.
+const ISSUED: &str = "issued";
 
 /// The holder of a role: the name of its files, and the name in its certificate.
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +103,18 @@ impl Folder {
         Ok(names.iter().flat_map(|it| &it.value.general_names).filter_map(host).collect())
     }
 
+    /// The folder to copy to the machine `host`.
+    pub fn machine(&self, host: &str) -> Folder {
+        Folder(self.0.join(NODES).join(host))
+    }
+
+    /// Returns the hosts that have a folder.
+    pub fn machines(&self) -> Vec<String> {
+        let entries = fs::read_dir(self.0.join(NODES)).into_iter().flatten().flatten();
+        let hosts = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        hosts.filter(|host| self.machine(host).ca().exists()).collect()
+    }
+
     /// The folder with the authority's key.
     pub fn authority(&self) -> Folder {
         let mut path = self.0.clone().into_os_string();
@@ -115,6 +138,12 @@ impl Subject {
     pub fn client(name: &str, days: u64) -> Subject {
         let valid_s = now_s() - SKEW_S..now_s() + days * DAY_S;
         Subject { name: name.to_string(), hosts: Vec::new(), is_client: true, valid_s }
+    }
+
+    fn node(hosts: &[String], days: u64) -> Subject {
+        let others = LOOPBACK.map(String::from).into_iter().filter(|host| !hosts.contains(host));
+        let hosts = hosts.iter().cloned().chain(others).collect();
+        Subject { hosts, ..Subject::client(NODE.name, days) }
     }
 
     fn params(&self) -> Result<CertificateParams> {
@@ -173,11 +202,17 @@ impl Authority {
 
     /// Issues the certificates of all four roles, in place of any earlier ones. `hosts` are those of all nodes.
     pub fn issue_roles(&self, hosts: &[String], days: u64) -> Result<()> {
-        let others = LOOPBACK.map(String::from).into_iter().filter(|host| !hosts.contains(host));
-        let hosts = hosts.iter().cloned().chain(others).collect();
-        self.issue(NODE.file, &Subject { hosts, ..Subject::client(NODE.name, days) })?;
+        self.issue(NODE.file, &Subject::node(hosts, days))?;
         let issue = |holder: Holder| self.issue(holder.file, &Subject::client(holder.name, days));
         [ADMIN, CLIENT, METRICS].into_iter().try_for_each(issue)
+    }
+
+    /// Fills the folder of `machine`, whose certificate names only `hosts` and the loopback.
+    pub fn issue_machine(&self, machine: &str, hosts: &[String], days: u64) -> Result<()> {
+        self.issue(&format!("{NODES}/{machine}/{}", NODE.file), &Subject::node(hosts, days))?;
+        let folder = self.folder.machine(machine);
+        write(&folder.crl(), &read(&self.folder.authority().crl())?)?;
+        write(&folder.ca(), &read(&self.folder.ca())?)
     }
 
     /// Writes a new key and its certificate under the name `file`.
@@ -189,11 +224,31 @@ impl Authority {
         let client = subject.is_client.then_some(ExtendedKeyUsagePurpose::ClientAuth);
         params.extended_key_usages = server.into_iter().chain(client).collect();
         let certificate = params.signed_by(&key, &self.issuer)?;
+        self.record(file, parsed(certificate.der()).expect("it was just made").raw_serial())?;
         write(&self.folder.key(file), &key.serialize_pem())?;
         write(&self.folder.cert(file), &certificate.pem())
     }
 
-    /// Adds the certificate in `file` to the revocation list.
+    fn record(&self, file: &str, serial: &[u8]) -> Result<()> {
+        let path = self.folder.authority().0.join(ISSUED);
+        let append = || {
+            let mut list = OpenOptions::new().append(true).create(true).mode(0o600).open(&path)?;
+            list.write_all(format!("{} {file}\n", hexadecimal(serial)).as_bytes())?;
+            list.sync_all()
+        };
+        append().map_err(|error| Error(format!("cannot write {}: {error}", path.display())))
+    }
+
+    /// Returns the serial numbers that were issued to the same file before `serial`.
+    fn replaced_by(&self, serial: &[u8]) -> Result<Vec<Vec<u8>>> {
+        let (path, serial) = (self.folder.authority().0.join(ISSUED), hexadecimal(serial));
+        let list = if path.exists() { read(&path)? } else { String::new() };
+        let mut lines = list.lines().rev().filter_map(|line| line.split_once(' '));
+        let Some((_, file)) = lines.find(|(it, _)| *it == serial) else { return Ok(Vec::new()) };
+        Ok(lines.filter(|(_, it)| *it == file).filter_map(|(it, _)| from_hexadecimal(it)).collect())
+    }
+
+    /// Adds the certificate in `file` to the revocation list, with those that it has replaced.
     pub fn revoke(&self, file: &Path) -> Result<()> {
         let (revoked, own) = (certificate(file)?, certificate(&self.folder.authority().ca())?);
         let both = parsed(&revoked).zip(parsed(&own));
@@ -201,9 +256,10 @@ impl Authority {
         let (revoked, _) =
             both.filter(|(it, own)| it.issuer() == own.subject()).ok_or_else(foreign)?;
         let mut serials = self.revoked()?;
-        if !serials.iter().any(|serial| serial == revoked.raw_serial()) {
-            serials.push(revoked.raw_serial().to_vec());
-        }
+        serials.extend(self.replaced_by(revoked.raw_serial())?);
+        serials.push(revoked.raw_serial().to_vec());
+        serials.sort();
+        serials.dedup();
         self.publish_revoked(serials)
     }
 
@@ -239,6 +295,9 @@ impl Authority {
         };
         let pem = list.signed_by(&self.issuer)?.pem()?;
         write(&self.folder.authority().crl(), &pem)?;
+        for host in self.folder.machines() {
+            write(&self.folder.machine(&host).crl(), &pem)?;
+        }
         write(&self.folder.crl(), &pem)
     }
 }

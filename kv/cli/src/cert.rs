@@ -1,6 +1,6 @@
 //! `skerry cert`: creates and revokes certificates, and prints the lines that servers and clients need.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
@@ -28,9 +28,9 @@ pub(super) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create an authority and a certificate for each role; if the authority exists, renew the certificates
+    /// Create an authority and a certificate for each role and machine; if the authority exists, renew them all
     Create {
-        /// Every name and address by which a store or scheduler is reached; loopback and earlier hosts are included
+        /// The machines, as others reach them; join several names of one with +, as in db1+10.0.0.1. Earlier hosts stay
         #[arg(value_name = "HOST", value_delimiter = ',')]
         hosts: Vec<String>,
         /// Leave out these earlier hosts
@@ -42,9 +42,9 @@ enum Command {
         /// The name in the certificate, and of its files
         name: String,
     },
-    /// Add a certificate to the revocation list
+    /// Add a certificate to the revocation list, with the earlier ones that it has replaced
     Revoke {
-        /// The certificate
+        /// The certificate, such as certs/nodes/db1/node.crt
         file: PathBuf,
     },
 }
@@ -53,10 +53,18 @@ pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
     let (folder, shown) = (Folder::at(&dir), quoted(&dir.display().to_string()));
     let text = match command {
         Command::Create { hosts, remove } => {
-            let hosts: Vec<&str> = hosts.iter().map(String::as_str).collect();
-            issue_roles(&folder, &hosts, &remove, days)?;
+            let machines = issue_all(&folder, &hosts, &remove, days)?;
+            for machine in machines {
+                say(&format!(
+                    "Copy to {machine} alone: {}\n",
+                    folder.machine(&machine).path().display()
+                ));
+            }
             let hosts = folder.hosts()?;
-            say(&format!("The node's certificate names {}.\n", hosts.join(", ")));
+            say(&format!(
+                "For servers that must share a key, node.crt names {}.\n",
+                hosts.join(", ")
+            ));
             let host = hosts
                 .first()
                 .filter(|host| *host != "localhost")
@@ -80,7 +88,10 @@ pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
         Command::Revoke { file } => {
             Authority::open(&folder)?.revoke(&file)?;
             let list = folder.crl();
-            format!("Revoked. Copy {} to every server; none needs a restart.\n", list.display())
+            format!(
+                "Revoked, with any that it has replaced. Copy {} to every server; none needs a restart.\n",
+                list.display()
+            )
         }
     };
     say(&text);
@@ -90,15 +101,58 @@ pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
 /// Issues the certificates of all roles. A host may have a port.
 pub(crate) fn create(path: &Path, hosts: &[&str], days: u64) -> Result<Folder> {
     let folder = Folder::at(path);
-    issue_roles(&folder, hosts, &[], days).map(|()| folder)
+    let hosts = merged(&folder, hosts.iter().map(|host| bare_host(host)).collect(), &[])?;
+    Authority::open_or_create(&folder)?.issue_roles(&hosts, days)?;
+    Ok(folder)
 }
 
-/// Earlier hosts stay unless they are `removed`: running nodes share the certificate, and would be unreachable.
-fn issue_roles(folder: &Folder, added: &[&str], removed: &[String], days: u64) -> Result<()> {
+/// Issues the certificates of all roles and of all machines, earlier and `added`. Returns the machines.
+fn issue_all(
+    folder: &Folder,
+    added: &[String],
+    removed: &[String],
+    days: u64,
+) -> Result<Vec<String>> {
+    let names = |machine: &String| machine.split('+').map(checked_host).collect();
+    let added: Vec<Vec<String>> = added.iter().map(names).collect::<Result<_>>()?;
+    let (hosts, authority) =
+        (merged(folder, added.concat(), removed)?, Authority::open_or_create(folder)?);
+    authority.issue_roles(&hosts, days)?;
+    let earlier = folder.machines().into_iter().map(|host| vec![host]);
+    let mut machines =
+        BTreeMap::from_iter(earlier.chain(added).map(|names| (names[0].clone(), names)));
+    // A removed machine keeps its folder, so that it can still be revoked. A wildcard is no machine.
+    machines.retain(|machine, _| hosts.contains(machine) && !machine.starts_with('*'));
+    for (machine, names) in &machines {
+        authority.issue_machine(
+            machine,
+            &merged(&folder.machine(machine), names.clone(), removed)?,
+            days,
+        )?;
+    }
+    Ok(machines.into_keys().collect())
+}
+
+/// Returns the hosts for the next `node.crt` of `folder`. Earlier hosts stay unless they are `removed`: running nodes
+/// would be unreachable without them.
+fn merged(folder: &Folder, added: Vec<String>, removed: &[String]) -> Result<Vec<String>> {
     let mut seen = BTreeSet::from_iter(removed.iter().map(|host| bare_host(host)));
-    let all = added.iter().map(|host| bare_host(host)).chain(folder.hosts()?);
-    let hosts = Vec::from_iter(all.filter(|host| seen.insert(host.clone())));
-    Ok(Authority::open_or_create(folder)?.issue_roles(&hosts, days)?)
+    Ok(added.into_iter().chain(folder.hosts()?).filter(|host| seen.insert(host.clone())).collect())
+}
+
+/// A host also names a folder, so it must not be a path.
+fn checked_host(address: &str) -> Result<String> {
+    let host = bare_host(address);
+    if let Ok(ip) = host.parse::<std::net::IpAddr>() {
+        return Ok(ip.to_string());
+    }
+    let is_label = |label: &str| {
+        !label.is_empty() && label.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it))
+    };
+    let is_name = host.strip_prefix("*.").unwrap_or(&host).split('.').all(is_label);
+    is_name
+        .then_some(host)
+        .ok_or_else(|| Error(format!("{address:?} is not a host name or an IP address")))
 }
 
 /// Returns the host as a certificate has it: without scheme, port and brackets.
@@ -110,13 +164,10 @@ pub(crate) fn bare_host(address: &str) -> String {
 }
 
 fn created(folder: &Folder, shown: &str, scheduler: &str, days: u64) -> String {
-    let (ca, crl) = (folder.ca(), folder.crl());
-    let (cert, key) = (folder.cert(NODE.file), folder.key(NODE.file));
     format!(
         "Wrote the certificates of node, admin, client and metrics to {shown}, valid for {days} days.\n\
          The authority's key is in {authority}: keep it off the servers.\n\
-         Servers take --certs {shown}, or in their file:\n  [security]\n  ca-path = {ca:?}\n  cert-path = {cert:?}\n  \
-         key-path = {key:?}\n  crl-path = {crl:?}\n\
+         A server takes its folder with --certs.\n\
          Clients:\n  skerry ctl --scheduler-addr {scheduler} --certs {shown} health\n{}",
         client_lines(folder, scheduler),
         authority = folder.authority().path().display(),
