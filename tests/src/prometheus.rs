@@ -22,6 +22,24 @@ pub enum Pace {
     Quick,
 }
 
+impl Pace {
+    pub fn of_tier() -> Pace {
+        if crate::is_full_size() { Pace::Real } else { Pace::Quick }
+    }
+
+    /// Adapts the configuration or the rules.
+    pub fn adapt(self, file: &str) -> String {
+        let adapted = |line: &str| match line.split_once(": ") {
+            _ if self == Pace::Real => line.to_string(),
+            Some((key, _)) if key.ends_with("_interval") || key.trim() == "for" => {
+                format!("{key}: 1s")
+            }
+            _ => line.replace("[5m]", "[10s]"),
+        };
+        file.lines().map(|line| adapted(line) + "\n").collect()
+    }
+}
+
 /// Dropping it ends the process.
 pub struct Prometheus {
     process: Child,
@@ -31,8 +49,9 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Returns once it has scraped every target. Prints the reason and returns `None` if there is no Prometheus here.
-    pub fn start(targets: &[SocketAddr], pace: Pace) -> Option<Prometheus> {
+    /// Returns once it has found and scraped the schedulers and their stores. Prints the reason and returns `None` if
+    /// there is no Prometheus here.
+    pub fn start(schedulers: &[SocketAddr], stores: usize, pace: Pace) -> Option<Prometheus> {
         if Command::new("prometheus").arg("--version").output().is_err() {
             crate::not_tested("dashboard and alerts", "prometheus is not installed");
             return None;
@@ -40,10 +59,12 @@ impl Prometheus {
         // Not a `Ground`: only a few exist at a time, and the caller holds one.
         let (home, port) = (tempfile::tempdir().expect("a folder can be made"), free_port());
         let file = |name, text| std::fs::write(home.path().join(name), text).expect("it is ours");
-        let adapt = |text: String| text.lines().map(|line| adapted(line, targets, pace)).collect();
-        let [configuration, rules]: [String; 2] = ["prometheus", "alerts"].map(printed).map(adapt);
-        file("prometheus.yml", configuration);
-        file("skerry-alerts.yml", rules);
+        let list = Vec::from_iter(schedulers.iter().map(SocketAddr::to_string)).join(",");
+        file(
+            "prometheus.yml",
+            pace.adapt(&printed(&format!("prometheus --scheduler-addr {list}"))),
+        );
+        file("skerry-alerts.yml", pace.adapt(&printed("alerts")));
         let process = Command::new("prometheus")
             .current_dir(&home)
             .args(["--config.file=prometheus.yml", "--storage.tsdb.path=data"])
@@ -52,7 +73,7 @@ impl Prometheus {
             .spawn()
             .expect("Prometheus starts");
         let prometheus = Prometheus { process, port, pace, _home: home };
-        prometheus.until(&format!("count(up == 1) == {}", targets.len()), true);
+        prometheus.until(&format!("count(up == 1) == {}", schedulers.len() + stores), true);
         Some(prometheus)
     }
 
@@ -101,24 +122,9 @@ impl Drop for Prometheus {
     }
 }
 
-/// Returns the output of `skerry monitoring FILE`.
-pub fn printed(file: &str) -> String {
-    let ended = Launch::of("monitoring").argument(file).run_to_end();
+/// Returns the output of `skerry monitoring WORDS`.
+pub fn printed(words: &str) -> String {
+    let ended = words.split(' ').fold(Launch::of("monitoring"), Launch::argument).run_to_end();
     ended.assert_clean();
     ended.stdout
-}
-
-/// Adapts one line of either file to a test.
-fn adapted(line: &str, targets: &[SocketAddr], pace: Pace) -> String {
-    let (key, value) = line.split_once(": ").unwrap_or((line, ""));
-    let line = match key.trim() {
-        "- targets" => {
-            format!("{key}: {:?}", Vec::from_iter(targets.iter().map(|it| it.to_string())))
-        }
-        _ if pace == Pace::Real => line.to_string(),
-        "scrape_interval" | "evaluation_interval" => format!("{key}: 1s"),
-        "for" if value.ends_with('m') => format!("{key}: 1s"),
-        _ => line.replace("[5m]", "[10s]"),
-    };
-    line + "\n"
 }

@@ -1,13 +1,21 @@
 //! `skerry monitoring`: prints the files for Prometheus and Grafana, and the page about each alert. They are part of
 //! the program, so they always name the metrics of its version.
 
+use std::path::PathBuf;
+
 use clap::Subcommand;
+use serde_json::json;
+use skerry_scheduler::api::paths::{PREFIX, TARGETS};
+use skerry_security::authority::{Folder, METRICS};
 
 use crate::error::{Error, Result};
+use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, schedulers};
 use crate::process::say;
+use crate::security::CERTS_VARIABLE;
 
 mod dashboard;
 
+/// Ends inside the job, which [`prometheus`] completes.
 const PROMETHEUS: &str = include_str!("monitoring/prometheus.yml");
 const ALERTS: &str = include_str!("monitoring/alerts.yml");
 /// Has one section for each alert, titled with its name.
@@ -15,8 +23,15 @@ const RUNBOOK: &str = include_str!("../../../docs/operate/alerts.md");
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Print a Prometheus configuration for a playground, to use or adapt
-    Prometheus,
+    /// Print a Prometheus configuration that finds all processes through the schedulers
+    Prometheus {
+        /// All schedulers, separated by commas
+        #[arg(long, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
+        scheduler_addr: String,
+        /// Use TLS; Prometheus finds ca.crt, metrics.crt and metrics.key in this folder
+        #[arg(long, env = CERTS_VARIABLE, value_name = "DIR")]
+        certs: Option<PathBuf>,
+    },
     /// Print the alert rules for Prometheus
     Alerts,
     /// Print a Grafana dashboard, as JSON
@@ -30,13 +45,36 @@ pub(super) enum Command {
 
 pub(super) fn run(command: Command) -> Result<()> {
     match command {
-        Command::Prometheus => say(PROMETHEUS),
+        Command::Prometheus { scheduler_addr, certs } => {
+            say(&prometheus(&schedulers(&scheduler_addr)?, certs.as_deref().map(Folder::at)))
+        }
         Command::Alerts => say(ALERTS),
         Command::Dashboard => say(&format!("{:#}\n", dashboard::dashboard())),
         Command::Explain { alert: None } => say(RUNBOOK),
         Command::Explain { alert: Some(alert) } => say(&page_of(&alert)?),
     }
     Ok(())
+}
+
+fn prometheus(schedulers: &[String], certs: Option<Folder>) -> String {
+    let scheme = if certs.is_some() { "https" } else { "http" };
+    let mut job = vec![format!("scheme: {scheme}")];
+    if let Some(it) = &certs {
+        job.push("tls_config: &skerry_tls".into());
+        let files =
+            [("ca", it.ca()), ("cert", it.cert(METRICS.file)), ("key", it.key(METRICS.file))];
+        job.extend(
+            files.map(|(kind, path)| format!("  {kind}_file: {}", json!(path.to_string_lossy()))),
+        );
+    }
+    job.push("# Each scheduler lists all processes, so any one of them may be down.".into());
+    job.push("http_sd_configs:".into());
+    for scheduler in schedulers {
+        job.push(format!("  - url: {scheme}://{scheduler}{PREFIX}{TARGETS}"));
+        job.push("    refresh_interval: 15s".into());
+        job.extend(certs.is_some().then(|| "    tls_config: *skerry_tls".into()));
+    }
+    format!("{PROMETHEUS}    {}\n", job.join("\n    "))
 }
 
 /// Returns the name and the text of each alert's page.

@@ -137,7 +137,9 @@ fn of_stores(cluster: &Cluster, now: Moment) -> Result<Vec<Reading>> {
     let (name, help) =
         ("skerry_scheduler_store_heartbeat_age_seconds", "Time since the last heartbeat.");
     readings.extend(summaries.iter().map(|StoreSummary { record, .. }| {
-        Reading::new(name, help, record.silence(now).as_secs()).with("store", record.id().get())
+        Reading::new(name, help, record.silence(now).as_secs())
+            .with("store", record.id().get())
+            .with("address", &record.store.address)
     }));
     Ok(readings)
 }

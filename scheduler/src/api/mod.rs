@@ -10,7 +10,7 @@
 //!    changed.
 //!
 //! * [`paths`], [`requests`] and [`shapes`] describe the interface for both ends: `skerry ctl` uses them too.
-//! * `/metrics` is for Prometheus (`metrics`), and has no prefix.
+//! * `/metrics` is for Prometheus (`metrics`), and has no prefix. `targets` lists all ports that serve it.
 //! * `/` and `/page` are the page for browsers (`page`).
 //! * Paths and shapes are those that existing tools expect; hexadecimal keys are upper case.
 //! * HEAD on a path that has GET is 405: clients' readiness probes rely on it.
@@ -39,6 +39,7 @@ mod settings;
 pub mod shapes;
 mod status;
 mod stores;
+mod targets;
 mod text;
 mod timestamps;
 
@@ -64,6 +65,7 @@ use crate::leader_state::LeaderState;
 pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dialer) -> Router {
     let paths = Router::new()
         .route("/ping", get(async || ()))
+        .route(paths::TARGETS, get(targets::list))
         .merge(members::router())
         .merge(gc::router())
         .merge(keyspaces::quota_router())

@@ -7,6 +7,7 @@ pub const STATUS: &str = "/status";
 pub const VERDICT: &str = "/verdict";
 pub const ALARMS: &str = "/alarms";
 pub const HEALTH: &str = "/health";
+pub const TARGETS: &str = "/prometheus/targets";
 pub const MEMBER: &str = "/members/name/{name}";
 pub const LEADER: &str = "/leader";
 pub const LEADER_RESIGN: &str = "/leader/resign";

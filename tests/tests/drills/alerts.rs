@@ -24,9 +24,8 @@ const FILES_MAX: u64 = 200;
 const LOAD: WriteLoad =
     WriteLoad { clients: 8, keys: 100, value_size: 1_000, pause: Duration::from_millis(100) };
 
-fn watch(targets: impl IntoIterator<Item = SocketAddr>) -> Option<Prometheus> {
-    let pace = if is_full_size() { Pace::Real } else { Pace::Quick };
-    Prometheus::start(&Vec::from_iter(targets), pace)
+fn watch(schedulers: &[SocketAddr], stores: usize) -> Option<Prometheus> {
+    Prometheus::start(schedulers, stores, Pace::of_tier())
 }
 
 #[test]
@@ -43,8 +42,7 @@ async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     let ground = Ground::new();
     let launch = ground.replicated_playground().with("--config", ground.file("usual.toml", ""));
     let (playground, addresses) = (launch.start(), launch.addresses());
-    let status = |store| SocketAddr::new(addresses.status.ip(), addresses.status.port() + store);
-    let Some(prometheus) = watch((0..3).map(status).chain([addresses.scheduler])) else { return };
+    let Some(prometheus) = watch(&[addresses.scheduler], 3) else { return };
     let writers = Writers::start(addresses.scheduler, LOAD, 22);
     let (queries, peace) = (dashboard_queries(), Stopwatch::start());
     for name in metric_names(&(queries.join(" ") + &printed("alerts"))) {
@@ -92,8 +90,7 @@ fn metric_names(text: &str) -> BTreeSet<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disks_that_are_slow_or_hang_raise_their_alerts() {
     let Some(cluster) = Cluster::start_on_slow_disks(3, "").await else { return };
-    let stores = (0..3).map(|number| cluster.launch(number).addresses().status);
-    let Some(prometheus) = watch(stores.chain([cluster.scheduler()])) else { return };
+    let Some(prometheus) = watch(&[cluster.scheduler()], 3) else { return };
     let writers = Writers::start(cluster.scheduler(), LOAD, 22);
     let all_take = |time| (0..3).for_each(|number| cluster.disk(number).takes(time));
     prometheus.fires_after("SkerryDiskHangs", || cluster.disk(0).hangs());
@@ -124,7 +121,7 @@ fn a_neglected_store_raises_its_alerts() {
     let two_days_ago = Ts::compose(SystemClock.wall_ms() - 2 * 86_400_000, 0).get();
     order(&format!("gc barrier set forgotten {two_days_ago} --ttl 86400"));
     order("config set max-replicas 1");
-    let Some(prometheus) = watch([address, launch.addresses().status]) else { return };
+    let Some(prometheus) = watch(&[address], 1) else { return };
 
     // Together, because each rule waits for a quarter of an hour.
     prometheus.fires_after("SkerryGcBehind", || {
@@ -185,8 +182,7 @@ fn machines_that_die_one_by_one_raise_their_alerts() {
     until("every region has three replicas", || {
         members.ctl("ready --replicas 3").status.success().then_some(())
     });
-    let targets = launches.iter().map(|launch| launch.addresses().status);
-    let Some(prometheus) = watch(targets.chain((0..3).map(|it| members.address(it)))) else {
+    let Some(prometheus) = watch(&[0, 1, 2].map(|it| members.address(it)), 3) else {
         return;
     };
     let mut kill_store = || _ = stores.pop().expect("one runs").kill();

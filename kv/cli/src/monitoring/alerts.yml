@@ -57,7 +57,9 @@ groups:
         for: 2m
         labels: { severity: warning }
         annotations:
-          summary: Store {{ $labels.store }} has sent no heartbeat for {{ $value | humanizeDuration }}.
+          summary: >-
+            Store {{ $labels.store }} at {{ $labels.address }} has sent no heartbeat
+            for {{ $value | humanizeDuration }}.
           runbook: skerry monitoring explain SkerryStoreDown
 
       - alert: SkerrySchedulerDown
