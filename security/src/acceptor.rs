@@ -162,8 +162,8 @@ async fn admit(security: &Security, socket: TcpStream, address: SocketAddr) -> O
     let place = place.map_err(|limit| counters.refuse(Reason::TooMany, address, &limit)).ok()?;
     // All nodes have one name, and some pass the requests of clients on.
     let client = Client::new(name.as_deref().filter(|_| !roles.node));
-    let peer =
-        Peer(Arc::new(PeerFacts { address, name, roles, client, counters: counters.clone() }));
+    let (counters, via, callers) = (counters.clone(), None, Default::default());
+    let peer = Peer(Arc::new(PeerFacts { address, name, roles, client, counters, via, callers }));
     Some(Connection::new(io, protocol, standing, Some(Accepted::new(peer, place, config))))
 }
 

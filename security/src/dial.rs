@@ -24,7 +24,7 @@ use crate::config::SecurityConfig;
 use crate::connection::Connection;
 use crate::counters::Counters;
 use crate::credentials::Credentials;
-use crate::protocol::Protocol;
+use crate::protocol::{ALPN_IMPERSONATION, Protocol};
 use crate::trust::{Shown, explained};
 use crate::{Error, Result};
 
@@ -33,7 +33,11 @@ const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Opens connections. The default opens plain ones. One with TLS notices when its files change. Cheap to clone.
 #[derive(Clone, Default)]
-pub struct Dialer(pub(crate) Option<Arc<Credentials>>);
+pub struct Dialer(
+    pub(crate) Option<Arc<Credentials>>,
+    /// Whether the server must know `impersonation`.
+    pub(crate) bool,
+);
 
 impl Dialer {
     /// Dials TLS with these PEM files: the authorities, the client's certificate, and its key.
@@ -59,7 +63,7 @@ impl Dialer {
 
     pub(crate) fn of(config: &SecurityConfig) -> Result<Dialer> {
         let counters = Arc::new(Counters::new(Logger::root(Discard, o!())));
-        Ok(Dialer(Some(Credentials::open(config, None, counters)?)))
+        Ok(Dialer(Some(Credentials::open(config, None, counters)?), false))
     }
 
     pub fn is_tls(&self) -> bool {
@@ -134,7 +138,11 @@ impl Dialer {
         };
         credentials.watch();
         let trust = credentials.current();
-        let (stream, name) = shake_hands(trust.dialing(protocol), address).await?;
+        let mut config = trust.dialing(protocol);
+        if self.1 && protocol == Protocol::Http2 {
+            Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_IMPERSONATION.into()];
+        }
+        let (stream, name) = shake_hands(config, address).await?;
         if credentials.node_hosts.is_none() {
             return Ok(Connection::new(Box::new(stream), protocol, None, None));
         }
@@ -177,6 +185,9 @@ async fn shake_hands(
                 Some(invalid @ rustls::Error::InvalidCertificate(_)) => {
                     format!("the server is not trusted: {}", explained(invalid).1)
                 }
+                Some(rustls::Error::AlertReceived(
+                    rustls::AlertDescription::NoApplicationProtocol,
+                )) => "the server runs an older version; finish the upgrade".to_string(),
                 _ => format!("no TLS handshake ({error}); does the server have certificates?"),
             })
         })?;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 use axum::http::{Request, Response, StatusCode, header};
-use futures_util::future::{BoxFuture, Either};
+use futures_util::future::{BoxFuture, Either, ready};
 use futures_util::{FutureExt, TryStreamExt};
 use slog::{info, o};
 use tonic::body::Body;
@@ -33,14 +33,14 @@ const KEYLESS: [&str; 6] = [
 /// See the module docs.
 #[derive(Clone)]
 pub struct Guard<S> {
-    has_tls: bool,
+    security: Security,
     inner: S,
 }
 
 impl Security {
     /// Returns the layer for a server whose connections come from [`Security::accept`].
     pub fn guard(&self) -> Guard<()> {
-        Guard { has_tls: self.tls().is_some(), inner: () }
+        Guard { security: self.clone(), inner: () }
     }
 }
 
@@ -48,7 +48,7 @@ impl<S> Layer<S> for Guard<()> {
     type Service = Guard<S>;
 
     fn layer(&self, inner: S) -> Guard<S> {
-        Guard { has_tls: self.has_tls, inner }
+        Guard { security: self.security.clone(), inner }
     }
 }
 
@@ -65,8 +65,15 @@ where
         self.inner.poll_ready(context)
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        if !self.has_tls {
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(sender) = request.extensions().get::<Peer>().cloned() {
+            match self.security.caller(&sender, request.headers_mut()) {
+                Ok(Some(caller)) => drop(request.extensions_mut().insert(caller)),
+                Ok(None) => {}
+                Err(status) => return Either::Right(ready(Ok(refusal(status, &request))).boxed()),
+            }
+        }
+        if self.security.tls().is_none() {
             return Either::Left(self.inner.call(request));
         }
         let peer = request.extensions().get::<Peer>().expect("the acceptor names every peer");
@@ -75,10 +82,7 @@ where
         let access = table::of_request(request.method().as_str(), target);
         let checked = if peer.is_certified() { peer.check(access, path) } else { Ok(()) };
         match checked {
-            Err(status) => {
-                let response = refusal(status, &request);
-                Either::Right(async { Ok(response) }.boxed())
-            }
+            Err(status) => Either::Right(ready(Ok(refusal(status, &request))).boxed()),
             Ok(()) if access == Some(Access::Admin) => {
                 Either::Right(audited(peer.clone(), request, &mut self.inner))
             }
@@ -99,6 +103,10 @@ where
     let logger =
         peer.0.counters.logger.new(o!("request" => format!("{} {path}", request.method()),
         "certificate" => peer.name().to_string(), "peer" => peer.0.address.to_string()));
+    let logger = match peer.0.via.clone() {
+        Some(node) => logger.new(o!("via" => node)),
+        None => logger,
+    };
     info!(logger, "audit: asked");
     let seen = Arc::new(Mutex::new(Vec::new()));
     if KEYLESS.iter().any(|it| *it == path || it.ends_with('/') && path.starts_with(it)) {

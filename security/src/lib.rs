@@ -24,6 +24,7 @@
 //! | `credentials` | reloads them when their files change |
 //! | `connection` | one connection, plain or with TLS |
 //! | `acceptor`, `dial` | the two ends that make connections |
+//! | `impersonation` | calls that a node makes on behalf of its caller |
 //! | `guard` | checks each request, and keeps the audit log |
 //! | `admission_layer` | admission in front of a router |
 //!
@@ -50,6 +51,7 @@ mod credentials;
 mod dial;
 mod gathering;
 mod guard;
+mod impersonation;
 mod limits;
 mod protocol;
 mod roles;
@@ -69,6 +71,7 @@ use self::counters::{Counters, Reading};
 use self::credentials::Credentials;
 pub use self::dial::Dialer;
 pub use self::guard::Guard;
+pub use self::impersonation::CALLER_HEADER;
 use self::limits::Places;
 pub use self::protocol::Protocol;
 pub use self::roles::{Peer, Scope, Scopes};
@@ -134,7 +137,7 @@ impl Security {
 
     /// Returns the dialer for connections to other nodes.
     pub fn dialer(&self) -> Dialer {
-        Dialer(self.0.credentials.clone().filter(|_| self.tls() != Some(Mode::Accept)))
+        Dialer(self.0.credentials.clone().filter(|_| self.tls() != Some(Mode::Accept)), false)
     }
 
     fn readings(&self) -> Vec<Reading> {

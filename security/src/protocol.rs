@@ -5,6 +5,8 @@ pub(crate) const PREFACE_BYTES: usize = 24;
 
 /// The names of protocols in a TLS handshake.
 pub(crate) const ALPN_HTTP2: &[u8] = b"h2";
+/// HTTP/2 to a server that knows `impersonation`.
+pub(crate) const ALPN_IMPERSONATION: &[u8] = b"skerry-caller";
 pub(crate) const ALPN_RAFT: &[u8] = b"skerry-raft";
 
 /// What a connection carries.
@@ -29,7 +31,7 @@ impl Protocol {
 
     pub(crate) fn of_tls(alpn: Option<&[u8]>) -> Protocol {
         match alpn {
-            Some(ALPN_HTTP2) => Protocol::Http2,
+            Some(ALPN_HTTP2 | ALPN_IMPERSONATION) => Protocol::Http2,
             Some(ALPN_RAFT) => Protocol::Raft,
             _ => Protocol::Http1,
         }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
 use skerry_proto::region::KeyBounds;
@@ -19,7 +19,7 @@ use crate::counters::{Counters, Reason};
 use crate::table::{self, Access};
 
 /// The names in a certificate.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Names {
     pub(crate) common: Vec<String>,
     /// Host names, URIs and mail addresses.
@@ -40,7 +40,7 @@ impl Names {
         Names { common: common.map(String::from).collect(), alternative: alternative.collect() }
     }
 
-    fn all(&self) -> impl Iterator<Item = &String> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = &String> {
         self.common.iter().chain(&self.alternative)
     }
 
@@ -63,6 +63,7 @@ pub(crate) struct Roles {
     splits: Scope,
     /// Its names in `limited-clients`.
     limited_names: Vec<String>,
+    pub(crate) names: Names,
 }
 
 impl Roles {
@@ -75,6 +76,7 @@ impl Roles {
         scope: None,
         splits: Scope(Vec::new()),
         limited_names: Vec::new(),
+        names: Names { common: Vec::new(), alternative: Vec::new() },
     };
 
     /// Returns `None` for a certificate without any role. Names are compared whole.
@@ -103,6 +105,7 @@ impl Roles {
             scope,
             splits,
             limited_names,
+            names: names.clone(),
         })
     }
 
@@ -199,6 +202,10 @@ pub(crate) struct PeerFacts {
     pub(crate) roles: Roles,
     pub(crate) client: Arc<Client>,
     pub(crate) counters: Arc<Counters>,
+    /// The node that calls on this peer's behalf.
+    pub(crate) via: Option<String>,
+    /// The callers on whose behalf this peer has lately called, by their identities.
+    pub(crate) callers: Mutex<BTreeMap<Vec<u8>, Peer>>,
 }
 
 impl Peer {
@@ -211,6 +218,8 @@ impl Peer {
             client: Client::new(Some(name)),
             roles: Roles::of(&names, config)?,
             counters: Arc::new(Counters::new(Logger::root(Discard, o!()))),
+            via: None,
+            callers: Mutex::default(),
         })))
     }
 

@@ -1,6 +1,7 @@
 //! Both ends over real sockets, without HTTP. `tests/tests/processes/security.rs` has whole clusters.
 
 mod handshakes;
+mod impersonation;
 mod rights;
 
 use std::io;

@@ -20,7 +20,7 @@ use rustls::{
 use crate::certificates::{all_in, earliest_expiry_s, parsed};
 use crate::config::SecurityConfig;
 use crate::counters::Reason;
-use crate::protocol::{ALPN_HTTP2, ALPN_RAFT, Protocol};
+use crate::protocol::{ALPN_HTTP2, ALPN_IMPERSONATION, ALPN_RAFT, Protocol};
 use crate::roles::{Names, Roles};
 use crate::{Error, Result};
 
@@ -94,7 +94,9 @@ impl Trust {
             .with_single_cert(own.clone(), key.clone_key())
             .map_err(mismatch)?;
         accepting.alpn_protocols =
-            [ALPN_RAFT, ALPN_HTTP2, b"http/1.1", b"http/1.0"].map(Vec::from).into();
+            [ALPN_RAFT, ALPN_IMPERSONATION, ALPN_HTTP2, b"http/1.1", b"http/1.0"]
+                .map(Vec::from)
+                .into();
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
         let mut dialing = ClientConfig::builder_with_provider(provider)

@@ -21,8 +21,8 @@ use prost::Message;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::shape::Shape;
 use skerry_proto::tikvpb::tikv_server::Tikv as _;
-use skerry_security::Peer;
 use skerry_security::admission::{Admission, Received, Requests};
+use skerry_security::{Peer, Security};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::metadata::MetadataMap;
@@ -94,6 +94,7 @@ hot_calls! {
 }
 
 pub(super) struct Dispatch {
+    pub(super) security: Security,
     pub(super) admission: Arc<Admission>,
     pub(super) service: KvService,
     /// All services, behind the guard.
@@ -105,7 +106,12 @@ pub(super) struct Dispatch {
 impl Dispatch {
     /// Serves a call, and counts it. A stream that fails after its headers counts as a success.
     pub(super) async fn serve(&self, peer: &Peer, request: Request<Body>) -> Response<Body> {
-        let (began, (head, body)) = (SystemClock.monotonic(), request.into_parts());
+        let (began, (mut head, body)) = (SystemClock.monotonic(), request.into_parts());
+        let caller = match self.security.caller(peer, &mut head.headers) {
+            Ok(caller) => caller,
+            Err(status) => return status.into_http(),
+        };
+        let peer = caller.as_ref().unwrap_or(peer);
         let response = match Admission::shape_of(head.uri.path()) {
             Some(shape) => {
                 self.admit(peer, shape, &head, body).await.unwrap_or_else(Status::into_http)

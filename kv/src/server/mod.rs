@@ -125,6 +125,7 @@ pub async fn serve(
         .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
         .add_service(RepairServer::new(repair));
     let router = BoxCloneSyncService::new(security.guard().layer(routes.prepare()));
-    let dispatch = Dispatch { admission, service, router, compression, metrics };
+    let security = security.clone();
+    let dispatch = Dispatch { security, admission, service, router, compression, metrics };
     connections::serve(incoming, dispatch, config, stop, stopping).await;
 }

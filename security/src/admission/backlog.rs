@@ -144,8 +144,8 @@ impl Backlog {
 
     /// Steps 2 and 3, if they are due.
     pub(crate) fn check(&mut self, task: &mut Context<'_>) -> Result<(), &'static str> {
-        let Client { readers, tenant, shares, .. } = &*self.client;
-        let mut readers = locked(readers);
+        let Client { link, tenant, .. } = &*self.client;
+        let mut readers = locked(&link.readers);
         self.unread = self.unread.without(std::mem::take(&mut readers.taken));
         loop {
             if let Some((timer, old, filler)) = &mut self.check {
@@ -153,11 +153,10 @@ impl Backlog {
                 if timer.as_mut().poll(task).is_pending() {
                     return Ok(());
                 }
-                if let Some(shares) = shares.get().filter(|_| !readers.busy.is_empty()) {
-                    let memory =
-                        self.memory.get_or_insert_with(|| shares.backlogs.nothing(*tenant));
+                if let Some(backlogs) = link.backlogs.get().filter(|_| !readers.busy.is_empty()) {
+                    let memory = self.memory.get_or_insert_with(|| backlogs.nothing(*tenant));
                     let bytes = readers.backlog(*old, *filler) as usize;
-                    if bytes > shares.backlogs.bytes_max() || !memory.try_resize(bytes) {
+                    if bytes > backlogs.bytes_max() || !memory.try_resize(bytes) {
                         return Err("too many requests of this client wait to be read");
                     }
                 } else {
@@ -254,7 +253,7 @@ fn poll_content(
     let frame = ready!(Pin::new(body).poll_frame(&mut Context::from_waker(waker))).transpose()?;
     Poll::Ready(Ok(frame.map(|frame| {
         let bytes = frame.into_data().unwrap_or_default();
-        locked(&client.readers).taken.add(bytes.len());
+        locked(&client.link.readers).taken.add(bytes.len());
         // A copy does not keep the read buffer.
         if bytes.len() <= SMALL_FRAME_BYTES { Bytes::copy_from_slice(&bytes) } else { bytes }
     })))
@@ -266,7 +265,7 @@ impl ReaderState {
         if since.is_some() == is_busy {
             return;
         }
-        let Readers { busy, filler, .. } = &mut *locked(&self.client.readers);
+        let Readers { busy, filler, .. } = &mut *locked(&self.client.link.readers);
         match since.take() {
             None => *busy.entry(*since.insert(*filler)).or_default() += 1,
             Some(since) if busy[&since] == 1 => drop(busy.remove(&since)),

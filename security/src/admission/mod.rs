@@ -32,7 +32,8 @@ mod slices;
 mod tests;
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 
@@ -70,41 +71,46 @@ pub enum Tenant {
     Connection(u64),
 }
 
-/// What admission knows of one connection.
+/// What admission knows of one tenant on one connection.
 pub struct Client {
     tenant: Tenant,
+    link: Arc<Link>,
+    /// Set by its first call.
+    time: OnceLock<Arc<TimeSlices>>,
+}
+
+/// The state of a connection. A node's connection carries the calls of many tenants.
+#[derive(Default)]
+struct Link {
     /// Has a clone for each large message that has begun to arrive.
     arriving: Arc<()>,
     /// Has a clone for each unsent response since [`Client::take_unsent`].
     unsent: Mutex<Arc<()>>,
     readers: Mutex<Readers>,
     /// Set by its first call.
-    shares: OnceLock<Arc<Shares>>,
-}
-
-/// What the connections of a tenant have in common.
-struct Shares {
-    backlogs: Arc<Budget>,
-    time: TimeSlices,
+    backlogs: OnceLock<Arc<Budget>>,
 }
 
 impl Client {
     /// Without a certificate's name, the connection is a tenant of its own.
     pub fn new(name: Option<&str>) -> Arc<Client> {
         static CONNECTIONS: AtomicU64 = AtomicU64::new(0);
-        let tenant = match name {
-            Some(name) => {
-                Tenant::Certificate(BuildHasherDefault::<DefaultHasher>::new().hash_one(name))
-            }
-            None => Tenant::Connection(CONNECTIONS.fetch_add(1, Ordering::Relaxed)),
-        };
-        let (arriving, unsent, readers, shares) = Default::default();
-        Arc::new(Client { tenant, arriving, unsent, readers, shares })
+        Client::on(Arc::default(), name, CONNECTIONS.fetch_add(1, Ordering::Relaxed))
+    }
+
+    /// Returns the client for a caller at `address`, whose calls arrive on this connection.
+    pub(crate) fn for_caller(&self, name: Option<&str>, address: SocketAddr) -> Arc<Client> {
+        Client::on(self.link.clone(), name, hash(address))
+    }
+
+    fn on(link: Arc<Link>, name: Option<&str>, connection: u64) -> Arc<Client> {
+        let tenant = name.map(hash).map_or(Tenant::Connection(connection), Tenant::Certificate);
+        Arc::new(Client { tenant, link, time: OnceLock::new() })
     }
 
     /// If responses wait to be sent, returns a reference that is alive until all of those are gone.
     pub(crate) fn take_unsent(&self) -> Option<Weak<()>> {
-        let mut unsent = locked(&self.unsent);
+        let mut unsent = locked(&self.link.unsent);
         (Arc::strong_count(&unsent) > 1).then(|| Arc::downgrade(&std::mem::take(&mut *unsent)))
     }
 }
@@ -118,8 +124,8 @@ pub struct Admission {
     decoded: Arc<Budget>,
     responses: Arc<Budget>,
     backlogs: Arc<Budget>,
-    /// By the hash of the name. Only names with a role get here.
-    certificates: Mutex<BTreeMap<u64, Arc<Shares>>>,
+    /// By the hash of the name.
+    certificates: Mutex<BTreeMap<u64, Arc<TimeSlices>>>,
 }
 
 impl Admission {
@@ -163,18 +169,18 @@ impl Admission {
         if !memory.try_resize(CALL_BYTES + head_bytes.saturating_sub(FREE_BYTES)) {
             return Err(self.refusal("one more call"));
         }
-        client.shares.get_or_init(|| self.shares_of(client.tenant));
+        client.link.backlogs.get_or_init(|| self.backlogs.clone());
+        client.time.get_or_init(|| self.time_of(client.tenant));
         Ok(Arc::new(Admitted { admission: self.clone(), client: client.clone(), _memory: memory }))
     }
 
-    fn shares_of(&self, tenant: Tenant) -> Arc<Shares> {
-        let new = || Arc::new(Shares { backlogs: self.backlogs.clone(), time: TimeSlices::new() });
-        match tenant {
-            Tenant::Certificate(name) => {
-                locked(&self.certificates).entry(name).or_insert_with(new).clone()
-            }
-            _ => new(),
-        }
+    /// The connections of a certificate have their time in common.
+    fn time_of(&self, tenant: Tenant) -> Arc<TimeSlices> {
+        let new = || Arc::new(TimeSlices::new());
+        let Tenant::Certificate(name) = tenant else { return new() };
+        let mut certificates = locked(&self.certificates);
+        certificates.retain(|other, time| *other == name || Arc::strong_count(time) > 1);
+        certificates.entry(name).or_insert_with(new).clone()
     }
 
     /// Like [`Admission::exhausted`], for a request that has had no effect.
@@ -202,8 +208,12 @@ pub struct Admitted {
 impl Admitted {
     /// Returns the slices in which the call's tasks must run.
     pub fn time(&self) -> &TimeSlices {
-        &self.client.shares.get().expect("opening a call sets it").time
+        self.client.time.get().expect("opening a call sets it")
     }
+}
+
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(value)
 }
 
 /// Returns `bytes`, which keep `guard` until their last slice is dropped.

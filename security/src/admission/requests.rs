@@ -132,7 +132,7 @@ impl Requests {
     async fn take_reserved(&mut self, length: usize) -> Result<Bytes, Status> {
         let Admitted { admission, client, .. } = &*self.call.clone();
         let (arriving, mut memory) =
-            (client.arriving.clone(), admission.received.nothing(client.tenant));
+            (client.link.arriving.clone(), admission.received.nothing(client.tenant));
         if !memory.try_resize(length) {
             // A message that waits fills the window of its whole connection. Another one that is half here could then
             // never end, nor release the memory that this one waits for.

@@ -25,7 +25,7 @@ impl Admitted {
         bytes: impl Into<Bytes>,
         memory: impl Send + 'static,
     ) -> Bytes {
-        holding(bytes.into(), (memory, self.clone(), locked(&self.client.unsent).clone()))
+        holding(bytes.into(), (memory, self.clone(), locked(&self.client.link.unsent).clone()))
     }
 
     /// Reserves each piece of a response; `memory` is what the first one has already. A piece for which there is no

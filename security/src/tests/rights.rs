@@ -14,7 +14,7 @@ use super::*;
 use crate::table::Access::*;
 
 /// Other fields have the defaults of a configuration file.
-fn limit(name: &str, keyspace: Option<u32>, start: &str, end: &str) -> LimitedClient {
+pub(super) fn limit(name: &str, keyspace: Option<u32>, start: &str, end: &str) -> LimitedClient {
     let named = MapDeserializer::<_, value::Error>::new([("name", name)].into_iter());
     let named = LimitedClient::deserialize(named).unwrap();
     LimitedClient { keyspace, start: start.into(), end: end.into(), ..named }

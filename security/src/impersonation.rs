@@ -1,0 +1,120 @@
+//! Lets a node make a call on behalf of its own caller, as Kubernetes' impersonation does.
+//!
+//! 1. The node dials with [`Security::impersonating_dialer`], and sends [`Peer::identity`] in [`CALLER_HEADER`].
+//! 2. The receiver replaces the call's [`Peer`] ([`Security::caller`]). It finds roles and ranges in its own settings.
+//!    Shares, quotas and the audit log follow the peer.
+//!
+//! The header has the caller's address, and the names in its certificate: `10.0.0.7:0 cn=73686F70`. A caller without a
+//! certificate is known by its address and port, so each of its connections keeps a share of its own.
+//!
+//! **Invariant.** Only a node can name a caller, and the call then has that caller's rights.
+//! Checked by `a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller`.
+//!
+//! **Invariant.** With TLS, no such call reaches an older program, which would ignore the header and grant a node's
+//! rights. Checked by `a_server_that_would_ignore_the_caller_is_not_dialled`.
+//!
+//! What it does not do: the receiver does not see the certificate. The first node cuts the connection of a revoked
+//! caller, so it must make calls only for requests that arrive on a connection.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hyper::HeaderMap;
+use hyper::header::HeaderValue;
+use skerry_base::hex::{from_hexadecimal, hexadecimal};
+use tonic::Status;
+use tonic::metadata::AsciiMetadataValue;
+
+use crate::config::Mode;
+use crate::dial::Dialer;
+use crate::roles::{Names, Peer, PeerFacts, Roles};
+use crate::table::Access;
+use crate::{Security, locked};
+
+/// Names the caller on whose behalf a node makes a call.
+pub const CALLER_HEADER: &str = "skerry-caller";
+/// The callers that one connection remembers, and the longest header among them.
+const CALLERS_MAX: usize = 64;
+const REMEMBERED_BYTES_MAX: usize = 256;
+
+impl Peer {
+    /// Returns the value of [`CALLER_HEADER`] for this peer. Peers with equal values may share a stream.
+    pub fn identity(&self) -> AsciiMetadataValue {
+        let PeerFacts { address, roles, .. } = &*self.0;
+        // The connections of a client's certificate have one share.
+        let port = if roles.node { address.port() } else { 0 };
+        let mut text = SocketAddr::new(address.ip(), port).to_string();
+        for (kind, names) in [("cn", &roles.names.common), ("san", &roles.names.alternative)] {
+            text.extend(names.iter().map(|it| format!(" {kind}={}", hexadecimal(it.as_bytes()))));
+        }
+        text.try_into().expect("it is printable")
+    }
+
+    /// Whether a node makes the call on this peer's behalf.
+    pub fn is_impersonated(&self) -> bool {
+        self.0.via.is_some()
+    }
+}
+
+impl Security {
+    /// Returns the dialer for channels whose calls have [`CALLER_HEADER`].
+    pub fn impersonating_dialer(&self) -> Dialer {
+        Dialer(self.dialer().0, true)
+    }
+
+    /// Takes [`CALLER_HEADER`] out of a request from `sender`, and returns the peer that it names.
+    pub fn caller(&self, sender: &Peer, headers: &mut HeaderMap) -> Result<Option<Peer>, Status> {
+        let Some(identity) = headers.remove(CALLER_HEADER) else { return Ok(None) };
+        sender.check(Some(Access::Node), CALLER_HEADER)?;
+        let mut known = locked(&sender.0.callers);
+        if let Some(caller) = known.get(identity.as_bytes()) {
+            return Ok(Some(caller.clone()));
+        }
+        let caller = self.new_caller(sender, &identity)?;
+        if known.len() == CALLERS_MAX {
+            known.clear();
+        }
+        if identity.len() <= REMEMBERED_BYTES_MAX {
+            known.insert(identity.as_bytes().to_vec(), caller.clone());
+        }
+        Ok(Some(caller))
+    }
+
+    fn new_caller(&self, sender: &Peer, identity: &HeaderValue) -> Result<Peer, Status> {
+        let malformed = || Status::invalid_argument(format!("{CALLER_HEADER} is malformed"));
+        let (address, names) = parse(identity).ok_or_else(malformed)?;
+        let name = names.all().next().map(|_| names.shown());
+        let roles = match &name {
+            Some(name) => Roles::of(&names, &self.0.config)
+                .ok_or_else(|| format!("the certificate {name} has no role")),
+            None if self.tls() == Some(Mode::Require) => {
+                Err("this node needs TLS with a client certificate".to_string())
+            }
+            None => Ok(Roles::ALL),
+        };
+        let roles = roles.map_err(Status::permission_denied)?;
+        Ok(Peer(Arc::new(PeerFacts {
+            client: sender.client().for_caller(name.as_deref().filter(|_| !roles.node), address),
+            counters: sender.0.counters.clone(),
+            via: Some(format!("{} at {}", sender.name(), sender.0.address)),
+            callers: Default::default(),
+            address,
+            name,
+            roles,
+        })))
+    }
+}
+
+fn parse(identity: &HeaderValue) -> Option<(SocketAddr, Names)> {
+    let mut words = identity.to_str().ok()?.split(' ');
+    let (address, mut names) = (words.next()?.parse().ok()?, Names::default());
+    for word in words {
+        let (list, name) = match word.split_once('=')? {
+            ("cn", name) => (&mut names.common, name),
+            ("san", name) => (&mut names.alternative, name),
+            _ => return None,
+        };
+        list.push(String::from_utf8(from_hexadecimal(name)?).ok()?);
+    }
+    Some((address, names))
+}

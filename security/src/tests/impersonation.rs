@@ -1,0 +1,99 @@
+//! Calls that a node makes on behalf of its caller.
+
+use std::convert::Infallible;
+
+use axum::http::{HeaderMap, Request, Response, Uri};
+use tokio_rustls::TlsAcceptor;
+use tonic::Code;
+use tonic::body::Body;
+use tonic::transport::Endpoint;
+use tonic::transport::server::Connected as _;
+use tower::{Layer as _, ServiceExt as _, service_fn};
+
+use super::*;
+use crate::admission::{Admission, Tenant};
+use crate::protocol::ALPN_IMPERSONATION;
+
+impl Port {
+    async fn peer(&mut self, dialer: &Dialer) -> Peer {
+        self.pair(dialer).await.1.connect_info()
+    }
+
+    fn caller(&self, sender: &Peer, identity: impl AsRef<[u8]>) -> Result<Peer, Code> {
+        let mut headers = HeaderMap::new();
+        headers.insert(CALLER_HEADER, identity.as_ref().try_into().unwrap());
+        self.security.caller(sender, &mut headers).map(Option::unwrap).map_err(|it| it.code())
+    }
+}
+
+fn tenant(peer: &Peer) -> Tenant {
+    let call =
+        Admission::new(0, 1 << 20, "").open(peer.client(), &Uri::default(), &HeaderMap::new());
+    call.unwrap().response_memory().tenant()
+}
+
+#[tokio::test]
+async fn a_node_and_no_other_peer_may_call_with_the_rights_of_its_caller() {
+    let mut site = Site::new();
+    site.config.limited_clients = vec![rights::limit("a shop", None, "b", "d")];
+    site.authority.issue("shop", &Subject::client("a shop", 1)).unwrap();
+    let mut port = site.port().await;
+    let node = port.peer(&site.dialer("node")).await;
+    let admin = port.peer(&site.dialer("admin")).await;
+    let shop = port.peer(&site.dialer("shop")).await;
+
+    let caller = port.caller(&node, shop.identity()).unwrap();
+    assert_eq!([b"a", b"c"].map(|key| caller.scope().unwrap().has_key(key)), [false, true]);
+    assert_eq!((caller.limited_names(), tenant(&caller)), (shop.limited_names(), tenant(&shop)));
+    assert_eq!(port.caller(&admin, shop.identity()).err(), Some(Code::PermissionDenied));
+    for without_role in ["10.0.0.7:0 cn=78", "10.0.0.7:5000"] {
+        assert_eq!(port.caller(&node, without_role).err(), Some(Code::PermissionDenied));
+    }
+    for malformed in ["", "shop", "10.0.0.7:0 cn=7", "10.0.0.7:0 o=78"] {
+        assert_eq!(port.caller(&node, malformed).err(), Some(Code::InvalidArgument));
+    }
+
+    for (sender, caller, status) in
+        [(&node, &admin, 200), (&node, &shop, 403), (&admin, &admin, 403)]
+    {
+        let handler = service_fn(|_| async { Ok::<_, Infallible>(Response::new(Body::empty())) });
+        let request = Request::get("/metrics").header(CALLER_HEADER, caller.identity().as_bytes());
+        let request = request.extension(sender.clone()).body(Body::empty()).unwrap();
+        let response = port.security.guard().layer(handler).oneshot(request).await.unwrap();
+        assert_eq!(response.status(), status);
+    }
+}
+
+#[tokio::test]
+async fn without_tls_each_connection_of_a_caller_keeps_its_own_share() {
+    let mut port = Site { config: SecurityConfig::default(), ..Site::new() }.port().await;
+    let plain = Dialer::default();
+    let (node, first, second) =
+        (port.peer(&plain).await, port.pair(&plain).await, port.pair(&plain).await);
+    let share =
+        |of: &Connection| tenant(&port.caller(&node, of.connect_info().identity()).unwrap());
+    let before = share(&first.1);
+    assert!(before != share(&second.1) && before != tenant(&node));
+    (0..1_000).for_each(|number| drop(port.caller(&node, format!("10.0.0.7:{number}"))));
+    assert!(locked(&node.0.callers).len() < 100);
+    assert_eq!(share(&first.1), before);
+}
+
+#[tokio::test]
+async fn a_server_that_would_ignore_the_caller_is_not_dialled() {
+    let site = Site::new();
+    let security = site.open().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint =
+        Endpoint::try_from(format!("http://{}", listener.local_addr().unwrap())).unwrap();
+    for is_older in [false, true] {
+        let mut config = security.0.credentials.as_ref().unwrap().current().accepting.clone();
+        Arc::make_mut(&mut config)
+            .alpn_protocols
+            .retain(|it| !is_older || it != ALPN_IMPERSONATION);
+        let accept = async { TlsAcceptor::from(config).accept(listener.accept().await?.0).await };
+        let dialer = security.impersonating_dialer();
+        let (_server, channel) = tokio::join!(accept, dialer.channel(&endpoint));
+        assert_eq!(channel.is_err(), is_older);
+    }
+}
