@@ -13,13 +13,17 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 const RESERVED_FILES: u64 = 512;
 /// The engine's minimum, however low the limit is.
 const ENGINE_FILES_MIN: u64 = 64;
+/// The highest limit that every macOS accepts.
+const MACOS_OPEN_MAX: u64 = 10_240;
 
 /// Raises the soft limit to the hard limit, and returns the limit now in effect. On failure the old limit stays and
 /// caps the engine.
 pub fn raise_open_files() -> u64 {
     let limit = getrlimit(Resource::Nofile);
+    // Only macOS has no hard limit. It refuses an unlimited soft one, and its default is 256.
+    let current = limit.maximum.or(limit.current.map(|files| files.max(MACOS_OPEN_MAX)));
     // Setting it cannot make anything worse: on failure the old limit stays.
-    let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
+    let _ = setrlimit(Resource::Nofile, Rlimit { current, ..limit });
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
