@@ -173,6 +173,7 @@ fn inode_of(table: &str, from: SocketAddr, to: SocketAddr) -> Option<&str> {
     })
 }
 
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests {
     use std::net::{TcpListener, TcpStream};

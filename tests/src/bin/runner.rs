@@ -15,10 +15,13 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, Read as _, Seek as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Child, Command, ExitCode, ExitStatus, Stdio};
 use std::sync::Mutex;
+use std::sync::mpsc::sync_channel;
+use std::time::Duration;
 
 use clap::Parser;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use skerry_base::time::cores;
 use skerry_tests::wait::Stopwatch;
@@ -29,7 +32,7 @@ const WAITING: [&str; 7] = ["drills", "chaos", "placement", "soak", "fuzz", "pro
 /// How many of their tests run at once, for each core.
 const WAITING_PER_CORE: usize = 2;
 /// Ends a job that hangs.
-const TIME_MAX: &str = "40m";
+const TIME_MAX: Duration = Duration::from_secs(40 * 60);
 
 #[derive(Parser)]
 #[command(args_override_self = true)]
@@ -118,16 +121,24 @@ fn list(program: &Path, flags: &[&str]) -> Vec<String> {
     text.lines().filter_map(|line| line.strip_suffix(": test")).map(String::from).collect()
 }
 
+/// Waits for a process, and ends it after `time`. macOS has no `timeout` command.
+fn wait_at_most(mut child: Child, time: Duration) -> std::io::Result<ExitStatus> {
+    let (pid, (sender, ended)) = (Pid::from_child(&child), sync_channel(1));
+    skerry_base::time::spawn("job", move || sender.send(child.wait()));
+    ended.recv_timeout(time).unwrap_or_else(|_| {
+        // It may have ended just now.
+        let _ = kill_process(pid, Signal::TERM);
+        ended.recv().expect("the thread sends before it ends")
+    })
+}
+
 impl Job {
     /// Returns whether the job succeeded, and its output.
     fn run(&self, arguments: &Arguments) -> std::io::Result<(bool, String)> {
         // Not a pipe, which a process that a test has left behind would keep open.
         let mut file = tempfile::tempfile()?;
-        let mut command = Command::new("timeout");
-        command.args(["--foreground", TIME_MAX]);
-        if self.kind != Kind::Waiting {
-            command.arg("nice");
-        }
+        let mut command = Command::new("nice");
+        command.args(["-n", if self.kind == Kind::Waiting { "0" } else { "10" }]);
         command.arg(&self.program).args(&self.words).current_dir(&self.folder);
         if self.kind != Kind::Check {
             command.args(["--exact", "--include-ignored"]);
@@ -135,7 +146,7 @@ impl Job {
             command.env("CARGO_MANIFEST_DIR", &self.folder);
         }
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
-        let (status, mut output) = (command.status()?, Vec::new());
+        let (status, mut output) = (wait_at_most(command.spawn()?, TIME_MAX)?, Vec::new());
         file.rewind().and_then(|()| file.read_to_end(&mut output))?;
         Ok((status.success(), format!("{}{status}\n", String::from_utf8_lossy(&output))))
     }
@@ -202,8 +213,7 @@ fn run_all(arguments: &Arguments, mut jobs: Vec<Job>, times: &mut BTreeMap<Strin
         let next = || queue.lock().expect("no holder panics").pop();
         while let Some(job) = next() {
             let watch = Stopwatch::start();
-            let (has_succeeded, output) =
-                job.run(arguments).expect("timeout and nice are installed");
+            let (has_succeeded, output) = job.run(arguments).expect("nice is installed");
             let (took, own) = (watch.elapsed(), job.totals(has_succeeded, &output));
             let (totals, times) = &mut *results.lock().expect("no holder panics");
             if arguments.nocapture || !own.failed.is_empty() {
@@ -297,6 +307,16 @@ mod tests {
         );
         assert_eq!(totals(Kind::Check, &["a"], true, ""), failed(1, ""));
         assert_eq!(totals(Kind::Check, &["a"], false, ""), failed(0, "p"));
+    }
+
+    #[test]
+    fn a_job_that_hangs_is_ended() {
+        let succeeds = |seconds, time| {
+            let child = Command::new("sleep").arg(seconds).spawn().unwrap();
+            wait_at_most(child, time).unwrap().success()
+        };
+        assert!(succeeds("0", TIME_MAX));
+        assert!(!succeeds("600", Duration::ZERO));
     }
 
     #[test]

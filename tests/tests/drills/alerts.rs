@@ -6,7 +6,6 @@ use std::io::Write;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::Value;
 use skerry_base::time::{Clock, SystemClock, spawn};
 use skerry_proto::types::Ts;
@@ -151,8 +150,13 @@ fn a_neglected_store_raises_its_alerts() {
             prometheus.until(&seen, true);
         }
     });
-    let limit = Rlimit { current: Some(FILES_MAX), maximum: Some(FILES_MAX) };
-    prlimit(Pid::from_raw(scheduler.id() as i32), Resource::Nofile, limit).expect("it is a child");
+    #[cfg(target_os = "linux")]
+    {
+        use rustix::process::{Pid, Resource, Rlimit, prlimit};
+        let limit = Rlimit { current: Some(FILES_MAX), maximum: Some(FILES_MAX) };
+        prlimit(Pid::from_raw(scheduler.id() as i32), Resource::Nofile, limit)
+            .expect("it is a child");
+    }
     let open = std::fs::read_dir(format!("/proc/{}/fd", scheduler.id())).expect("it runs").count();
     prometheus.fires_after("SkerryFilesRunOut", || leak(address, FILES_MAX * 9 / 10 - open as u64));
 }
