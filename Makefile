@@ -9,9 +9,14 @@ SHELL := /bin/bash
 export PATH := $(HOME)/.cargo/bin:$(PATH)
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
+ABSOLUTE_TARGET := $(if $(filter /%,$(firstword $(TARGET))),,$(CURDIR)/)$(TARGET)
 # Programs are linked against the library beside them (.ci/rocksdb); .cargo/config.toml knows the usual place.
 ifdef CARGO_TARGET_DIR
-export ROCKSDB_LIB_DIR := $(shell realpath -m "$$CARGO_TARGET_DIR")/debug
+export ROCKSDB_LIB_DIR := $(ABSOLUTE_TARGET)/debug
+endif
+# For the crate raft-proto; .ci/setup fetches it.
+ifeq ($(shell uname -sm),Darwin arm64)
+export PROTOC ?= $(ABSOLUTE_TARGET)/tools/protoc
 endif
 # The test of one kind of seed, or of all kinds. A single seed is of the kind `raft`, unless KIND says otherwise.
 SEED_TESTS = $(subst -,_,$(or $(KIND),$(if $(SEED),raft)))_seeds_hold

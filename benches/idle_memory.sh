@@ -12,7 +12,7 @@ until grep -q '^Ready:' "$output"; do
   kill -0 "$pid" 2>/dev/null || { echo "skerry ended before it was ready" >&2; exit 1; }
   sleep 0.1
 done
-resident() { awk -v when="$1" '/^VmRSS/ {printf "%-22s %6.1f MB resident\n", when, $2 / 1024}' "/proc/$pid/status"; }
+resident() { ps -o rss= -p "$pid" | awk -v when="$1" '{printf "%-22s %6.1f MB resident\n", when, $1 / 1024}'; }
 resident "when ready"
 sleep "$seconds"
 resident "after ${seconds} s idle"

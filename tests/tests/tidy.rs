@@ -7,6 +7,8 @@
 mod documents;
 #[path = "tidy/layers.rs"]
 mod layers;
+#[path = "tidy/scripts.rs"]
+mod scripts;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -318,9 +320,10 @@ fn the_fetched_rocksdb_is_the_one_whose_headers_are_compiled() {
     let package = lock.split("name = \"librocksdb-sys\"").nth(1).expect("RocksDB is locked");
     let version = package.split('"').nth(1).expect("a package has a version");
     let (_, rocksdb) = version.split_once('+').expect("0.1.2+ROCKSDB");
-    let checksum = read(".ci/rocksdb.sha256");
-    let wanted = format!("rocksdbjni-{rocksdb}-linux64.jar");
-    assert!(checksum.trim_end().ends_with(&wanted), "not {wanted}: {checksum}");
+    let checksums = read(".ci/fetched.sha256");
+    for wanted in ["-linux64", ""].map(|platform| format!("rocksdbjni-{rocksdb}{platform}.jar")) {
+        assert!(checksums.contains(&wanted), "no {wanted}: {checksums}");
+    }
 }
 
 #[test]
