@@ -7,18 +7,23 @@ use crate::process::{install_lock, target_directory};
 
 /// Compiles `tests/clients/go`. Returns the program's path, or why there is none.
 pub fn with_client() -> Result<PathBuf, String> {
+    let _alone = install_lock("go-client");
+    let program = target_directory().join("go-client");
+    build(Path::new("."), &program).map(|()| program)
+}
+
+/// Compiles a package or a file with the dependencies of `tests/clients/go`.
+pub fn build(source: &Path, program: &Path) -> Result<(), String> {
     let runs = |go: &&str| Command::new(go).arg("version").output().is_ok();
     let compiler =
         ["go", "/usr/local/go/bin/go"].into_iter().find(runs).ok_or("Go is not installed")?;
-    let _alone = install_lock("go-client");
-    let program = target_directory().join("go-client");
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/go");
+    let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/go");
     // Go itself sees whether anything has changed.
     let mut build = Command::new(compiler);
-    build.args(["build", "-o"]).arg(&program).arg(".").current_dir(source);
+    build.args(["build", "-o"]).arg(program).arg(source).current_dir(module);
     let built = build.output().map_err(|error| error.to_string())?;
     match built.status.success() {
-        true => Ok(program),
+        true => Ok(()),
         false => Err(String::from_utf8_lossy(&built.stderr).into_owned()),
     }
 }

@@ -25,6 +25,7 @@
 //! | an alert fires, and the dashboard's queries find data | a drill under [`prometheus`] | `tests/drills/alerts.rs` |
 //! | the scheduler places replicas of real stores | a process test | `tests/placement.rs` |
 //! | documented commands work | nothing: they are found automatically | `tests/processes/typed.rs` |
+//! | a program on a language's page works | nothing: [`snippets`] finds it | `tests/processes/languages.rs` |
 //! | third-party clients work | a process test through that client | `tests/processes/clients.rs` |
 //! | they also work while stores die and leaders move | a soak scenario | `tests/soak.rs` |
 //! | release files are consistent | a comparison, or a run of a script | `tests/processes/packaging.rs` |

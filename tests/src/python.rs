@@ -1,4 +1,4 @@
-//! Python with the PyPI package `tikv-client`, in a virtual environment below the target directory.
+//! Python with the packages `tikv-client` and `tikv-python`, in a virtual environment below the target directory.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -9,6 +9,9 @@ use crate::process::{install_lock, target_directory};
 /// it have none for any Python that is still maintained.
 const PACKAGE: &str = "tikv-client==0.0.4";
 const VERSION: &str = "3.11";
+/// The client in pure Python, and all that it depends on.
+const PURE: [&str; 4] =
+    ["tikv-python==0.1.1", "grpcio==1.86.1", "protobuf==7.37.1", "typing_extensions==4.16.0"];
 
 /// An interpreter of [`VERSION`], by any of its names.
 fn python() -> Option<PathBuf> {
@@ -20,13 +23,13 @@ fn python() -> Option<PathBuf> {
     })
 }
 
-/// Returns the interpreter of a virtual environment with the package, creating the environment if necessary.
+/// Returns the interpreter of a virtual environment with the packages, creating the environment if necessary.
 pub fn with_client() -> Result<PathBuf, String> {
     let _alone = install_lock("python-client");
     let home = target_directory().join("python-client");
     let interpreter = home.join("bin").join("python");
     // Written last, so that an interrupted setup is redone.
-    let complete = home.join(format!("complete-{PACKAGE}"));
+    let complete = home.join(format!("complete-{PACKAGE}-{}", PURE.join("-")));
     if complete.exists() {
         return Ok(interpreter);
     }
@@ -40,12 +43,11 @@ pub fn with_client() -> Result<PathBuf, String> {
     };
     run(Command::new(system).args(["-m", "venv", "--clear"]).arg(&home))
         .map_err(|error| format!("no virtual environment can be made: {error}"))?;
-    run(Command::new(&interpreter).args(["-m", "pip", "install", "--quiet"]).args([
-        "--only-binary=:all:",
-        "--no-deps",
-        PACKAGE,
-    ]))
-    .map_err(|error| format!("{PACKAGE} cannot be installed: {error}"))?;
+    run(Command::new(&interpreter)
+        .args(["-m", "pip", "install", "--quiet"])
+        .args(["--only-binary=:all:", "--no-deps", PACKAGE])
+        .args(PURE))
+    .map_err(|error| format!("the clients cannot be installed: {error}"))?;
     std::fs::write(&complete, "").map_err(|error| error.to_string())?;
     Ok(interpreter)
 }

@@ -11,10 +11,15 @@ use crate::process::Ground;
 /// Where documents say that the scheduler is.
 pub const USUAL_SCHEDULER: &str = "127.0.0.1:2379";
 
+/// Returns the text of a file of the repository.
+pub fn read(file: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(file);
+    std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{file}: {error}"))
+}
+
 /// Returns the tag and the text of each fenced block of a page, such as `docs/use/go.md`.
 fn fenced(page: &str) -> Vec<(String, String)> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(page);
-    let text = std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{page}: {error}"));
+    let text = read(page);
     let blocks = text.split("\n```").skip(1).step_by(2).filter_map(|it| it.split_once('\n'));
     blocks.map(|(tag, text)| (tag.to_string(), format!("{text}\n"))).collect()
 }

@@ -189,7 +189,7 @@ pub(crate) fn client_lines(folder: &Folder, scheduler: &str) -> String {
          juicefs format {juicefs} jfs\n  \
          Rust:   tikv_client::Config::default().with_security({ca:?}, {cert:?}, {key:?})\n  \
          Go:     config.NewSecurity({ca:?}, {cert:?}, {key:?}, nil)\n  \
-         Python: tikv-client 0.0.4 has no TLS; it needs servers in the mode accept or prefer\n"
+         Python: tikv.TLSConfig(ca={ca:?}, cert={cert:?}, key={key:?})  # package tikv-python\n"
     )
 }
 

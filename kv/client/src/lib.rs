@@ -13,7 +13,7 @@
 //! # }
 //! ```
 //!
-//! Raw pairs and transactional pairs do not see each other. `docs/use/client.md` is the guide.
+//! Raw pairs and transactional pairs do not see each other. `docs/use/rust.md` is the guide.
 //!
 //! **Invariant.** Every error except [`Error::Unknown`] means that the write did not happen and never will. The
 //! exceptions are raw writes of many keys, which are not atomic. Checked by
@@ -80,3 +80,8 @@ pub use skerry_security::Dialer;
 pub use transaction::Transaction;
 #[doc(hidden)]
 pub use transport::Transport;
+
+// Compiles the programs of the guide.
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/use/rust.md")]
+struct Guide;

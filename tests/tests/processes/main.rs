@@ -23,6 +23,7 @@ mod gc;
 mod habits;
 mod healing;
 mod keyspaces;
+mod languages;
 mod members;
 mod merges;
 mod operators;

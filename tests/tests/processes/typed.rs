@@ -22,14 +22,13 @@ use std::process::Command;
 use listed::{Care, care};
 use serde_json::Value;
 use skerry_tests::process::{Ground, Launch, Process, binary, free_ports};
+use skerry_tests::snippets::USUAL_SCHEDULER;
 use skerry_tests::wait::Stopwatch;
 use skerry_tests::{client, not_tested, python};
 use told::{Grammar, Kind, Told};
 
 /// Seconds that a command may take: many times what the slowest needs.
 const PATIENCE: &str = "60";
-/// Where documents say that the scheduler is.
-const USUAL_SCHEDULER: &str = "127.0.0.1:2379";
 /// Flags that shorten a benchmark, since only its command line is under test.
 const SHORT: &str = " --operations 100 --keys 1000";
 
@@ -377,21 +376,8 @@ macro_rules! lines {
 }
 
 /// The lines of Rust in documents, copied, so that they are compiled.
-fn rust_lines() -> [Lines; 4] {
+fn rust_lines() -> [Lines; 3] {
     [
-        lines! {
-            use skerry_kv::embedded::{Db, Scan};
-
-            let db = Db::open("./db")?;
-            db.transaction(|txn| {
-                let visits = txn.get_for_update("page/1")?.map_or(0, |text| text.len());
-                txn.put("page/1", "x".repeat(visits + 1))
-            })?;
-            let snapshot = db.begin()?;
-            for pair in snapshot.iter(&Scan::prefix("page/")) {
-                println!("{:?}", pair?);
-            }
-        },
         lines! {
             let db = skerry_kv::embedded::Db::open("./db")?;
             db.put("apple", "red")?;

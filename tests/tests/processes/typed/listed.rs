@@ -70,7 +70,8 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("import socket ...", Left(CONTAINER)),
     ("--release", Left("a flag of cargo")),
     ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
-    ("pip install tikv-client", Left("tests/src/python.rs installs that package")),
+    ("pip install tikv- ...", Left("tests/src/python.rs installs these packages")),
+    ("go get ...", Left("tests/tests/processes/languages.rs builds with that version")),
     ("apt-get ...", Left("installs packages, as root")),
     ("perf record ...", Left("profiles processes that the user chooses")),
 ];

@@ -224,6 +224,8 @@ fn by_document(path: &str, text: &str, grammar: &Grammar) -> Vec<Told> {
     );
     // Decisions are about other programs, too.
     found.retain(|(_, kind, _)| *kind != Kind::Flag || !path.starts_with("docs/decisions/"));
+    // `languages.rs` runs these, some with TLS.
+    found.retain(|(_, kind, _)| *kind != Kind::Python || path != "docs/use/python.md");
     found.sort_by_key(|(line, ..)| *line);
     let told = found.into_iter();
     told.map(|(line, kind, text)| Told { place: format!("{path}:{line}"), kind, text }).collect()

@@ -1,0 +1,40 @@
+//! The programs on the page of each language run, with and without TLS, and print what the page says.
+
+mod rust;
+
+use std::process::Command;
+
+use skerry_tests::{go, not_tested, python, snippets};
+
+#[test]
+fn the_go_page_runs() {
+    if let Err(reason) = go::with_client() {
+        return not_tested("the Go page", &reason);
+    }
+    snippets::run("docs/use/go.md", "go", "main.go", |file| {
+        let program = file.with_extension("");
+        go::build(file, &program).unwrap_or_else(|errors| panic!("{errors}"));
+        Command::new(program)
+    });
+}
+
+#[test]
+fn the_go_page_names_the_tested_version() {
+    let page = snippets::read("docs/use/go.md");
+    let named = page.lines().find_map(|line| line.strip_prefix("    go get ")).expect("a version");
+    let required = format!("{}\n", named.replace('@', " "));
+    assert!(snippets::read("tests/clients/go/go.mod").contains(&required), "{named}");
+}
+
+#[test]
+fn the_python_page_runs() {
+    let interpreter = match python::with_client() {
+        Ok(interpreter) => interpreter,
+        Err(reason) => return not_tested("the Python page", &reason),
+    };
+    snippets::run("docs/use/python.md", "python", "main.py", |file| {
+        let mut python = Command::new(&interpreter);
+        python.arg(file);
+        python
+    });
+}
