@@ -1,17 +1,20 @@
-//! The clients' etcd keys, plus the special key where client libraries look for the txn safe point. Writing that key
-//! requests collection up to its value.
+//! The clients' etcd keys, plus the special keys where client libraries look for the txn safe points of the cluster
+//! and of each keyspace. Writing such a key requests collection up to its value.
 
 use bytes::Bytes;
 use skerry_proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 use super::{Cluster, Decision};
 use crate::cluster::etcd_keys::EtcdKeys;
+use crate::gc::Scope;
 use crate::persist::Change;
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
 /// Its value is a timestamp as decimal text.
-const SAVED_SAFE_POINT: &[u8] = b"/tidb/store/gcworker/saved_safe_point";
+const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
+/// A keyspace has that key below this prefix and its id.
+const KEYSPACES: &str = "/keyspaces/tidb/";
 
 impl Cluster {
     /// The revision of these keys.
@@ -21,7 +24,9 @@ impl Cluster {
 
     /// Reads a range.
     pub fn etcd_range(&self, request: &RangeRequest) -> Result<RangeResponse> {
-        self.etcd_view().range(request)
+        // Every client polls its own key, and there can be thousands of keyspaces.
+        let (is_one, own) = (request.range_end.is_empty(), scope_of(&request.key));
+        self.etcd_view(|scope| !is_one || own == Some(scope)).range(request)
     }
 
     /// Returns the value of one key.
@@ -49,31 +54,49 @@ impl Cluster {
 
     /// Compares and writes.
     pub fn etcd_txn(&self, request: &TxnRequest, now: Moment) -> Result<Decision<TxnResponse>> {
-        let (answer, written) = self.etcd_view().txn(request)?;
-        let mut changes = Vec::with_capacity(written.len());
+        let (answer, written) = self.etcd_view(|_| true).txn(request)?;
+        let (mut changes, mut has_advanced) = (Vec::with_capacity(written.len()), false);
         for change in written {
-            match change {
-                // This key has no row. It shows the txn safe point, so a write must respect the barriers.
-                Change::EtcdKey(pair) if pair.key == SAVED_SAFE_POINT => {
-                    let target =
-                        std::str::from_utf8(&pair.value).ok().and_then(|it| it.parse().ok());
-                    let target = target.ok_or_else(|| {
-                        Error::Malformed("a safe point is a timestamp as decimal text".to_string())
-                    })?;
-                    changes.extend(self.advance_txn_safe_point(None, target, now)?.changes);
+            // Such a key has no row. It shows a txn safe point, so a write must respect the barriers.
+            if let Change::EtcdKey(pair) = &change
+                && let Some(scope) = scope_of(&pair.key)
+            {
+                let target = std::str::from_utf8(&pair.value).ok().and_then(|it| it.parse().ok());
+                let target = target.ok_or_else(|| {
+                    Error::Malformed("a safe point is a timestamp as decimal text".to_string())
+                })?;
+                // Each advance starts from the same state, so a second one could move a safe point back.
+                if std::mem::replace(&mut has_advanced, true) {
+                    return Err(Error::Malformed("write one safe point at a time".to_string()));
                 }
-                other => changes.push(other),
+                changes.extend(self.advance_txn_safe_point(scope, target, now)?.changes);
+            } else {
+                changes.push(change);
             }
         }
         Ok(Decision { answer, changes })
     }
 
-    fn etcd_view(&self) -> EtcdKeys {
-        let mut keys = self.etcd_keys.clone();
-        let safe_point = self.collection.marks.txn();
-        if safe_point > 0 {
-            keys.show(SAVED_SAFE_POINT, Bytes::from(safe_point.to_string()));
+    fn etcd_view(&self, is_wanted: impl Fn(Scope) -> bool) -> EtcdKeys {
+        let (mut keys, marks) = (self.etcd_keys.clone(), &self.collection.marks);
+        let keyspaces = self.has_keyspaces().then(|| self.keyspaces.living()).into_iter().flatten();
+        for scope in keyspaces.map(Some).chain([None]).filter(|scope| is_wanted(*scope)) {
+            let safe_point = scope.map_or(marks.txn(), |id| marks.points(id).txn);
+            if safe_point > 0 {
+                keys.show(key_of(scope).into(), safe_point.to_string().into());
+            }
         }
         keys
     }
+}
+
+fn key_of(scope: Scope) -> String {
+    scope.map(|id| format!("{KEYSPACES}{id}")).unwrap_or_default() + SAVED_SAFE_POINT
+}
+
+/// The inverse of [`key_of`].
+fn scope_of(key: &[u8]) -> Option<Scope> {
+    let prefix = std::str::from_utf8(key).ok()?.strip_suffix(SAVED_SAFE_POINT)?;
+    let scope = prefix.strip_prefix(KEYSPACES).and_then(|id| id.parse().ok());
+    (key_of(scope).as_bytes() == key).then_some(scope)
 }

@@ -25,6 +25,8 @@ const PAIR_BYTES_MAX: usize = 64 << 10;
 pub(crate) struct EtcdKeys {
     revision: i64,
     pairs: BTreeMap<Bytes, KeyValue>,
+    /// How many of them are stored elsewhere, and so take none of the clients' space.
+    shown: usize,
 }
 
 impl EtcdKeys {
@@ -50,9 +52,9 @@ impl EtcdKeys {
     }
 
     /// Overlays a pair that is stored elsewhere.
-    pub(crate) fn show(&mut self, key: &'static [u8], value: Bytes) {
-        let (key, revision) = (Bytes::from_static(key), self.revision());
-        let (create_revision, mod_revision) = (1, revision);
+    pub(crate) fn show(&mut self, key: Bytes, value: Bytes) {
+        self.shown += 1;
+        let (create_revision, mod_revision) = (1, self.revision());
         let pair = KeyValue {
             key,
             value,
@@ -175,7 +177,7 @@ impl Draft {
         if put.ignore_value && before.is_none() {
             return refuse("key not found");
         }
-        let is_full = before.is_none() && self.keys.pairs.len() >= KEYS_MAX;
+        let is_full = before.is_none() && self.keys.pairs.len() >= KEYS_MAX + self.keys.shown;
         if is_full || put.key.len() + put.value.len() > PAIR_BYTES_MAX {
             return refuse("only small metadata fits here: 1,000 keys, with 64 KiB each");
         }
@@ -369,6 +371,9 @@ mod tests {
         assert!(refused(&keys, of(vec![0; PAIR_BYTES_MAX], 0)));
         assert!(refused(&keys, of(vec![], 7)), "the lease would never expire");
         assert!(refused(&keys, PutRequest::default()), "a key is not empty");
+        let mut crowded = keys.clone();
+        (0..KEYS_MAX).for_each(|number| crowded.show(number.to_string().into(), Bytes::new()));
+        assert!(!refused(&crowded, of(vec![], 0)), "safe points take no space");
         for number in 0..KEYS_MAX {
             let pair = KeyValue { key: number.to_string().into(), ..KeyValue::default() };
             keys.install(pair);

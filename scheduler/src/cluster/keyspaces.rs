@@ -40,9 +40,10 @@ impl Cluster {
         self.settings()?;
         check_name(name)?;
         if !self.has_keyspaces() {
-            let text =
-                "keys have keyspaces only in a cluster of API version 2: storage.api-version";
-            return Err(invalid(text));
+            return Err(invalid(
+                "keyspaces need API version 2, and this cluster has version 1; storage.api-version is fixed at a \
+                 cluster's first start",
+            ));
         }
         if self.may_lack_keyspaces() {
             return Err(invalid(

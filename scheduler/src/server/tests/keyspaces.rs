@@ -1,5 +1,7 @@
 //! Several keyspaces over the wire: each has its own safe points and barriers.
 
+use skerry_proto::etcdserverpb::kv_client::KvClient;
+use skerry_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
 use skerry_proto::keyspacepb::{KeyspaceState, UpdateKeyspaceStateRequest};
 use skerry_proto::metapb::StoreLabel;
 use skerry_proto::pdpb::*;
@@ -138,4 +140,30 @@ async fn keyspaces_take_nothing_from_clients_that_have_none() {
     served.bootstrap().await;
     advance(&served, 0, 99).await;
     assert_eq!(txn_safe_points(&served).await[0], 0, "with API version 1 no key is in a keyspace");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_keyspace_has_its_safe_point_among_the_etcd_keys() {
+    let served = three_keyspaces().await;
+    let mut etcd = KvClient::connect(served.url()).await.expect("connect");
+    let key = |id: u32| format!("/keyspaces/tidb/{id}/tidb/store/gcworker/saved_safe_point");
+    let put = |id, ts: &'static str| PutRequest {
+        key: key(id).into(),
+        value: ts.into(),
+        ..Default::default()
+    };
+    advance(&served, 1, 2).await;
+    assert!(hold(&served, 2, 40).await);
+    etcd.put(put(2, "77")).await.expect("it is raised up to the barrier");
+    etcd.put(put(3, "77")).await.expect_err("there is no such keyspace");
+    let both = [put(1, "9"), put(1, "8")].map(request_op::Request::RequestPut);
+    let success = both.map(|it| RequestOp { request: Some(it) }).into();
+    etcd.txn(TxnRequest { success, ..Default::default() }).await.expect_err("it would go back");
+    assert_eq!(txn_safe_points(&served).await, [0, 0, 2, 40]);
+    for (end, expected) in [(String::new(), &["2"][..]), (key(9), &["2", "40"])] {
+        let range =
+            RangeRequest { key: key(1).into(), range_end: end.into(), ..Default::default() };
+        let found = etcd.range(range).await.expect("a read").into_inner().kvs;
+        assert_eq!(Vec::from_iter(found.into_iter().map(|pair| pair.value)), expected);
+    }
 }
