@@ -53,6 +53,7 @@ pub struct Metrics {
     /// 1 if the scheduler responded to the last call.
     pub scheduler_connected: IntGauge,
     conflicts: IntCounterVec,
+    pub(crate) forwarded: IntCounterVec,
     pub gc_dropped: IntCounter,
     pub requests: RequestLog,
     sources: Mutex<Vec<Source>>,
@@ -80,12 +81,17 @@ impl Metrics {
             "skerry_txn_conflicts_total",
             "Prewrites and lock requests that failed because of another transaction.",
         );
+        let forwarded = Opts::new(
+            "skerry_forwarded_calls_total",
+            "Calls and streams that clients sent here for another store, by result (ok, refused, failed).",
+        );
         let dropped =
             Opts::new("skerry_gc_dropped_records_total", "Old versions that were collected.");
         const WELL_FORMED: &str = "names and labels are constants of this file, well formed";
         let registry = Registry::new();
         let metrics = Metrics {
             conflicts: IntCounterVec::new(conflicts, &["kind"]).expect(WELL_FORMED),
+            forwarded: IntCounterVec::new(forwarded, &["result"]).expect(WELL_FORMED),
             gc_dropped: IntCounter::with_opts(dropped).expect(WELL_FORMED),
             requests: RequestLog::new(&registry, slow_log),
             registry,
@@ -103,7 +109,11 @@ impl Metrics {
         metrics.register(metrics.scheduler_connected.clone());
         metrics.register(metrics.conflicts.clone());
         metrics.register(metrics.gc_dropped.clone());
+        metrics.register(metrics.forwarded.clone());
         // A series that starts at 0 shows its first increase.
+        for result in ["ok", "refused", "failed"] {
+            metrics.forwarded.with_label_values(&[result]);
+        }
         for (kind, _) in CONFLICTS {
             metrics.conflicts.with_label_values(&[kind]);
         }

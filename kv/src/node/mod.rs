@@ -315,7 +315,8 @@ impl Node {
             DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe())
                 .with_scopes(listeners.security.scopes());
         let repair = RepairService::new(self.receiver(), self.replicas.handle());
-        let services = Services { store: self.service(), deadlocks, repair };
+        let resolver = self.replicas.receiver.resolver.clone();
+        let services = Services { store: self.service(), deadlocks, repair, resolver };
         let server = config.server.clone();
         let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
         let pages = pages(config, stats_source, &metrics, &listeners.security);

@@ -28,6 +28,7 @@ use tonic::body::Body;
 use tonic::transport::server::Connected as _;
 
 use super::dispatch::Dispatch;
+use super::forwarding::Upstreams;
 use crate::config::ServerConfig;
 
 /// Serves connections until `stop` resolves. Then sets `stopping`, and waits for pending calls within the timeout.
@@ -84,10 +85,13 @@ async fn serve_one(
     dispatch: Arc<Dispatch>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let caller = Arc::new((dispatch, connection.connect_info()));
+    let caller = Arc::new((dispatch, connection.connect_info(), Upstreams::default()));
     let service = service_fn(move |request: Request<Incoming>| {
         let caller = Arc::clone(&caller);
-        async move { Ok::<_, Infallible>(caller.0.serve(&caller.1, request.map(Body::new)).await) }
+        async move {
+            let (dispatch, peer, upstreams) = &*caller;
+            Ok::<_, Infallible>(dispatch.serve(peer, upstreams, request.map(Body::new)).await)
+        }
     });
     let mut serving = pin!(http2.serve_connection(TokioIo::new(connection), service));
     tokio::select! {

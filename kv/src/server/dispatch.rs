@@ -16,12 +16,12 @@ use axum::http::request::Parts;
 use axum::http::{Request, Response};
 use bytes::Bytes;
 use futures_util::{TryStreamExt as _, stream};
-use hyper::header::HeaderName;
+use hyper::header::{HeaderName, HeaderValue};
 use prost::Message;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::shape::Shape;
 use skerry_proto::tikvpb::tikv_server::Tikv as _;
-use skerry_security::admission::{Admission, Received, Requests};
+use skerry_security::admission::{Admission, Admitted, Received, Requests};
 use skerry_security::{Peer, Security};
 use tonic::Status;
 use tonic::body::Body;
@@ -31,6 +31,7 @@ use tower::util::BoxCloneSyncService;
 
 use super::attempts;
 use super::encoding::Encoding;
+use super::forwarding::{self, Forwarder, Upstreams};
 use super::kv_service::{KvService, batch};
 use crate::config::ResponseCompression;
 use crate::metrics::Metrics;
@@ -39,6 +40,11 @@ const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The gRPC status code for an unknown method or service.
 const UNIMPLEMENTED: &str = "12";
+const NO_IMPORT: &str =
+    "import_sstpb.ImportSST is not served: load with batch puts, or with `skerry ctl import`";
+
+/// An admitted call, and its unread messages.
+type Call = (Arc<Admitted>, Requests);
 
 /// Generates [`HotCall`] from rows of: method, handler.
 macro_rules! hot_calls {
@@ -95,6 +101,7 @@ hot_calls! {
 
 pub(super) struct Dispatch {
     pub(super) security: Security,
+    pub(super) forwarder: Forwarder,
     pub(super) admission: Arc<Admission>,
     pub(super) service: KvService,
     /// All services, behind the guard.
@@ -105,7 +112,12 @@ pub(super) struct Dispatch {
 
 impl Dispatch {
     /// Serves a call, and counts it. A stream that fails after its headers counts as a success.
-    pub(super) async fn serve(&self, peer: &Peer, request: Request<Body>) -> Response<Body> {
+    pub(super) async fn serve(
+        &self,
+        peer: &Peer,
+        upstreams: &Upstreams,
+        request: Request<Body>,
+    ) -> Response<Body> {
         let (began, (mut head, body)) = (SystemClock.monotonic(), request.into_parts());
         let caller = match self.security.caller(peer, &mut head.headers) {
             Ok(caller) => caller,
@@ -114,7 +126,19 @@ impl Dispatch {
         let peer = caller.as_ref().unwrap_or(peer);
         let response = match Admission::shape_of(head.uri.path()) {
             Some(shape) => {
-                self.admit(peer, shape, &head, body).await.unwrap_or_else(Status::into_http)
+                match (self.admit(peer, shape, &head, body), forwarding::target(&head)) {
+                    (Err(status), _) => status.into_http(),
+                    (Ok(call), None) => {
+                        self.handle(peer, &head, call).await.unwrap_or_else(Status::into_http)
+                    }
+                    // Boxed, so that the task of a hot call needs no space for it.
+                    (Ok(call), Some(target)) => {
+                        return Box::pin(self.forward(target, peer, upstreams, &head, call)).await;
+                    }
+                }
+            }
+            None if head.uri.path().starts_with("/import_sstpb.") => {
+                Status::unimplemented(NO_IMPORT).into_http()
             }
             None => self.route(peer, &head, body).await,
         };
@@ -127,16 +151,42 @@ impl Dispatch {
         response
     }
 
-    async fn admit(
-        &self,
-        peer: &Peer,
-        shape: Shape,
-        head: &Parts,
-        body: Body,
-    ) -> Result<Response<Body>, Status> {
+    fn admit(&self, peer: &Peer, shape: Shape, head: &Parts, body: Body) -> Result<Call, Status> {
         peer.check_command(head.uri.path())?;
         let call = self.admission.open(peer.client(), &head.uri, &head.headers)?;
         let requests = Requests::new(&call, shape, &head.headers, body);
+        Ok((call, requests))
+    }
+
+    /// The target counts the call as a request, so here it has a counter of its own.
+    async fn forward(
+        &self,
+        target: &HeaderValue,
+        peer: &Peer,
+        upstreams: &Upstreams,
+        head: &Parts,
+        (call, requests): Call,
+    ) -> Response<Body> {
+        let (result, response) = match self.forwarder.channel(target, peer, &call, upstreams).await
+        {
+            Err(status) => ("refused", status.into_http()),
+            Ok(channel) => {
+                match self.forwarder.forward(channel, peer, call, head, requests).await {
+                    Err(status) => ("failed", status.into_http()),
+                    Ok(response) => ("ok", response),
+                }
+            }
+        };
+        self.metrics.forwarded.with_label_values(&[result]).inc();
+        response
+    }
+
+    async fn handle(
+        &self,
+        peer: &Peer,
+        head: &Parts,
+        (call, requests): Call,
+    ) -> Result<Response<Body>, Status> {
         let encoding = Encoding::of(self.compression, &head.headers);
         if head.uri.path() == BATCH_COMMANDS {
             let frames = batch::serve(
@@ -148,7 +198,7 @@ impl Dispatch {
                 .map_ok(move |(frame, memory)| call.outgoing(encoding.encode(&frame), memory));
             return Ok(encoding.response(encoded));
         }
-        if shape.is_stream {
+        if requests.is_stream() {
             return Err(Status::unimplemented("a store has no such stream"));
         }
         let serving = pin!(async {

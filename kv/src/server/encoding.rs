@@ -61,13 +61,20 @@ impl Encoding {
         self,
         messages: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
     ) -> Response<Body> {
-        let mut response = Response::new(Body::new(Messages(Some(messages))));
+        let mut response = Response::new(body(messages));
         response.headers_mut().insert(CONTENT_TYPE, GRPC_CONTENT_TYPE);
         if self.is_gzip {
             response.headers_mut().insert("grpc-encoding", HeaderValue::from_static("gzip"));
         }
         response
     }
+}
+
+/// Returns the body that has these bytes, up to the first error, and then the status.
+pub(super) fn body(
+    bytes: impl Stream<Item = Result<Bytes, Status>> + Send + Unpin + 'static,
+) -> Body {
+    Body::new(Messages(Some(bytes)))
 }
 
 /// `None` after the status.

@@ -4,7 +4,7 @@
 //! 2. [`serve`] runs the gRPC service on the port's `connections`. `dispatch` checks a call's role, has its memory
 //!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`Probe`] reports liveness and shutdown, and
 //!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections
-//!    on the same port go to [`crate::transport::receiver`].
+//!    on the same port go to [`crate::transport::receiver`], and calls for other stores to `forwarding`.
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message fails
@@ -33,18 +33,21 @@ use crate::config::{ResponseCompression, ServerConfig};
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
 use crate::transport::receiver::divert_raft_connections;
+use crate::transport::resolver::Resolver;
 
 mod attempts;
 mod connections;
 pub(crate) mod deadlocks;
 mod dispatch;
 mod encoding;
+mod forwarding;
 pub mod kv_service;
 pub(crate) mod repair;
 pub(crate) mod status;
 
 use deadlocks::DeadlockService;
 use dispatch::Dispatch;
+use forwarding::Forwarder;
 use kv_service::KvService;
 use repair::RepairService;
 
@@ -90,6 +93,8 @@ pub struct Services {
     pub store: KvService,
     pub deadlocks: DeadlockService,
     pub repair: RepairService,
+    /// Knows the stores that calls may be forwarded to.
+    pub resolver: Arc<Resolver>,
 }
 
 /// Serves clients on `listener` until `stop` resolves, then drains pending requests within the configured timeout.
@@ -101,7 +106,7 @@ pub async fn serve(
     metrics: Arc<Metrics>,
     stop: impl Future<Output = ()> + Send,
 ) {
-    let Services { store: service, deadlocks, repair } = services;
+    let Services { store: service, deadlocks, repair, resolver } = services;
     let request_size_max = config.request_size_max.length();
     let budget = config.requests_in_flight_size_max.length().max(BUDGET_BYTES_MIN);
     let admission = Admission::new(request_size_max, budget, "server.requests-in-flight-size-max");
@@ -126,6 +131,9 @@ pub async fn serve(
         .add_service(RepairServer::new(repair));
     let router = BoxCloneSyncService::new(security.guard().layer(routes.prepare()));
     let security = security.clone();
-    let dispatch = Dispatch { security, admission, service, router, compression, metrics };
+    let (dialer, stores) = (security.impersonating_dialer(), Arc::default());
+    let forwarder = Forwarder { resolver, dialer, stores, stopping: stopping.subscribe() };
+    let dispatch =
+        Dispatch { security, forwarder, admission, service, router, compression, metrics };
     connections::serve(incoming, dispatch, config, stop, stopping).await;
 }

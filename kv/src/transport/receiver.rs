@@ -36,7 +36,7 @@ pub struct RaftReceiver {
     cluster_id: u64,
     store_id: StoreId,
     store: StoreHandle,
-    resolver: Arc<Resolver>,
+    pub(crate) resolver: Arc<Resolver>,
     /// Disk space of this store and the others.
     space: Arc<DiskSpace>,
     /// True when this store stops.

@@ -97,6 +97,18 @@ impl Resolver {
         Ok(store.address)
     }
 
+    /// Returns the addresses of all stores that have not left, if the scheduler responds.
+    pub(crate) async fn ask_all(&self) -> Option<Vec<String>> {
+        let mut stores = self.scheduler.as_ref()?.stores().await.ok()?;
+        stores.retain(|store| store.node_state() != NodeState::Removed);
+        Some(stores.into_iter().map(|store| store.address).collect())
+    }
+
+    /// Whether a store was last known to be at `address`.
+    pub(crate) fn knows(&self, address: &str) -> bool {
+        self.cache.known().values().any(|known| known.address == address)
+    }
+
     /// Marks the address for refresh: it was unreachable, or another store responded there.
     pub fn doubt(&self, store_id: StoreId) {
         if let Some(known) = self.cache.known().get_mut(&store_id) {

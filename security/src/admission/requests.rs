@@ -41,7 +41,7 @@ pub struct Received {
 
 impl Received {
     /// Returns the message with a header again.
-    pub(super) fn framed(&self) -> [Result<Bytes, Status>; 2] {
+    pub fn framed(&self) -> [Result<Bytes, Status>; 2] {
         let length = u32::try_from(self.bytes.len()).expect("it is within the limit");
         [Ok([&[0][..], &length.to_be_bytes()].concat().into()), Ok(self.bytes.clone())]
     }
@@ -69,6 +69,10 @@ impl Requests {
         let is_gzip = headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
         let body = Reader::new(&call.client, body);
         Requests { call: call.clone(), shape, is_gzip, body, chunk: Bytes::new(), buffer: None }
+    }
+
+    pub fn is_stream(&self) -> bool {
+        self.shape.is_stream
     }
 
     /// Returns the message of a unary call.

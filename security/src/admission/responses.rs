@@ -19,6 +19,12 @@ impl Admitted {
         self.admission.responses.nothing(self.client.tenant)
     }
 
+    /// Reserves a buffer for responses, or refuses a call that has not begun. `what` names the buffer.
+    pub fn reserve(&self, bytes: usize, what: &str) -> Result<Reservation, Status> {
+        let mut memory = self.response_memory();
+        if memory.try_resize(bytes) { Ok(memory) } else { Err(self.admission.refusal(what)) }
+    }
+
     /// Returns bytes for the connection, which keep `memory` until they are sent.
     pub fn outgoing(
         self: &Arc<Self>,

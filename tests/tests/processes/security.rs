@@ -4,6 +4,7 @@ mod changes;
 mod clients;
 #[cfg(target_os = "linux")]
 mod floods;
+mod forwarding;
 mod isolation;
 mod leaks;
 #[cfg(target_os = "linux")]

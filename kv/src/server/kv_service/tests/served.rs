@@ -44,7 +44,9 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
         let home = tempfile::tempdir().expect("a temporary directory");
         let store = empty_store(home.path(), 0);
         let repair = RepairService::new(Default::default(), store.handle());
-        let services = Services { store: service, deadlocks, repair };
+        let resolver = Arc::new(Resolver::new(unreachable_scheduler()));
+        resolver.learn(StoreId::new(1), &listener.local_addr().expect("it is bound").to_string());
+        let services = Services { store: service, deadlocks, repair, resolver };
         let (security, metrics) = (Default::default(), Metrics::new(None));
         crate::server::serve(listener, &security, services, &config, metrics, stopped).await;
         store.stop();
@@ -183,4 +185,29 @@ async fn responses_are_compressed_if_both_ends_want_it() {
         assert!(response.get_ref().not_found);
         assert_eq!(response.metadata().contains_key("grpc-encoding"), is_packed);
     }
+}
+
+#[tokio::test]
+async fn without_a_scheduler_calls_are_forwarded_to_the_stores_that_raft_knows() {
+    let world = World::new();
+    let mut served = serve(world.service.clone(), ServerConfig::default()).await;
+    for (target, refusal) in
+        [(&*served.address, None), ("127.0.0.1:1", Some(tonic::Code::InvalidArgument))]
+    {
+        let mut request = get("k");
+        request.metadata_mut().insert("tikv-forwarded-host", target.parse().expect("text"));
+        assert_eq!(served.client.raw_get(request).await.err().map(|it| it.code()), refusal);
+    }
+}
+
+#[tokio::test]
+async fn a_bulk_loader_is_told_what_to_use_instead() {
+    let served = serve(World::new().service.clone(), ServerConfig::default()).await;
+    let channel =
+        skerry_client::grpc::endpoint(&served.address).expect("an address").connect_lazy();
+    let request = hyper::Request::post("/import_sstpb.ImportSST/RawWrite").body(Default::default());
+    let response = tower::ServiceExt::oneshot(channel, request.expect("a request")).await;
+    let status =
+        Status::from_header_map(response.expect("a response").headers()).expect("a status");
+    assert!(status.code() == tonic::Code::Unimplemented && status.message().contains("batch puts"));
 }

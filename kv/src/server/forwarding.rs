@@ -1,0 +1,221 @@
+//! Forwards the calls of a client that cannot reach a store, as TiKV does for the header `tikv-forwarded-host`.
+//!
+//! 1. `dispatch` admits the call like any other, so its messages count against the caller's memory here too.
+//! 2. The target must be on the scheduler's list of stores. Without a list, the addresses that raft knows serve.
+//! 3. The messages go on undecoded, with the caller's identity ([`CALLER_HEADER`]). The target checks keys and quotas.
+//! 4. Responses come back piece by piece, as fast as the client reads them.
+//!
+//! Each connection of a client has its own [`Upstreams`]. So a client that does not read holds up no other, and when
+//! its certificate is revoked its streams end with its connection.
+//!
+//! **Invariant.** A call is forwarded only once, and only to a store of the cluster.
+//! Checked by `calls_are_forwarded_once_and_only_to_stores`.
+//!
+//! **Invariant.** A forwarded call has the rights of its client.
+//! Checked by `a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked`.
+//!
+//! What it does not do: it never retries or chooses a target. Health checks and the calls between nodes are answered
+//! here, whatever their headers.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::time::Duration;
+
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Request, Response};
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, stream};
+use hyper::body::Body as _;
+use skerry_base::time::{Clock as _, SystemClock};
+use skerry_client::grpc::endpoint;
+use skerry_security::admission::{Admitted, Requests, Reservation};
+use skerry_security::{CALLER_HEADER, Dialer, Peer};
+use tokio::sync::{mpsc, watch};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+use tower::ServiceExt as _;
+
+use super::encoding;
+use crate::transport::resolver::Resolver;
+
+const TARGET_HEADER: &str = "tikv-forwarded-host";
+/// No other header of the client goes on.
+const KEPT_HEADERS: [&str; 4] = ["content-type", "te", "grpc-timeout", "grpc-accept-encoding"];
+/// What a target may send ahead of a client's reading. A connection reserves twice that, for its buffers.
+const WINDOW_BYTES: u32 = 128 << 10;
+/// While calls are forwarded, the scheduler is asked for its stores this often.
+const LIST_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Returns the address that a call is to be forwarded to.
+pub(super) fn target(head: &Parts) -> Option<&HeaderValue> {
+    let target = head.headers.get(TARGET_HEADER)?;
+    (!target.is_empty() && head.uri.path().starts_with("/tikvpb.Tikv/")).then_some(target)
+}
+
+/// The connections that carry the forwarded calls of one client's connection, by address.
+#[derive(Default)]
+pub(super) struct Upstreams(Mutex<BTreeMap<String, (Channel, Reservation)>>);
+
+/// See the module docs.
+pub(super) struct Forwarder {
+    pub(super) resolver: Arc<Resolver>,
+    pub(super) dialer: Dialer,
+    pub(super) stopping: watch::Receiver<bool>,
+    pub(super) stores: Arc<Mutex<StoreList>>,
+}
+
+#[derive(Default)]
+pub(super) struct StoreList {
+    /// `None` unless the scheduler has answered the last request.
+    addresses: Option<Vec<String>>,
+    next_request: Duration,
+}
+
+/// Why this store has stopped reading a stream. The client learns it after the target's last response.
+type Interruption = Arc<OnceLock<Status>>;
+
+impl Forwarder {
+    /// Returns the channel to `target`, or why the call may not go there.
+    pub(super) async fn channel(
+        &self,
+        target: &HeaderValue,
+        peer: &Peer,
+        call: &Admitted,
+        upstreams: &Upstreams,
+    ) -> Result<Channel, Status> {
+        if peer.is_impersonated() {
+            return Err(Status::invalid_argument("a call is forwarded only once"));
+        }
+        let address = target.to_str().unwrap_or_default();
+        let no_store =
+            || Status::invalid_argument(format!("{TARGET_HEADER} names no store of this cluster"));
+        if !self.is_store(address).await {
+            return Err(no_store());
+        }
+        let mut upstreams = locked(&upstreams.0);
+        if let Some((channel, _)) = upstreams.get(address) {
+            return Ok(channel.clone());
+        }
+        let memory = call.reserve(2 * WINDOW_BYTES as usize, "a connection to another store")?;
+        let endpoint = endpoint(address).map_err(|_| no_store())?;
+        let channel = self.dialer.lazy(&endpoint.initial_connection_window_size(WINDOW_BYTES));
+        upstreams.insert(address.to_string(), (channel.clone(), memory));
+        Ok(channel)
+    }
+
+    /// Waits for the scheduler only if the address is unknown: clients give a forwarded call little time.
+    async fn is_store(&self, address: &str) -> bool {
+        let is_known = || match &locked(&self.stores).addresses {
+            Some(addresses) => addresses.iter().any(|it| it == address),
+            None => self.resolver.knows(address),
+        };
+        if let Some(update) = self.update_stores().filter(|_| !is_known()) {
+            // It fails only when the runtime stops.
+            let _ = update.await;
+        }
+        is_known()
+    }
+
+    fn update_stores(&self) -> Option<tokio::task::JoinHandle<()>> {
+        let (mut list, now) = (locked(&self.stores), SystemClock.monotonic());
+        (now >= list.next_request).then(|| {
+            list.next_request = now + LIST_INTERVAL;
+            let (resolver, stores) = (self.resolver.clone(), self.stores.clone());
+            tokio::spawn(async move {
+                let addresses = resolver.ask_all().await;
+                locked(&stores).addresses = addresses;
+            })
+        })
+    }
+
+    /// Steps 3 and 4.
+    pub(super) async fn forward(
+        &self,
+        channel: Channel,
+        peer: &Peer,
+        call: Arc<Admitted>,
+        head: &Parts,
+        requests: Requests,
+    ) -> Result<Response<Body>, Status> {
+        let interruption = Interruption::default();
+        let body = match requests.is_stream() {
+            true => self.stream(call.clone(), requests, interruption.clone()),
+            false => call.time().run(pin!(requests.only())).await?.body(),
+        };
+        let mut request =
+            Request::post(head.uri.path()).header(CALLER_HEADER, peer.identity().as_bytes());
+        for name in KEPT_HEADERS {
+            if let Some(value) = head.headers.get(name) {
+                request = request.header(name, value);
+            }
+        }
+        let request = request.body(body).expect("its parts are those of a request");
+        let response = channel.oneshot(request).await.map_err(|error| lost(&error))?;
+        let response = response.map(|body| match body.is_end_stream() {
+            true => Body::empty(),
+            false => encoding::body(Box::pin(pieces(body, interruption))),
+        });
+        Ok(call.clone().respond(response, call.response_memory()))
+    }
+
+    /// Returns the body with a stream's messages. It always ends well, so that the target answers all that it has got.
+    fn stream(&self, call: Arc<Admitted>, requests: Requests, interruption: Interruption) -> Body {
+        let ((sender, messages), mut stopping) = (mpsc::channel(1), self.stopping.clone());
+        tokio::spawn(async move {
+            let copy = pin!(async {
+                let mut requests = pin!(requests.all());
+                while let Some(message) = requests.next().await {
+                    // If the target has gone, `closed` ends this task.
+                    let _ = sender.send(stream::iter(message?.framed())).await;
+                }
+                Ok(())
+            });
+            let ended = tokio::select! {
+                ended = call.time().run(copy) => ended,
+                () = sender.closed() => Ok(()),
+                _ = stopping.wait_for(|it| *it) => Err(Status::unavailable("the store is stopping")),
+            };
+            if let Err(status) = ended {
+                interruption.get_or_init(|| status);
+            }
+        });
+        Body::new(axum::body::Body::from_stream(ReceiverStream::new(messages).flatten()))
+    }
+}
+
+/// Returns the bytes of the target's responses, and then the call's status unless it is OK.
+fn pieces(mut body: Body, interruption: Interruption) -> impl Stream<Item = Result<Bytes, Status>> {
+    stream::poll_fn(move |task| {
+        std::pin::Pin::new(&mut body).poll_frame(task).map(|frame| {
+            let status = match frame.map(|frame| frame.map(|it| it.into_data())) {
+                Some(Ok(Ok(bytes))) => return Some(Ok(bytes)),
+                Some(Ok(Err(last))) => last.trailers_ref().and_then(Status::from_header_map),
+                Some(Err(_)) | None => None,
+            };
+            match status.unwrap_or_else(unknown) {
+                status if status.code() == Code::Ok => interruption.get().cloned().map(Err),
+                status => Some(Err(status)),
+            }
+        })
+    })
+}
+
+/// Only a call that found no connection has certainly had no effect.
+fn lost(error: &(dyn Error + 'static)) -> Status {
+    let mut causes = std::iter::successors(Some(error), |error| (*error).source());
+    causes.find(|cause| cause.is::<tonic::ConnectError>()).map_or_else(unknown, |cause| {
+        Status::unavailable(format!("cannot forward the call: {cause}"))
+    })
+}
+
+fn unknown() -> Status {
+    Status::unknown("the outcome is unknown: the call was forwarded, and its response is missing")
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no holder panics")
+}
