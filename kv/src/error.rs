@@ -64,10 +64,6 @@ pub enum Error {
         client: &'static str,
     },
 
-    /// Change the request: an empty key.
-    #[error("the key is empty: a key must have at least one byte (0-byte keys are refused)")]
-    EmptyKey,
-
     /// Change the request: a key over the limit.
     #[error("a key of {bytes} bytes is over the limit of {bytes_max} bytes")]
     KeyTooLong {
@@ -76,12 +72,11 @@ pub enum Error {
         bytes_max: usize,
     },
 
-    /// Change the request: a key that cannot be a raw key of API V2.
+    /// Change the request: a key of API V2 that lacks its prefix.
     #[error(
-        "a raw key of API V2 starts with 'r' and three bytes of keyspace id; this one starts \
-         with {0}"
+        "a {kind} key of API V2 starts with '{mode}' and three bytes of keyspace id; this one starts with {start}"
     )]
-    KeyMode(String),
+    KeyMode { kind: &'static str, mode: char, start: String },
 
     /// Change the request: a range of API V2 that leaves its keyspace.
     #[error(

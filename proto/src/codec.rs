@@ -105,6 +105,9 @@ pub fn decode_u64_descending(encoded: &[u8]) -> Result<(u64, &[u8])> {
     }
 }
 
+/// The empty key, encoded. Regions are not split there: clients would decode the boundary, and take it for *no end*.
+pub const EMPTY_KEY: &[u8] = b"\0\0\0\0\0\0\0\0\xF7";
+
 /// Returns the first key after all keys that begin with `prefix`. If there is none, returns the empty key, which as a
 /// range end means unbounded.
 pub fn next_prefix(prefix: &[u8]) -> Vec<u8> {

@@ -53,11 +53,11 @@ async def deletes_of_ranges(client):
 
 async def refusals(client):
     try:
-        await client.put(b"", b"v")
+        await client.put(b"k" * 9000, b"v")
     except Exception as error:
-        assert "empty" in str(error), error
+        assert "over the limit" in str(error), error
     else:
-        raise AssertionError("an empty key was taken")
+        raise AssertionError("a key over the limit was taken")
 
 
 async def many_at_once(client):

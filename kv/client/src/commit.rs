@@ -67,7 +67,7 @@ impl Keyed for Change {
 pub(crate) struct LockOwner {
     pub(crate) client: Client,
     pub(crate) start_ts: Ts,
-    /// The first key that was locked, or else the smallest one; empty until then.
+    /// The first key that was locked, or else the smallest one.
     pub(crate) primary: Bytes,
     /// The timestamp of the latest pessimistic lock; 0 without one.
     pub(crate) for_update_ts: Ts,
@@ -158,7 +158,7 @@ impl Committer {
     /// Returns `None` if there is nothing to commit.
     pub(crate) fn new(mut owner: LockOwner, buffer: BTreeMap<Bytes, Entry>) -> Option<Committer> {
         let first = buffer.keys().next()?;
-        if owner.primary.is_empty() {
+        if owner.for_update_ts == Ts::ZERO {
             owner.primary = first.clone();
         }
         let is_async = owner.client.options.commit == CommitMode::Async

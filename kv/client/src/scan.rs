@@ -63,9 +63,7 @@ pub(crate) struct Cursor {
 
 impl Cursor {
     pub(crate) fn new(form: KeyForm, scan: &Scan) -> Cursor {
-        // The smallest key is a zero byte. Starting there leaves the empty key to mean *no end*.
-        let start = form.wire(if scan.start.is_empty() { &[0] } else { &scan.start });
-        let end = form.wire_end(&scan.end);
+        let (start, end) = (form.wire(&scan.start), form.wire_end(&scan.end));
         let position = match scan.reverse {
             true if end.is_empty() => Vec::new(),
             true => form.boundary(&end).into_owned(),

@@ -86,7 +86,7 @@ impl Transaction {
     /// Locks a key until the transaction ends, waiting for its present holder. Returns its *latest* value, which later
     /// reads of this transaction also see. A key that the transaction has already written stays optimistic.
     pub async fn get_for_update(&mut self, key: impl AsRef<[u8]>) -> Result<Option<Vec<u8>>> {
-        let key = self.wire_key(key.as_ref())?;
+        let key = self.owner.client.txn_keys().wire(key.as_ref());
         self.check_usable()?;
         if !self.buffer.contains_key(&key) {
             // Set in advance, in case the caller drops this future.
@@ -192,15 +192,9 @@ impl Transaction {
         Ok(())
     }
 
-    fn wire_key(&self, key: &[u8]) -> Result<Bytes> {
-        match key {
-            [] => Err(Error::Invalid("the key is empty".to_string())),
-            key => Ok(self.owner.client.txn_keys().wire(key)),
-        }
-    }
-
     fn write(&mut self, key: &[u8], value: Option<Bytes>) -> Result<()> {
-        let entry = self.buffer.entry(self.wire_key(key)?).or_default();
+        self.check_usable()?;
+        let entry = self.buffer.entry(self.owner.client.txn_keys().wire(key)).or_default();
         (entry.value, entry.is_written) = (value, true);
         Ok(())
     }

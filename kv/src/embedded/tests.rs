@@ -115,11 +115,9 @@ fn calls_that_can_never_succeed_are_refused_in_words() {
     let home = home();
     let db = open(&home);
     let long = vec![7; 100_000];
-    assert!(matches!(db.put("", "v"), Err(Error::Invalid(text)) if text.contains("empty")));
     assert!(matches!(db.get(&long), Err(Error::Invalid(text)) if text.contains("over the limit")));
     assert!(matches!(db.put("k", vec![0; 9 << 20]), Err(Error::Invalid(_))));
     let mut txn = db.begin().unwrap();
-    assert!(matches!(txn.put("", "v"), Err(Error::Invalid(_))));
     assert!(matches!(txn.get(&long), Err(Error::Invalid(_))));
     txn.put("k", vec![0; 9 << 20]).expect("it is only kept");
     assert!(matches!(txn.commit(), Err(Error::Invalid(_))));

@@ -6,10 +6,9 @@
 //! | in the region's form | the same | memcomparable of it |
 //! | in the engine | data key of the region's form | data key of the region's form |
 //!
-//! A *point* key names one pair and must not be empty. In V2 this applies to the application's part, after the
-//! keyspace. A V2 *range* stays within one keyspace: it starts with the keyspace's prefix, and ends inside it or at its
-//! upper bound. Both ends are required, because an open end would reach into other keyspaces. A V1 range with an empty
-//! end has no upper bound.
+//! A *point* key names one pair, and may be empty. A V2 *range* stays within one keyspace: it starts with the
+//! keyspace's prefix, and ends inside it or at its upper bound. Both ends are required, because an open end would reach
+//! into other keyspaces. A V1 range with an empty end has no upper bound.
 //!
 //! **Invariant.** Both encodings preserve the order of client keys, so the results of a range need no filtering.
 //! Checked by `both_forms_keep_the_order_of_clients`.
@@ -74,12 +73,9 @@ impl KeyForm {
             return Err(Error::KeyTooLong { bytes, bytes_max });
         }
         match self.version {
-            ApiVersion::V1 if key.is_empty() => Err(Error::EmptyKey),
             ApiVersion::V1 => Ok(self.space.key(key)),
             ApiVersion::V2 => match keyspace_of(key) {
-                None if key.is_empty() => Err(Error::EmptyKey),
-                None => Err(Error::KeyMode(prefix_text(key))),
-                Some(_) if key.len() == PREFIX_BYTES => Err(Error::EmptyKey),
+                None => Err(Error::KeyMode { kind: "raw", mode: 'r', start: prefix_text(key) }),
                 Some(_) => Ok(self.space.key(&codec::encode_bytes(key))),
             },
         }
@@ -163,9 +159,8 @@ mod tests {
     #[test]
     fn points_are_refused_for_what_they_are() {
         let refused = |form: KeyForm, key: &[u8]| form.point(key).unwrap_err().to_string();
-        assert!(matches!(V1.point(b""), Err(Error::EmptyKey)));
-        assert!(matches!(V2.point(b""), Err(Error::EmptyKey)));
-        assert!(matches!(V2.point(b"r\0\0\0"), Err(Error::EmptyKey)));
+        assert!(V1.point(b"").is_ok() && V2.point(b"r\0\0\0").is_ok());
+        assert!(matches!(V2.point(b""), Err(Error::KeyMode { .. })));
         assert!(refused(V2, b"x\0\0\0a").contains(r#"starts with "x\x00\x00\x00""#));
         assert!(refused(V2, b"r\0").contains("three bytes of keyspace id"));
         assert!(refused(V1, &[7; 17]).contains("17 bytes is over the limit of 16"));

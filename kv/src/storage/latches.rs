@@ -27,7 +27,7 @@ use skerry_raftstore::engine::KeyRange;
 
 use super::stages::{Stage, waiting_in};
 
-/// The key of the queue shared by range requests. No real key is empty.
+/// The key of the queue shared by range requests. No data key is empty.
 const RANGES: Bytes = Bytes::new();
 
 /// A latch table. A store has one for raw requests and one for transactions, whose keys are disjoint.

@@ -1,12 +1,12 @@
 //! Validates transactional keys for the cluster's API version.
 //!
-//! V1 accepts any non-empty key. V2 requires `x`, a 3-byte keyspace id, and at least one more byte. Range bounds are
+//! V1 accepts any key, the empty one too. V2 requires a prefix of `x` and a 3-byte keyspace id. Range bounds are
 //! not checked: they are clamped to the region, and the transactional column families hold no other keys.
 
 use skerry_proto::codec::KeyMode;
 use skerry_proto::redaction::Redacted;
 
-use super::error::{Error, Result};
+use super::error::Result;
 use crate::mvcc::Key;
 use crate::storage::ApiVersion;
 
@@ -26,15 +26,11 @@ impl TxnKeys {
     /// Validates and encodes one user key.
     pub fn key(&self, user: &[u8]) -> Result<Key> {
         self.check_size(user)?;
-        let prefix_bytes = match self.version {
-            ApiVersion::V1 => 0,
-            ApiVersion::V2 => {
-                self.check_mode(user)?;
-                PREFIX_BYTES
-            }
-        };
-        if user.len() <= prefix_bytes {
-            return Err(crate::Error::EmptyKey.into());
+        let prefix = &user[..user.len().min(PREFIX_BYTES)];
+        let has_prefix = prefix.len() == PREFIX_BYTES && prefix[0] == KeyMode::Transactional.byte();
+        if self.version == ApiVersion::V2 && !has_prefix {
+            let start = format!("\"{}\"", Redacted(prefix));
+            return Err(crate::Error::KeyMode { kind: "transactional", mode: 'x', start }.into());
         }
         Ok(Key::of(user))
     }
@@ -52,18 +48,6 @@ impl TxnKeys {
         }
         Ok(())
     }
-
-    fn check_mode(&self, user: &[u8]) -> Result<()> {
-        if user.is_empty() || user.first() == Some(&KeyMode::Transactional.byte()) {
-            return Ok(());
-        }
-        let start = Redacted(&user[..user.len().min(PREFIX_BYTES)]);
-        let text = format!(
-            "a transactional key of API V2 starts with 'x' and three bytes of keyspace id; this one starts with \
-             \"{start}\""
-        );
-        Err(Error::Invalid(text))
-    }
 }
 
 #[cfg(test)]
@@ -77,8 +61,8 @@ mod tests {
         assert_eq!(one.key(b"r").unwrap(), Key::of(b"r"));
         assert_eq!(two.key(b"x\0\0\x01k").unwrap(), Key::of(b"x\0\0\x01k"));
         let refused = |keys: TxnKeys, user: &[u8]| keys.key(user).unwrap_err().to_string();
-        assert!(refused(one, b"").contains("empty"));
-        assert!(refused(two, b"x\0\0\x01").contains("empty"));
+        assert!(one.key(b"").is_ok() && two.key(b"x\0\0\x01").is_ok());
+        assert!(refused(two, b"x\0\0").contains("three bytes"));
         assert!(refused(two, b"r\0\0\x01k").contains("starts with 'x'"));
         assert!(refused(one, b"123456789").contains("over the limit"));
     }

@@ -214,6 +214,15 @@ pub(crate) fn range_in(view: &RegionView, start: &[u8], end: &[u8]) -> Option<Ke
     clamp(&view.region, DataSpace::Main, &KeyBounds::new(&start, &end))
 }
 
+/// Refuses a range that starts outside the region. Clients route an empty start either as the empty key or as the very
+/// first boundary, and raw keys can put a boundary between the two.
+pub(crate) fn check_start(view: &RegionView, start: &[u8]) -> crate::Result<()> {
+    if start.is_empty() && view.region.start_key.is_empty() {
+        return Ok(());
+    }
+    check_key(&view.region, Key::of(start).as_bytes())
+}
+
 fn encode_bound(user: &[u8]) -> Vec<u8> {
     if user.is_empty() { Vec::new() } else { encode_bytes(user) }
 }

@@ -241,8 +241,17 @@ struct Boundaries {
 /// Returns a valid region boundary just before or shortly after a data key.
 fn boundary_of(data_key: &[u8]) -> Bytes {
     let key = keys::region_key(data_key).expect("data keys have a prefix");
-    match codec::decode_bytes(key) {
+    let boundary = match codec::decode_bytes(key) {
         Ok((_, rest)) => Bytes::copy_from_slice(&key[..key.len() - rest.len()]),
         Err(_) => codec::encode_bytes(&key[..key.len().min(RAW_PREFIX_BYTES)]).into(),
+    };
+    if boundary == codec::EMPTY_KEY { codec::encode_bytes(&[0]).into() } else { boundary }
+}
+
+#[test]
+fn no_boundary_is_the_encoded_empty_key() {
+    let version = [&codec::encode_bytes(b"")[..], &[7; 8]].concat();
+    for key in [&[][..], &version] {
+        assert_eq!(boundary_of(&keys::data_key(key)), codec::encode_bytes(&[0]));
     }
 }

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_proto::codec::EMPTY_KEY;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::split_limits;
 use skerry_proto::types::{RegionId, StoreId};
@@ -230,6 +231,7 @@ impl Cluster {
         // A region has only one operator, so all its keys go into one step.
         let mut cuts: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
+            let key = if key == EMPTY_KEY { &Bytes::new() } else { key };
             let Some(record) = self.regions.by_key(key) else {
                 several.failed.insert(RegionId::new(0), "no region is known for a key".to_string());
                 continue;

@@ -52,10 +52,7 @@ impl Keys {
 
     /// Returns all foreign keys that have data.
     pub(crate) fn foreign(self, mode: KeyMode) -> Vec<Vec<u8>> {
-        let mut keys = [self.targets(mode), self.foreign_with(mode, &[SECRET.as_bytes()])].concat();
-        // The prefix of a keyspace alone is an empty key, which cannot be written.
-        keys.retain(|key| matches!(self, Keys::Range) || !self.prefixes(mode).contains(key));
-        keys
+        [self.targets(mode), self.foreign_with(mode, &[SECRET.as_bytes()])].concat()
     }
 
     fn foreign_with(self, mode: KeyMode, endings: &[&[u8]]) -> Vec<Vec<u8>> {

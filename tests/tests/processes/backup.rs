@@ -2,6 +2,7 @@
 //! share.
 
 mod bulk;
+mod empty_key;
 mod incremental;
 mod load;
 mod mishaps;

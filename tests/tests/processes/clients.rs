@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb;
-use skerry_tests::client::{self, ApiVersion, DEFAULT_KEYSPACE, Failure};
+use skerry_tests::client::{self, ApiVersion, DEFAULT_KEYSPACE};
 use skerry_tests::process::{Ground, Process};
 use skerry_tests::{go, not_tested, python, wait};
 use tikv_client::{Config, Key, KvPair, RawClient, TimestampExt, TransactionClient, Value};
@@ -249,23 +249,14 @@ async fn a_hundred_thousand_keys_are_got_by_one_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_key_is_refused_in_words() {
+async fn the_empty_key_is_a_key() {
     on_both_versions(async |cluster| {
-        // On V1 the client sends the key empty, on V2 with the keyspace prefix.
-        let error = cluster.client.put(Key::EMPTY, "v").await.expect_err("a key is not empty");
-        assert!(error.to_string().contains("empty"), "{error}");
-        let error = cluster.client.get(Key::EMPTY).await.expect_err("a key is not empty");
-        assert!(error.to_string().contains("empty"), "{error}");
-
-        let by_hand = cluster.by_hand().await;
-        let context = by_hand.context();
-        let bare = kvrpcpb::RawPutRequest { context, value: "v".into(), ..Default::default() };
-        let answer = by_hand.store().raw_put(bare).await.expect("an answer").into_inner();
-        assert!(answer.error.contains("empty"), "{answer:?}");
-        let batch = by_hand.batch_put([("k".into(), "v".into()), ("".into(), "v".into())]).await;
-        let Err(Failure::Refused(reason)) = batch else { panic!("{batch:?}") };
-        assert!(reason.contains("empty"), "{reason}");
-        assert_eq!(by_hand.get("k").await.expect("a get"), None, "a refused batch does nothing");
+        let client = &cluster.client;
+        client.put(Key::EMPTY, "v").await.expect("a put");
+        assert_eq!(client.get(Key::EMPTY).await.expect("a get"), value("v"));
+        assert_eq!(key_texts(client.scan_keys(..key("a"), 2).await.expect("a scan")), [""]);
+        client.delete(Key::EMPTY).await.expect("a delete");
+        assert_eq!(client.get(Key::EMPTY).await.expect("a get"), None);
     })
     .await;
 }

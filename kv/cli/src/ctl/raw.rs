@@ -191,8 +191,8 @@ fn parse(lines: &[u8]) -> Result<BTreeMap<Vec<u8>, Bytes>> {
     let text = std::str::from_utf8(lines)
         .map_err(|_| Error("the input is not valid text; write bytes as \\xNN".to_string()))?;
     let pair = |(number, line): (usize, &str)| match line.split_once('\t') {
-        Some((key, value)) if !key.is_empty() => Ok((unescape(key), unescape(value).into())),
-        _ => {
+        Some((key, value)) => Ok((unescape(key), unescape(value).into())),
+        None => {
             let number = number + 1;
             Err(Error(format!("line {number} is not a key, a tab and a value")))
         }
@@ -209,10 +209,11 @@ mod tests {
         let pairs = parse(b"a\t1\nb\\x00\t\na\t2\tx\n").unwrap();
         let expected = [(b"a".to_vec(), Bytes::from("2\tx")), (b"b\0".to_vec(), Bytes::new())];
         assert_eq!(pairs, BTreeMap::from(expected));
-        for (wrong, line) in [("a\t1\nb", "line 2"), ("\t1", "line 1"), ("a 1", "line 1")] {
+        for (wrong, line) in [("a\t1\nb", "line 2"), ("a 1", "line 1")] {
             let error = parse(wrong.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(line), "{error}");
         }
+        assert_eq!(parse(b"\t1").unwrap()[&b""[..]], "1");
         assert!(parse(b"\xff\t1").is_err());
     }
 }

@@ -77,6 +77,7 @@ fn old_versions_go_from_the_engine_and_the_newest_stay() {
         put(&db, "short", &round.to_string());
         put(&db, "long", &long(round));
         put(&db, "gone", "soon");
+        put(&db, "", &round.to_string());
     }
     db.transaction(|txn| txn.delete("gone")).expect("there is no conflict");
     // High keys are in the other region.
@@ -90,6 +91,7 @@ fn old_versions_go_from_the_engine_and_the_newest_stay() {
 
     clock.advance_ms(LIFE_MS / 2 + MINUTE_MS);
     until("the old versions go", || records(&db, "short") == 2 && records(&db, &high) == 1);
+    until("those of the empty key go", || records(&db, "") == 1);
     until("what was deleted goes", || history(&db, "gone") == MvccInfo::default());
     until("long values go with their records", || history(&db, "long").values.len() == 1);
     let txn = db.begin().unwrap();

@@ -10,7 +10,7 @@ fn key(number: u32) -> Vec<u8> {
 }
 
 fn compare(model: &BTreeMap<Vec<u8>, Vec<u8>>, run: impl Fn(&Scan) -> Result<Vec<Pair>>) {
-    let bounds = [Vec::new(), key(3), key(1_499), key(1_500), key(2_990)];
+    let bounds = [Vec::new(), vec![0], key(3), key(1_499), key(1_500), key(2_990)];
     for (start, end) in bounds.iter().flat_map(|start| bounds.iter().map(move |end| (start, end))) {
         for (reverse, limit) in
             [None, Some(0), Some(2)].map(|it| [(false, it), (true, it)]).concat()
@@ -33,6 +33,7 @@ fn scans_cross_pages_and_regions_in_both_directions_and_include_own_writes() {
     let db = open(&home);
     let mut model: BTreeMap<_, _> =
         (0..3_000).filter(|it| it % 7 > 0).map(|it| (key(it), key(it))).collect();
+    model.insert(Vec::new(), b"of the empty key".to_vec());
     db.put_many(model.clone()).unwrap();
     compare(&model, |scan| db.iter(scan).collect());
 

@@ -24,6 +24,7 @@ enum Operation {
 /// A few keys, all in the first region, so that operations collide. One has a zero byte; one is a prefix of another.
 fn key() -> impl Strategy<Value = String> {
     prop_oneof![
+        Just(String::new()),
         Just("a".to_string()),
         Just("a\0".to_string()),
         Just("ab".to_string()),
@@ -59,6 +60,9 @@ fn operation() -> impl Strategy<Value = Operation> {
         2 => vec(key(), 0..6).prop_map(BatchGet),
         2 => key().prop_map(Ttl),
         4 => (vec((key(), end()), 1..3), 0..9_u32, any::<bool>(), any::<bool>())
+            .prop_filter("it would stop at m, before the region", |(ranges, _, reverse, _)| {
+                !(*reverse && ranges[0] == Default::default() && ranges[ranges.len() - 1].1 == "m")
+            })
             .prop_map(|(ranges, limit, reverse, keys)| Scan(ranges, limit, reverse, keys)),
         3 => (0..2_500_u64).prop_map(Pass),
     ]

@@ -12,6 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::{errorpb, kvrpcpb};
@@ -28,7 +29,7 @@ use crate::raw::RawStore;
 use crate::raw::cut::HOLD_MAX;
 use crate::storage::account::{self, Tenant};
 use crate::storage::stages::Timeline;
-use crate::storage::{Permit, Permits, Quotas, RequestContext, Submitted};
+use crate::storage::{Permit, Permits, Quotas, RequestContext, Storage, Submitted};
 use crate::txn;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
@@ -47,6 +48,24 @@ pub(super) struct CallSetup {
     pub(super) timer: Option<Timer>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) quotas: Arc<Quotas>,
+    pub(super) storage: Arc<dyn Storage>,
+}
+
+/// The error of a raw or a transactional call.
+pub(super) trait CallError: From<Error> {
+    fn is_malformed_key(&self) -> bool;
+}
+
+impl CallError for Error {
+    fn is_malformed_key(&self) -> bool {
+        matches!(self, Error::KeyTooLong { .. } | Error::KeyMode { .. } | Error::RangeMode { .. })
+    }
+}
+
+impl CallError for txn::Error {
+    fn is_malformed_key(&self) -> bool {
+        matches!(self, txn::Error::Other(error) if error.is_malformed_key())
+    }
 }
 
 /// A call in progress. Dropping it records the request, so one that its client has cancelled is recorded too.
@@ -113,8 +132,25 @@ impl<'a> Call<'a> {
         self.sleep(wanted.min(self.end.saturating_sub(SystemClock.monotonic()) / 2)).await;
     }
 
+    /// Replaces the error of a malformed key by the region's error, if there is one. The Java client takes any replica
+    /// that reports no region error for the leader.
+    pub(super) async fn region_first<T, E: CallError>(&self, result: Result<T, E>) -> Result<T, E> {
+        if result.as_ref().is_err_and(E::is_malformed_key) {
+            // Boxed, so that the futures of all calls need no space for this rare step.
+            Box::pin(self.in_time(self.setup.storage.async_snapshot(&self.context))).await?;
+        }
+        result
+    }
+
     /// Runs a read until the deadline.
-    pub(super) async fn read<T, E: From<Error>>(
+    pub(super) fn read<T, E: CallError>(
+        &self,
+        read: impl Future<Output = Result<T, E>>,
+    ) -> impl Future<Output = Result<T, E>> {
+        self.in_time(read).then(|result| self.region_first(result))
+    }
+
+    async fn in_time<T, E: From<Error>>(
         &self,
         read: impl Future<Output = Result<T, E>>,
     ) -> Result<T, E> {
@@ -140,7 +176,7 @@ impl<'a> Call<'a> {
             // Boxed, so that the futures of all writes need no space for this rare step.
             Box::pin(self.wait_for_cut(raw, released)).await;
         }
-        self.write(raw.permits(), bytes, write).await
+        self.region_first(self.write(raw.permits(), bytes, write).await).await
     }
 
     async fn wait_for_cut(&self, raw: &RawStore, released: impl Future<Output = ()>) {

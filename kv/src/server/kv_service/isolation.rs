@@ -94,7 +94,7 @@ impl Call<'_> {
         keys: Result<Vec<Key>>,
         wanted: impl Wanted,
     ) -> Result<()> {
-        let keys = keys?;
+        let keys = self.region_first(keys).await?;
         let resolve = async {
             match keys.is_empty() {
                 true => resolver.resolve_region(&self.context, wanted).await,

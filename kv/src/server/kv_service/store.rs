@@ -109,6 +109,7 @@ impl StoreCalls {
                 timer: context.timer,
                 metrics: context.metrics,
                 quotas: context.quotas,
+                storage: context.storage.clone(),
             },
             store_id: context.store_id,
             engine: context.engine,

@@ -170,20 +170,50 @@ async fn a_request_for_another_store_is_redirected_in_every_reply() {
     redirected(reply.region_error);
 }
 
+fn too_long() -> &'static str {
+    "k".repeat(9_000).leak()
+}
+
+#[tokio::test]
+async fn a_region_error_comes_before_that_of_a_malformed_key() {
+    let world = World::new();
+    macro_rules! assert_redirected {
+        ($method:ident, $request:expr) => {
+            let mut request = $request;
+            request.get_mut().context = stranger();
+            let reply = world.service.$method(request).await.expect("a reply").into_inner();
+            assert!(reply.region_error.is_some(), "{reply:?}");
+        };
+    }
+    let keys = vec![too_long().into()];
+    let mutations = vec![Mutation {
+        op: Op::PessimisticLock.into(),
+        key: too_long().into(),
+        ..Default::default()
+    }];
+    let lock = PessimisticLockRequest { mutations, ..Default::default() };
+    assert_redirected!(raw_get, get(too_long()));
+    assert_redirected!(raw_put, put(too_long(), "v"));
+    assert_redirected!(kv_get, get_at(too_long(), 9));
+    assert_redirected!(kv_prewrite, prewrite(too_long(), "v", 9));
+    assert_redirected!(kv_pessimistic_lock, Request::new(lock));
+    assert_redirected!(kv_commit, Request::new(CommitRequest { keys, ..Default::default() }));
+}
+
 #[tokio::test]
 async fn what_can_never_succeed_is_a_text_or_the_error_of_the_first_pair() {
     let world = World::new();
     let service = &world.service;
-    let reply = service.raw_get(get("")).await.expect("a reply").into_inner();
-    assert!(reply.error.contains("0-byte keys") && reply.region_error.is_none());
-    let reply = service.raw_put(put("", "v")).await.expect("a reply").into_inner();
-    assert!(reply.error.contains("0-byte keys"));
+    let reply = service.raw_get(get(too_long())).await.expect("a reply").into_inner();
+    assert!(reply.error.contains("over the limit") && reply.region_error.is_none());
+    let reply = service.raw_put(put(too_long(), "v")).await.expect("a reply").into_inner();
+    assert!(reply.error.contains("over the limit"));
 
-    let keys = vec!["k".into(), "".into()];
+    let keys = vec!["k".into(), too_long().into()];
     let request = RawBatchGetRequest { context: context(), keys, ..Default::default() };
     let reply = service.raw_batch_get(Request::new(request)).await.expect("a reply").into_inner();
     let [KvPair { error: Some(error), .. }] = &reply.pairs[..] else { panic!("{reply:?}") };
-    assert!(error.abort.contains("0-byte keys"));
+    assert!(error.abort.contains("over the limit"));
 
     let request = RawScanRequest { context: context(), cf: "other".into(), ..Default::default() };
     let reply = service.raw_scan(Request::new(request)).await.expect("a reply").into_inner();
@@ -416,7 +446,8 @@ async fn a_transaction_is_read_when_it_has_committed_and_its_lock_is_shown_befor
 #[tokio::test]
 async fn keys_at_which_others_will_ask_must_be_keys() {
     let world = World::new();
-    for (primary, secondary) in [("", "s"), ("k", ""), ("k", &"s".repeat(101))] {
+    let long = &*"s".repeat(101);
+    for (primary, secondary) in [(long, "s"), ("k", long)] {
         let mut request = prewrite("k", "v", 10);
         let wire = request.get_mut();
         wire.primary_lock = primary.to_string().into();
@@ -526,11 +557,11 @@ async fn a_scan_that_is_too_old_is_refused_when_its_client_knows_why() {
 /// The Go client takes an answer without locks for a rollback, and never looks at `error`.
 #[tokio::test]
 async fn what_is_wrong_with_a_question_about_locks_is_no_answer_to_it() {
-    let keys = vec!["".into()];
+    let keys = vec![too_long().into()];
     let question = CheckSecondaryLocksRequest { context: context(), keys, start_version: 9 };
     let reply = World::new().service.kv_check_secondary_locks(Request::new(question)).await;
     let refusal = reply.expect("a reply").into_inner().region_error.expect("it is refused");
-    assert!(refusal.message.contains("empty"), "{refusal:?}");
+    assert!(refusal.message.contains("over the limit"), "{refusal:?}");
 }
 
 #[tokio::test]
@@ -541,8 +572,8 @@ async fn a_transaction_for_another_store_is_redirected_and_a_bad_one_refused_in_
         GetRequest { context: stranger(), key: "k".into(), version: 9, ..Default::default() };
     let reply = service.kv_get(Request::new(request)).await.expect("a reply").into_inner();
     assert!(reply.region_error.expect("a region error").store_not_match.is_some());
-    let reply = service.kv_get(get_at("", 9)).await.expect("a reply").into_inner();
-    assert!(reply.error.expect("it is refused").abort.contains("empty"));
+    let reply = service.kv_get(get_at(too_long(), 9)).await.expect("a reply").into_inner();
+    assert!(reply.error.expect("it is refused").abort.contains("over the limit"));
     let mut request = prewrite("k", "v", 9);
     request.get_mut().mutations[0].op = 77;
     let reply = service.kv_prewrite(request).await.expect("a reply").into_inner();

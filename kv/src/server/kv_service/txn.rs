@@ -73,7 +73,7 @@ impl TxnCalls {
         bytes: usize,
         command: Result<C>,
     ) -> Result<C::Answer> {
-        let command = command?;
+        let command = call.region_first(command).await?;
         call.check_command(&self.store, &command).await?;
         let write = |permit| self.store.write(&call.context, &command, permit);
         call.write(self.store.permits(), bytes, write).await
@@ -175,7 +175,7 @@ impl TxnCalls {
         bytes: usize,
         command: Result<Prewrite>,
     ) -> Reply<PrewriteResponse> {
-        let command = command.map(|it| Prewrite {
+        let command = call.region_first(command).await.map(|it| Prewrite {
             ttl_ms: call.allowed_ttl(&self.store, it.start_ts, it.ttl_ms),
             ..it
         });
@@ -232,7 +232,7 @@ impl TxnCalls {
                 let results = self.lock(&call, &command, &tag, patience, &mut lock_age).await;
                 results.map(|results| locked_to_wire(&command, results))
             }
-            Err(error) => Err(error),
+            Err(error) => call.region_first(Err(error)).await,
         };
         finish_txn(
             locked,
@@ -469,9 +469,10 @@ impl TxnCalls {
     ) -> Reply<ScanLockResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
-        let command = ScanLock::new(Ts::from(max_version), start_key, end_key, limit as usize);
+        let max_ts = wire::read_ts(max_version);
+        let command = ScanLock::new(max_ts, start_key, end_key, limit as usize);
         let read = async {
-            call.check_ts(&self.store, max_version.into()).await?;
+            call.check_ts(&self.store, max_ts).await?;
             let found = self.store.read_long(&call.context, command).await?;
             lock_infos(&found)
         };

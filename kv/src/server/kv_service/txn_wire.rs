@@ -33,12 +33,17 @@ pub(super) fn rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<
         }
     };
     Ok(ReadRules {
-        ts: Ts::from(version),
+        ts: read_ts(version),
         isolation,
         resolved: context.resolved_locks.iter().map(|ts| Ts::from(*ts)).collect(),
         committed: context.committed_locks.iter().map(|ts| Ts::from(*ts)).collect(),
         passed: None,
     })
+}
+
+/// The largest number asks for the newest version. In Java, which has no unsigned numbers, that is `Long.MAX_VALUE`.
+pub(super) fn read_ts(version: u64) -> Ts {
+    if version == i64::MAX as u64 { Ts::MAX } else { Ts::from(version) }
 }
 
 /// Like [`rules`], but a read that needs commit timestamps cannot read through committed locks, which have none.

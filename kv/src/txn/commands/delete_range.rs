@@ -17,9 +17,9 @@ use skerry_raftstore::engine::keys::DataSpace;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
 
 use crate::mvcc::Changes;
-use crate::storage::{ApiVersion, RegionView, check_key};
+use crate::storage::{ApiVersion, RegionView};
 use crate::txn::error::{Error, Result};
-use crate::txn::{encode_bound, range_in, range_of};
+use crate::txn::{check_start, encode_bound, range_in, range_of};
 
 /// The scheduler's record of range deletions.
 pub trait DeletionLog: Send + Sync {
@@ -41,8 +41,7 @@ pub struct DeleteRange {
 impl DeleteRange {
     /// Returns the range of data keys to delete, or `None` if it is empty.
     pub fn range(&self, view: &RegionView) -> Result<Option<KeyRange>> {
-        let whole = range_of(&self.start, &self.end);
-        check_key(&view.region, &whole.start)?;
+        check_start(view, &self.start)?;
         Ok(range_in(view, &self.start, &self.end).filter(|range| !range.is_empty()))
     }
 

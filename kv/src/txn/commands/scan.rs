@@ -12,11 +12,11 @@ use skerry_raftstore::engine::KeyRange;
 use super::get::Pairs;
 use crate::error::Refusal;
 use crate::mvcc::{Found, Key, Lock, LockCheck, ReadRules, Scanner};
+use crate::storage::RegionView;
 use crate::storage::read_pool::{FIRST_SLICE_PAIRS, SLICE_BYTES, SLICE_PAIRS};
-use crate::storage::{RegionView, check_key};
 use crate::txn::error::{Error, Result};
 use crate::txn::timestamps::concurrency::Concurrency;
-use crate::txn::{ReadCommand, range_in, range_of};
+use crate::txn::{ReadCommand, check_start, range_in, range_of};
 
 /// Reads a range.
 #[derive(Clone, Debug)]
@@ -67,7 +67,7 @@ impl Scan {
     fn clamp(&self, view: &RegionView) -> Result<KeyRange> {
         let whole = range_of(&self.start, &self.end);
         if !self.reverse {
-            check_key(&view.region, &whole.start)?;
+            check_start(view, &self.start)?;
         }
         let outside = || {
             crate::Error::Refused(Refusal::KeyNotInRegion {

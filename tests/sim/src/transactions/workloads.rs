@@ -54,6 +54,9 @@ const LONG_WAIT_MS: (u64, u64) = (2_000, 3_900);
 /// The size at which a list starts over. Long values are stored apart from short ones.
 const LIST_BYTES_MAX: usize = 330;
 
+/// From here on every second seed uses the empty key. The lower ones that are kept must stay as they were found.
+const EMPTY_KEY_SEEDS_FROM: u64 = 2_000_000;
+
 /// The keys and the workload mix of one run.
 #[derive(Clone, Debug)]
 pub(super) struct Profile {
@@ -82,6 +85,9 @@ impl Profile {
         let step = KEYS / all;
         let mut keys: Vec<Bytes> =
             (0..all).map(|number| crate::clients::key(number * step)).collect();
+        if seed >= EMPTY_KEY_SEEDS_FROM && seed.is_multiple_of(2) {
+            keys[0] = Bytes::new();
+        }
         rng.shuffle(&mut keys);
         let mut lists = keys.split_off(accounts as usize);
         let strings = lists.split_off(lists.len() - STRINGS as usize);

@@ -107,7 +107,7 @@ impl Provoker {
     pub(super) async fn without_keyspace(&mut self) {
         send!(self.raw_get(RawGetRequest { key: key("x") }) => KeyMode "starts with 'r'");
         send!(self.raw_scan(RawScanRequest { start_key: key("x"), end_key: key("y"), limit: 1 }) => RangeMode "goes from");
-        send!(self.kv_get(GetRequest { key: key("x"), version: 12 }) => Invalid "starts with 'x'");
+        send!(self.kv_get(GetRequest { key: key("x"), version: 12 }) => KeyMode "starts with 'x'");
     }
 
     async fn optimistic(&mut self) {
@@ -135,7 +135,7 @@ impl Provoker {
         let absent = vec![Mutation { assertion: Assertion::NotExist.into(), ..put().remove(0) }];
         send!(self.kv_prewrite(PrewriteRequest { mutations: absent, primary_lock: x(), start_version: 15, assertion_level: AssertionLevel::Strict.into() }) => AssertionFailed "assertion_failed: Some");
         send!(self.kv_txn_heart_beat(TxnHeartBeatRequest { primary_lock: x(), start_version: 99 }) => TxnNotFound "txn_not_found: Some");
-        send!(self.kv_get(GetRequest { key: x(), version: u64::MAX / 2 }) => NotGiven "has not issued");
+        send!(self.kv_get(GetRequest { key: x(), version: u64::MAX / 4 }) => NotGiven "has not issued");
     }
 
     async fn pessimistic(&mut self) {
@@ -178,7 +178,6 @@ impl Provoker {
     async fn malformed(&mut self) {
         let (x, y) = (|| key("x"), || key("y"));
         let large = |bytes: usize| Bytes::from(CANARY.repeat(bytes / CANARY.len()));
-        send!(self.raw_put(RawPutRequest { value: x() }) => EmptyKey "key is empty");
         send!(self.raw_put(RawPutRequest { key: large(50_000), value: x() }) => KeyTooLong "a key of");
         send!(self.raw_put(RawPutRequest { key: x(), value: large(12 << 20) }) => EntryTooLarge "a write of");
         send!(self.raw_get(RawGetRequest { key: x(), cf: "other".into() }) => UnknownFamily "is not served");

@@ -1,0 +1,57 @@
+//! The empty key goes wherever other keys go, although "empty" often means "none".
+
+use skerry_client::grpc::SchedulerClient;
+use skerry_proto::codec::EMPTY_KEY;
+use skerry_tests::wait::until_async;
+
+use super::*;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
+    for version in ["1", "2"] {
+        let ground = Ground::new();
+        let launch = |name| ground.playground().with("--data-dir", ground.path(name));
+        let [(_one, from), (_two, to), (_three, last)] = ["one", "two", "three"]
+            .map(|name| started(launch(name).with("--api-version", version)));
+        let (folder, file) = (place(&ground, "backups"), place(&ground, "pairs.jsonl"));
+        for value in ["old", "new"] {
+            for put in ["raw put", "txn put"] {
+                command(from, put).argument("").argument(value).run_to_end().assert_clean();
+            }
+            run(from, &format!("backup create {folder}"));
+        }
+        run(to, &format!("backup restore {folder}"));
+        run(to, &format!("export {file}"));
+        run(last, &format!("import {file}"));
+        assert_eq!(contents(&connect(last).await).await, "=new | =new");
+        ctl(last, &format!("import {file}")).assert_failed(&["keys there already"]);
+    }
+}
+
+/// The raw empty key is below the boundary `\0`, and the transactional one above it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
+    let ground = Ground::new();
+    let (_process, at) = cluster(&ground, "data");
+    let scheduler = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
+    let split = async || scheduler.split_regions(vec!["\0".into(), EMPTY_KEY.into()]).await;
+    until_async("it is split", async || split().await.ok()?.then_some(())).await;
+    let region = scheduler.region(EMPTY_KEY).await.expect("a response").region.expect("a region");
+    assert_eq!(region.start_key, "\0", "no region starts at the encoded empty key");
+
+    let (client, pairs) = (connect(at).await, [("", "0"), ("a", "1")]);
+    client.put_many(pairs).await.expect("a put");
+    let mut txn = client.begin().await.expect("a timestamp");
+    assert_eq!(txn.get_for_update("").await, Ok(None));
+    txn.put_many(pairs).expect("a put");
+    txn.commit().await.expect("a commit");
+    assert_eq!(contents(&client).await, "=0 a=1 | =0 a=1");
+    let (txn, reverse) =
+        (client.begin().await.expect("a timestamp"), Scan { reverse: true, ..Scan::default() });
+    for found in [client.stream(&reverse), txn.stream(&reverse)] {
+        let keys: Vec<_> = found.map_ok(|(key, _)| key).try_collect().await.expect("a scan");
+        assert_eq!(keys, [&b"a"[..], b""]);
+    }
+    client.delete_range("", "a").await.expect("a deletion");
+    assert_eq!(contents(&client).await, "=0 a=1 | a=1");
+}
