@@ -1,6 +1,6 @@
 // Scenarios of the Go client of today against a cluster, unmodified. Each prints its name and "ok", or what was wrong.
 // The first argument is the scheduler's address. `tests/tests/processes/clients.rs` runs them.
-// With a second argument it runs `forever` instead.
+// With a second argument it runs `forever` instead. With addresses in UNREACHABLE, it runs two scenarios without them.
 package main
 
 import (
@@ -8,6 +8,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/tikv/client-go/v2/config"
@@ -39,6 +40,10 @@ func main() {
 	// Without these variables the paths are empty, which means no TLS.
 	security := config.NewSecurity(os.Getenv("CA_PATH"), os.Getenv("CERT_PATH"), os.Getenv("KEY_PATH"), nil)
 	config.UpdateGlobal(func(all *config.Config) { all.Security = security })
+	cutOff := strings.Fields(os.Getenv("UNREACHABLE"))
+	if len(cutOff) > 0 {
+		forwardAround(cutOff)
+	}
 	raw, err := rawkv.NewClient(ctx, addresses, security)
 	must(err)
 	txn, err := txnkv.NewClient(addresses)
@@ -46,6 +51,10 @@ func main() {
 	fmt.Printf("both clients were open after %d ms\n", time.Since(began).Milliseconds())
 	if len(os.Args) > 2 {
 		forever(txn)
+	}
+	if len(cutOff) > 0 {
+		must(errors.Join(rawPairs(ctx, &cluster{raw, txn}), shortcuts(ctx, &cluster{raw, txn})))
+		return
 	}
 	wrong := 0
 	for _, it := range []scenario{

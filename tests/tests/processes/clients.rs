@@ -9,6 +9,8 @@
 //! On V1 every scan has an end key, because the crate's scan loop otherwise continues until it has as many pairs as
 //! were asked for. It does the same against TiKV.
 
+mod forwarding;
+mod java;
 mod large;
 mod transactions;
 

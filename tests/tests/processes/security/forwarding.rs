@@ -26,7 +26,7 @@ impl Cluster {
     async fn start(ground: &Ground) -> Cluster {
         let certs = Certs::create(ground, "certs");
         certs.authority.issue("shop", &Subject::client("shop", 1)).expect("a certificate");
-        let config = "server = { request-size-max = '8MiB', requests-in-flight-size-max = '16MiB' }\n\
+        let config = "server = { request-size-max = '9MiB', requests-in-flight-size-max = '16MiB' }\n\
             scheduler = { leader-schedule-limit = 0, region-schedule-limit = 0, replica-schedule-limit = 0 }\n\
             security = { reload-interval-ms = 100, limited-clients = [{ name = 'shop', start = 's', end = 't' }] }";
         let scheduler = certs.secure(ground.scheduler(), config).start();
@@ -150,7 +150,7 @@ async fn a_forwarded_call_has_the_rights_of_its_client_until_that_is_revoked() {
 async fn forwarding_keeps_to_the_limits_and_ends_with_the_store() {
     let ground = Ground::new();
     let cluster = Cluster::start(&ground).await;
-    let mut large = cluster.stream("client", cluster.put("k", 9 << 20)).await;
+    let mut large = cluster.stream("client", cluster.put("k", 10 << 20)).await;
     assert_fails(large.message().await, Code::OutOfRange, "request-size-max");
 
     let ask = || cluster.forwarded(GetHealthFeedbackRequest::default());

@@ -1,0 +1,57 @@
+//! TiKV's clients are served while they cannot reach a leader. `security/forwarding.rs` has the rules.
+
+use std::process::Command;
+
+use serde_json::Value;
+use skerry_tests::client::http;
+use skerry_tests::process::{Ground, Process, ctl};
+use skerry_tests::wait::until;
+use skerry_tests::{go, not_tested, snippets};
+
+use super::java;
+
+fn forwarded(store: &Process) -> bool {
+    let (_, page) = http(store.addresses().status, "GET", "/metrics");
+    let series = "skerry_forwarded_calls_total{result=\"ok\"} ";
+    page.lines().find_map(|line| line.strip_prefix(series)).expect("a counter") != "0"
+}
+
+/// Calls `client` with the addresses of the scheduler, and of the store that leads its keys.
+fn serve_around_the_leader(client: impl Fn(&str, &str)) {
+    let ground = Ground::new();
+    let scheduler = ground.scheduler().start();
+    let at = scheduler.addresses().scheduler;
+    let stores = ["a", "b", "c"].map(|name| ground.member(at, name).start());
+    ctl(at, "config set leader-schedule-limit 0").assert_clean();
+    let get = |path: &str| {
+        serde_json::from_str::<Value>(&http(at, "GET", &format!("/pd/api/v1/{path}")).1).ok()
+    };
+    // After an election the client needs no forwarding, and runs again.
+    until("a call is forwarded", || {
+        let region = get("region/key/a")?;
+        let voters = region["peers"].as_array()?.iter().filter(|it| it["role_name"] == "Voter");
+        (voters.count() == 3 && region["end_key"] != "").then_some(())?;
+        let store = get(&format!("store/{}", region["leader"]["store_id"]))?;
+        client(&at.to_string(), store["store"]["address"].as_str()?);
+        stores.iter().any(forwarded).then_some(())
+    });
+}
+
+#[test]
+fn java_is_served_without_the_leading_store() {
+    let Some(java) = java::installed() else { return };
+    serve_around_the_leader(|scheduler, store| {
+        java::session(&java, &[scheduler, "1", store]);
+    });
+}
+
+#[test]
+fn go_is_served_without_the_leading_store() {
+    let program = match go::with_client() {
+        Ok(program) => program,
+        Err(reason) => return not_tested("the Go client", &reason),
+    };
+    serve_around_the_leader(|scheduler, store| {
+        snippets::output(Command::new(&program).arg(scheduler).env("UNREACHABLE", store));
+    });
+}

@@ -1,0 +1,41 @@
+//! TiKV's Java client, and its page.
+
+use std::path::Path;
+
+use skerry_tests::java::{self, Java};
+use skerry_tests::process::Ground;
+use skerry_tests::{not_tested, snippets};
+
+const PAGE: &str = "docs/use/java.md";
+
+pub(super) fn installed() -> Option<Java> {
+    java::with_client().map_err(|reason| not_tested("the Java client", &reason)).ok()
+}
+
+/// Runs `Session.java`, and returns the client's log.
+pub(super) fn session(java: &Java, arguments: &[&str]) -> String {
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/java/Session.java");
+    let ran = java.command(&source).args(arguments).output().expect("it is installed");
+    let [out, log] = [ran.stdout, ran.stderr].map(|it| String::from_utf8_lossy(&it).into_owned());
+    assert_eq!(out, "swapped 2\nexpires true\nscanned 1\ndeleted true\nnewest 2\n", "{log}");
+    log
+}
+
+#[test]
+fn a_session_opens_without_a_retry() {
+    let Some(java) = installed() else { return };
+    for version in ["1", "2"] {
+        let ground = Ground::new();
+        let process = ground.playground().with("--api-version", version).start();
+        let log = session(&java, &[&process.addresses().scheduler.to_string(), version]);
+        assert!(log.contains("warm up duration"), "{log}");
+        assert!(!log.contains("Retry for") && !log.contains("warm up fails"), "{log}");
+    }
+}
+
+#[test]
+fn the_java_page_runs() {
+    assert!(snippets::read(PAGE).contains(java::LIBRARIES[0]));
+    let Some(java) = installed() else { return };
+    snippets::run(PAGE, "java", "Main.java", |file| java.command(file));
+}
