@@ -274,6 +274,7 @@ impl<'a> ClusterView<'a> {
             Liveness::Up => {}
             // The store may come back, and keeps the data it has received.
             Liveness::Disconnected if has_begun => {}
+            Liveness::Disconnected => return Some(format!("{store} is not responding")),
             state => return Some(format!("{store} is {}", state.to_string().to_lowercase())),
         }
         let is_missed = record.silence_of(peer) > self.patience.down;

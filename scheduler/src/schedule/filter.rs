@@ -38,7 +38,7 @@ pub enum Reason {
     Offline,
     /// It has been silent for longer than the down timeout.
     Down,
-    /// It has missed several heartbeats.
+    /// It has missed several heartbeats, or closed its connection.
     Disconnected,
     /// It reports being overloaded.
     Busy,
@@ -89,7 +89,7 @@ impl fmt::Display for Reason {
             Reason::Gone => formatter.write_str("is not part of the cluster"),
             Reason::Offline => formatter.write_str("is being emptied"),
             Reason::Down => formatter.write_str("is down"),
-            Reason::Disconnected => formatter.write_str("is disconnected"),
+            Reason::Disconnected => formatter.write_str("is not responding"),
             Reason::Busy => formatter.write_str("is busy"),
             Reason::Slow(score) => write!(formatter, "is slow (score {score})"),
             Reason::Stopping => formatter.write_str("is stopping"),
@@ -152,7 +152,7 @@ pub(crate) fn takes_replica_now(
     record: &RegionRecord,
     store: &StoreRecord,
 ) -> Result<(), Reason> {
-    keeps_up(store)?;
+    keeps_up(view, store)?;
     is_its_turn(view, record, Slot::Receiver(store.id()))?;
     takes_data(view, store)?;
     within_limit(view, store.id(), Way::Add, record)
@@ -261,8 +261,7 @@ pub(crate) fn leader_target(
     if !record.is_well(peer) {
         return Err(Reason::Unwell);
     }
-    view.stores.get(store).map_or(Ok(()), keeps_up)?;
-    if view.is_silent(store) { Err(Reason::Disconnected) } else { Ok(()) }
+    view.stores.get(store).map_or(Ok(()), |store| keeps_up(view, store))
 }
 
 /// Checks that the rules rank `store` at least as high as the current leader's store. An eviction overrides a leader
@@ -279,13 +278,14 @@ fn has_claim(view: &ClusterView<'_>, record: &RegionRecord, store: StoreId) -> R
     }
 }
 
-/// Checks that the store does not report being stopping, busy or slow.
-fn keeps_up(store: &StoreRecord) -> Result<(), Reason> {
+/// Checks that the store responds, and does not report being stopping, busy or slow.
+fn keeps_up(view: &ClusterView<'_>, store: &StoreRecord) -> Result<(), Reason> {
     let Some(stats) = store.heartbeat.as_ref().map(|heartbeat| &heartbeat.stats) else {
         return Ok(());
     };
     match stats.slow_score {
         _ if stats.is_stopping => Err(Reason::Stopping),
+        _ if view.is_silent(store.id()) => Err(Reason::Disconnected),
         _ if stats.is_busy => Err(Reason::Busy),
         score if score >= SLOW => Err(Reason::Slow(score)),
         _ => Ok(()),

@@ -169,7 +169,7 @@ impl StoreRecord {
         self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)
     }
 
-    /// Whether the store seems unresponsive. It gets no leaders then; all else waits until it is disconnected.
+    /// Whether the store seems unresponsive. It gets neither leaders nor replicas then.
     pub fn is_silent(&self, now: Moment, patience: StoreTimeouts) -> bool {
         self.has_stopped() || self.has_hung_up || self.silence(now) > patience.disconnected / 2
     }

@@ -45,7 +45,7 @@ fn words(reason: &Reason) -> &'static str {
         Reason::Gone => "is not part of the cluster",
         Reason::Offline => "is being emptied",
         Reason::Down => "is down",
-        Reason::Disconnected => "is disconnected",
+        Reason::Disconnected => "is not responding",
         Reason::Busy => "is busy",
         Reason::Slow(_) => "is slow (score",
         Reason::Stopping => "is stopping",

@@ -70,6 +70,10 @@ pub(super) enum Command {
     Speak(Vec<u64>),
     /// Partitions stores from the scheduler, but not from leaders.
     Cut(Vec<u64>),
+    /// The connection of a store closes. Leaders have not noticed yet.
+    Kill {
+        store: u64,
+    },
     /// Stores stay responsive but reject snapshots, or accept them again.
     Refuse(Vec<u64>),
     Accept(Vec<u64>),
@@ -235,6 +239,7 @@ impl goldenscript::Runner for World {
             | Command::Refuse(_)
             | Command::Accept(_)
             | Command::Cut(_)
+            | Command::Kill { .. }
             | Command::Speak(_)
             | Command::Pause { .. } => self.disturb(command),
             Command::Region { .. } => self.region(command),
@@ -290,6 +295,10 @@ impl World {
             }
             Command::Cut(stores) => {
                 self.silent.extend(stores);
+            }
+            Command::Kill { store } => {
+                self.silent.insert(*store);
+                self.cluster.count_stream(StoreId::new(*store), -1);
             }
             Command::Speak(stores) => {
                 stores.iter().for_each(|id| {

@@ -21,6 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skerry_base::size::size;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::{RegionId, StoreId};
 
@@ -101,16 +102,18 @@ pub(super) fn plan(
         report.summary = "no store may lead".to_string();
         return None;
     };
-    let (busy, most, (least, idle)) = (led.busy, led.most, led.stores[0]);
+    let busy = led.busy;
+    let [most, difference, tolerance] =
+        [led.most, led.most - led.stores[0].0, led.tolerance].map(|it| size(it.unsigned_abs()));
     if led.is_even() {
         report.summary = format!(
-            "balanced within the tolerance: {busy} serves {most} bytes a second, {idle} serves {least}"
+            "nothing to move: recent loads differ by {difference}/s, and moves start above {tolerance}/s"
         );
         // Leaders can be balanced while the writes to followers are not.
         return move_written(view, &stores, report);
     }
     report.summary =
-        format!("{busy} serves {most} bytes a second, and none of that load can go elsewhere");
+        format!("{busy} has a recent load of {most}/s, and none of it can go elsewhere");
     let hot = || busiest(view, &view.regions.on(busy).hot);
     let lasting = || hot().filter(|record| view.stays_hot(record));
     // The cheapest remedy first: a transfer copies nothing.
@@ -155,9 +158,9 @@ fn transfer(
         } else if let Err(reason) = leader_target(view, record, heir) {
             report.note(|| format!("{id} cannot be led from {store}: it {reason}"));
         } else {
-            let load = view.rate_score(store);
+            let [rate, load] = [rate, view.rate_score(store).unsigned_abs()].map(size);
             report.summary =
-                format!("hands {id} with {rate} bytes a second to {store}, which serves {load}");
+                format!("hands {id} with a load of {rate}/s to {store}, which has {load}/s");
             return Some(hand_over(record, heir, "balance-hot-region", Kind::HotRegion));
         }
     }
@@ -226,7 +229,7 @@ fn split(
         return None;
     }
     splits.insert(id, (record.size_mib, view.now));
-    report.summary = format!("splits {id}, which has {rate} bytes a second");
+    report.summary = format!("splits {id}, which has a load of {}/s", size(rate));
     let step = Step::Split { policy: CheckPolicy::Approximate, keys: Vec::new() };
     Some(for_load(record, "split-hot-region", Task::Do(step)))
 }

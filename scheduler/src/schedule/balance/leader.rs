@@ -15,7 +15,10 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
 
-use super::{BUSY_RATE, Hysteresis, Report, TRIES, by_score, is_at_rest, mean, stores_up};
+use super::{
+    BALANCED_SOON, BUSY_RATE, Hysteresis, Report, TRIES, by_score, is_at_rest, mean, spread,
+    stores_up,
+};
 use crate::schedule::checkers::replica::is_steady;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::leader_target;
@@ -46,10 +49,7 @@ pub(super) fn plan(
     let begins_above = tolerance.max(LEADERS_MIN);
     // At a difference of one leader, a transfer would only swap the two stores.
     if !hysteresis.is_worth(most.1 - fewest.1, begins_above, (tolerance * REST).max(1.0)) {
-        report.summary = format!(
-            "balanced: {} has leader score {:.0}, {} has {:.0}; moves start above a difference of {begins_above:.0}",
-            most.0, most.1, fewest.0, fewest.1
-        );
+        report.summary = balanced(view, &scored, begins_above);
         return None;
     }
     let (led, follows) = (view.regions.on(most.0), view.regions.on(fewest.0));
@@ -78,6 +78,18 @@ pub(super) fn plan(
     }
     report.summary = "no useful leader transfer is possible now".to_string();
     None
+}
+
+fn balanced(view: &ClusterView<'_>, scored: &[(StoreId, f64)], begins_above: f64) -> String {
+    let count = |id| view.regions.on(id).leaders.len();
+    let leaders = spread(scored, "leader", count);
+    if scored.iter().any(|(id, _)| view.operators.effect_on(*id).leaders != 0) {
+        BALANCED_SOON.to_string()
+    } else if scored.iter().any(|(id, score)| *score != count(*id) as f64) {
+        format!("balanced by weight: {leaders}")
+    } else {
+        format!("balanced: {leaders}; moves start above a difference of {}", begins_above.floor())
+    }
 }
 
 /// Returns the region if its leadership may be transferred.

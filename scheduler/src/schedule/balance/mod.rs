@@ -365,11 +365,28 @@ pub fn limit(kind: Kind, view: &ClusterView<'_>) -> usize {
     usize::try_from(limit).unwrap_or(usize::MAX)
 }
 
-/// The stores that are up, by id.
+/// The stores that are up and responding, by id. One that has just died leads nothing, and would look the idlest.
 fn stores_up(view: &ClusterView<'_>) -> Vec<StoreId> {
     let ids = view.stores.iter().map(|record| record.id());
-    ids.filter(|id| view.is_up(*id)).collect()
+    ids.filter(|id| view.is_up(*id) && !view.is_silent(*id)).collect()
 }
+
+/// Describes what the stores have, as `ctl store list` counts it: `8 to 10 leaders on each of 3 stores`.
+fn spread(scored: &[(StoreId, f64)], noun: &str, count: impl Fn(StoreId) -> usize) -> String {
+    let counts = || scored.iter().map(|(id, _)| count(*id));
+    let counts = match (counts().min().unwrap_or(0), counts().max().unwrap_or(0)) {
+        (1, 1) => format!("1 {noun}"),
+        (least, most) if least == most => format!("{most} {noun}s"),
+        (least, most) => format!("{least} to {most} {noun}s"),
+    };
+    match scored {
+        [(only, _)] => format!("{counts} on {only}"),
+        _ => format!("{counts} on each of {} stores", scored.len()),
+    }
+}
+
+/// Scores count running operators as done, so the stores do not look balanced yet.
+const BALANCED_SOON: &str = "balanced once the running operators have finished";
 
 /// Stores by score, the highest first.
 fn by_score(stores: &[StoreId], score: impl Fn(StoreId) -> f64) -> Vec<(StoreId, f64)> {

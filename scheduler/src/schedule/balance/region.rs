@@ -14,7 +14,7 @@ use skerry_base::random::Rng;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::hot::keeps_writes_even;
-use super::{Hysteresis, Report, TRIES, by_score, is_free, mean, stores_up};
+use super::{BALANCED_SOON, Hysteresis, Report, TRIES, by_score, is_free, mean, spread, stores_up};
 use crate::schedule::checkers::replica::{heirs, is_whole};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{crowds, replica_source, replica_target, snapshot_sender};
@@ -43,10 +43,7 @@ pub(super) fn plan(
     let begins_above = tolerance.max(REGIONS_MIN * usual);
     let difference = fullest.1 - emptiest.1;
     if !hysteresis.is_worth(difference, begins_above, tolerance * REST) {
-        report.summary = format!(
-            "balanced: {} has region score {:.0}, {} has {:.0}; moves start above a difference of {begins_above:.0}",
-            fullest.0, fullest.1, emptiest.0, emptiest.1
-        );
+        report.summary = balanced(view, &scored, difference, begins_above);
         return None;
     }
     let mut is_possible = false;
@@ -84,6 +81,27 @@ pub(super) fn plan(
         report.summary = "as balanced as moves can make it".to_string();
     }
     None
+}
+
+/// A score has no unit, so differences are given as shares of the highest.
+fn balanced(
+    view: &ClusterView<'_>,
+    scored: &[(StoreId, f64)],
+    difference: f64,
+    begins_above: f64,
+) -> String {
+    let (replicas, highest) =
+        (spread(scored, "replica", |id| view.regions.replicas_on(id)), scored[0].1);
+    if scored.iter().any(|(id, _)| view.operators.effect_on(*id).size_mib != 0) {
+        BALANCED_SOON.to_string()
+    } else if begins_above >= highest {
+        format!("too few regions to balance: {replicas}")
+    } else {
+        let [found, allowed] = [difference, begins_above].map(|it| 100.0 * it / highest);
+        format!(
+            "balanced: {replicas}; weighted sizes differ by {found:.0} %, and moves start above {allowed:.0} %"
+        )
+    }
 }
 
 /// Whether the move preserves the work of the hot region balancer. See the module docs.
