@@ -89,7 +89,7 @@ const PAGES: &[(&str, Access, &[&str])] = &[
     ("/pd/api/v1/", Metrics, &[
         "admin", "checker", "config", "debug", "gc", "hotspot", "labels", "metric", "operators", "plugin", "region",
         "regions", "replication_mode", "scheduler-config", "schedulers", "service-middleware", "stats", "store",
-        "stores", "trend", "tso", "upgrade", "alarms", "verdict", "quotas", "prometheus",
+        "stores", "trend", "tso", "upgrade", "alarms", "verdict", "quotas", "prometheus", "events",
     ]),
     ("/pd/api/v2/", Any, &["keyspaces"]),
     ("/pd/api/v2/", Metrics, &["affinity-groups", "ms", "tso"]),

@@ -1,23 +1,50 @@
 //! What a store reports about itself beyond PD's statistics (`proto/proto/nodepb.proto`), and what it learns in return.
 
 use std::path::Path;
-use std::sync::{Arc, LazyLock};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 
-use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, entropy};
-use skerry_proto::nodepb::StoreReport;
+use skerry_base::metrics::process;
+use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, cores, entropy};
+use skerry_proto::nodepb::{ProcessStats, StoreReport};
 use skerry_proto::pdpb::StoreHeartbeatResponse;
 use skerry_raftstore::store::threads::StoreHandle;
 use skerry_scheduler::members::clock::node_report;
 use skerry_security::Dialer;
 
-use super::Link;
 use super::generation::Generation;
+use super::{Link, limits};
 use crate::storage::Quotas;
 use crate::tasks::scrub::Inconsistent;
 
 /// Tells the scheduler which nodes share a clock.
 pub(super) static PROCESS: LazyLock<u64> = LazyLock::new(entropy);
+
+/// The kernel counts processor time in hundredths of a second, so a rate needs this long.
+const MEASURED_MS_MIN: u64 = 2_000;
+
+/// Returns the latest measurement of this process, which all its nodes share.
+pub(super) fn process_stats() -> ProcessStats {
+    /// With the processor seconds until then.
+    static LAST: Mutex<Option<(ProcessStats, f64)>> = Mutex::new(None);
+    let mut last = LAST.lock().expect("no holder panics");
+    let is_first = last.is_none();
+    let (stats, used) = last.get_or_insert_default();
+    let uptime_ms = SystemClock.monotonic().saturating_sub(process::started()).as_millis() as u64;
+    let passed_ms = uptime_ms.saturating_sub(stats.uptime_ms);
+    if is_first || passed_ms >= MEASURED_MS_MIN {
+        let before = std::mem::replace(used, process::cpu_seconds(None));
+        *stats = ProcessStats {
+            version: env!("CARGO_PKG_VERSION").into(),
+            uptime_ms,
+            used_millicores: (1e6 * (*used - before)) as u64 / passed_ms.max(MEASURED_MS_MIN),
+            resident_bytes: process::resident_bytes().unwrap_or(0),
+            cores: cores() as u64,
+            memory_bytes: limits::memory(),
+        };
+    }
+    ProcessStats { uptime_ms, ..stats.clone() }
+}
 
 #[derive(Clone)]
 pub(super) struct ReportSources {
@@ -53,7 +80,7 @@ impl ReportSources {
         let led = regions.iter().filter(|region| store.led(region.region_id()).is_some());
         let inconsistent = self.inconsistent.lock().expect("no holder panics");
         StoreReport {
-            node: Some(node_report(*PROCESS, &self.clock, &self.dialer)),
+            node: Some(node_report(*PROCESS, &self.clock, &self.dialer, Some(process_stats()))),
             generation,
             watermark: Some(watermark),
             id_max: ids().chain(peer_ids).max().unwrap_or(0),

@@ -109,7 +109,7 @@ impl Api {
         (facts.knows_time, facts.is_time_disputed) = (knows_time, leader_state.is_time_disputed());
         let (clock, mut nodes) = (leader_state.majority_clock.as_ref(), Vec::new());
         for listed in members {
-            let address = listed.member.client_urls[0].split_once("://").unwrap_or_default().1;
+            let address = listed.address();
             let name = format!("{} at {address}", listed.member.name);
             match (listed.leads, listed.is_healthy) {
                 (true, _) => nodes.push((name, clock.map(|it| it.own_report(&self.dialer)))),

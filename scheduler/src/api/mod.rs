@@ -20,6 +20,7 @@
 //! off the threads that serve connections.
 
 mod absent;
+mod events;
 mod gc;
 mod handler;
 mod health;
@@ -28,6 +29,7 @@ mod input;
 mod keyspaces;
 mod members;
 mod metrics;
+mod nodes;
 mod operators;
 pub mod page;
 pub mod paths;
@@ -54,6 +56,7 @@ use axum::routing::get;
 use serde_json::json;
 use skerry_security::Dialer;
 
+pub(crate) use self::events::record_events;
 use self::handler::{Api, Refusal};
 pub(crate) use self::metrics::page_of_follower as metrics_of_follower;
 use self::paths::{PREFIX, PREFIX_OF_KEYSPACES};
@@ -66,6 +69,7 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
     let paths = Router::new()
         .route("/ping", get(async || ()))
         .route(paths::TARGETS, get(targets::list))
+        .route(paths::EVENTS, get(events::list))
         .merge(members::router())
         .merge(gc::router())
         .merge(keyspaces::quota_router())

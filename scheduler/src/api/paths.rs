@@ -6,6 +6,7 @@ pub const PREFIX_OF_KEYSPACES: &str = "/pd/api/v2";
 pub const STATUS: &str = "/status";
 pub const VERDICT: &str = "/verdict";
 pub const ALARMS: &str = "/alarms";
+pub const EVENTS: &str = "/events";
 pub const HEALTH: &str = "/health";
 pub const TARGETS: &str = "/prometheus/targets";
 pub const MEMBER: &str = "/members/name/{name}";

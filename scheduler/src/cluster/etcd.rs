@@ -16,6 +16,16 @@ const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 /// A keyspace has that key below this prefix and its id.
 const KEYSPACES: &str = "/keyspaces/tidb/";
 
+/// Holds the [event log](crate::state::events). Older releases can load an etcd key, but no new kind of row. It names
+/// tenants, so clients do not see it.
+pub(crate) const EVENTS_KEY: &str = "/skerry/events";
+
+/// Saves the event log without a new revision, since nothing changes for clients.
+pub(crate) fn save_events(value: Bytes) -> Decision<()> {
+    let pair = KeyValue { key: EVENTS_KEY.into(), value, ..KeyValue::default() };
+    Decision { answer: (), changes: vec![Change::EtcdKey(pair)] }
+}
+
 impl Cluster {
     /// The revision of these keys.
     pub fn etcd_revision(&self) -> i64 {
@@ -79,6 +89,7 @@ impl Cluster {
 
     fn etcd_view(&self, is_wanted: impl Fn(Scope) -> bool) -> EtcdKeys {
         let (mut keys, marks) = (self.etcd_keys.clone(), &self.collection.marks);
+        keys.remove(EVENTS_KEY.as_bytes());
         let keyspaces = self.has_keyspaces().then(|| self.keyspaces.living()).into_iter().flatten();
         for scope in keyspaces.map(Some).chain([None]).filter(|scope| is_wanted(*scope)) {
             let safe_point = scope.map_or(marks.txn(), |id| marks.points(id).txn);

@@ -49,17 +49,29 @@ pub(super) const CHECKS: [Check; 12] = [
 impl Finding {
     fn new(level: Level, title: impl Into<String>, advice: impl Into<String>) -> Finding {
         let (title, advice) = (title.into(), advice.into());
-        Finding { check: "", level, title, advice, regions: Vec::new(), command: None }
+        Finding {
+            check: "",
+            subject: None,
+            level,
+            title,
+            advice,
+            regions: Vec::new(),
+            command: None,
+        }
     }
 
     fn with(self, command: Command) -> Finding {
         Finding { command: Some(command), ..self }
     }
 
-    fn about(self, regions: impl Iterator<Item = u64>) -> Finding {
+    fn of(self, subject: impl ToString) -> Finding {
+        Finding { subject: Some(subject.to_string()), ..self }
+    }
+
+    fn about(self, subject: &str, regions: impl Iterator<Item = u64>) -> Finding {
         let regions: Vec<u64> = regions.take(EXAMPLES_MAX).collect();
         let explain = |id| command("Explain the first", format!("operator explain {id}"));
-        Finding { command: regions.first().map(explain), regions, ..self }
+        Finding { command: regions.first().map(explain), regions, ..self.of(subject) }
     }
 }
 
@@ -84,7 +96,7 @@ fn holes(facts: &Facts) -> Option<Finding> {
     let title =
         counted(beside.len(), "range of keys has no region", "ranges of keys have no region")?;
     let advice = "Clients cannot find these keys. Start the stores that had them; `skerry ctl recover` rebuilds what is lost.";
-    Some(Finding::new(Level::Fault, title, advice).about(beside.into_iter()))
+    Some(Finding::new(Level::Fault, title, advice).about("holes", beside.into_iter()))
 }
 
 fn corruption(facts: &Facts) -> Vec<Finding> {
@@ -109,8 +121,10 @@ fn corruption(facts: &Facts) -> Vec<Finding> {
         "regions have replicas that disagree",
     ) {
         let advice = "No majority shows which is right. Start the missing stores, or remove the replica that you distrust.";
-        findings
-            .push(Finding::new(Level::Fault, title, advice).about(regions.into_iter().copied()));
+        findings.push(
+            Finding::new(Level::Fault, title, advice)
+                .about("inconsistent", regions.into_iter().copied()),
+        );
     }
     findings
 }
@@ -177,7 +191,11 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
 fn backups(facts: &Facts) -> Option<Finding> {
     let (schedule, status) = facts.backups.as_ref()?;
     let (level, title, advice) = schedule.trouble(status.as_ref(), facts.now.wall_ms)?;
-    Some(Finding::new(level, title, advice).with(command("Show the schedule", "backup status")))
+    Some(
+        Finding::new(level, title, advice)
+            .of("schedule")
+            .with(command("Show the schedule", "backup status")),
+    )
 }
 
 fn certificates(facts: &Facts) -> Vec<Finding> {
@@ -187,11 +205,14 @@ fn certificates(facts: &Facts) -> Vec<Finding> {
     {
         let level = if days == 0 { Level::Fault } else { Level::Warning };
         let title = format!("The certificate of {holder} has {days} days left");
-        findings.push(Finding::new(
-            level,
-            title,
-            "Renew it, or no new connection is made. No node needs a restart.",
-        ));
+        findings.push(
+            Finding::new(
+                level,
+                title,
+                "Renew it, or no new connection is made. No node needs a restart.",
+            )
+            .of("expiry"),
+        );
     }
     for (node, report) in facts.nodes.iter().filter(|(_, report)| !report.tls_error.is_empty()) {
         let advice =
@@ -237,6 +258,7 @@ fn quotas(facts: &Facts) -> Vec<Finding> {
         let advice = "Beyond it, only reads and deletes work. Delete data, or raise the quota.";
         Some(
             Finding::new(Level::Warning, title, advice)
+                .of(&usage.tenant)
                 .with(command("Show all tenants", "quota list")),
         )
     };
@@ -265,7 +287,7 @@ fn stores(facts: &Facts) -> Vec<Finding> {
 fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
     let (record, id) = (&summary.record, summary.record.store.id);
     let finding = |level, state, advice: &str| {
-        Finding::new(level, format!("Store {} {state}", record.title()), advice)
+        Finding::new(level, format!("Store {} {state}", record.title()), advice).of(id)
     };
     if summary.liveness == Liveness::Down {
         let advice = match summary.replicas {
@@ -309,7 +331,10 @@ fn leaderless(facts: &Facts) -> Option<Finding> {
     )?;
     let advice = "Their keys can be neither read nor written. A region elects a leader within seconds once most of its \
         stores run.";
-    Some(Finding::new(Level::Fault, title, advice).about(facts.ids(Condition::Leaderless)))
+    Some(
+        Finding::new(Level::Fault, title, advice)
+            .about("leaderless", facts.ids(Condition::Leaderless)),
+    )
 }
 
 fn degraded(facts: &Facts) -> Option<Finding> {
@@ -326,7 +351,7 @@ fn degraded(facts: &Facts) -> Option<Finding> {
         let advice = "They still serve clients, but a replica is missing or not responding, so they tolerate fewer failures.";
         Finding::new(Level::Fault, title, advice)
     };
-    Some(finding.about(facts.ids(Condition::Degraded)))
+    Some(finding.about("degraded", facts.ids(Condition::Degraded)))
 }
 
 fn stuck(facts: &Facts) -> Option<Finding> {
@@ -340,7 +365,7 @@ fn stuck(facts: &Facts) -> Option<Finding> {
         first.get()
     );
     let regions = facts.stuck.examples.iter().map(|(id, _)| id.get());
-    Some(Finding::new(Level::Warning, title, advice).about(regions))
+    Some(Finding::new(Level::Warning, title, advice).about("stuck", regions))
 }
 
 fn unreported(facts: &Facts) -> Option<Finding> {
@@ -356,7 +381,7 @@ fn unreported(facts: &Facts) -> Option<Finding> {
         *it == Condition::Unreported && facts.now.since(record.split_at) > REPORT_TIME
     });
     let level = if has_hints && !is_late { Level::Warning } else { Level::Fault };
-    Some(Finding::new(level, title, advice).about(facts.ids(Condition::Unreported)))
+    Some(Finding::new(level, title, advice).about("unreported", facts.ids(Condition::Unreported)))
 }
 
 /// Returns a title such as "2 regions have no leader", unless the count is 0.

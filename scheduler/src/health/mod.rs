@@ -59,6 +59,9 @@ pub struct Finding {
     /// The name of the check that found it.
     #[serde(skip_deserializing)]
     pub check: &'static str,
+    /// Names a problem whose title changes while it lasts, so that the events do not report its end too early.
+    #[serde(skip)]
+    pub subject: Option<String>,
     pub level: Level,
     /// Has no running time in it, because a screen reader announces every change.
     pub title: String,

@@ -34,6 +34,10 @@ pub(crate) struct Listed {
 }
 
 impl Listed {
+    pub(crate) fn address(&self) -> &str {
+        self.member.client_urls[0].split_once("://").unwrap_or_default().1
+    }
+
     pub(crate) fn role(&self) -> &'static str {
         match (self.leads, self.votes) {
             (true, _) => "leader",

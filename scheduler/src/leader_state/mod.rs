@@ -174,7 +174,7 @@ impl LeaderState {
             .unwrap_or_else(|_| fatal("a call panicked while it changed the cluster"))
     }
 
-    /// Locks the requests of the last hour.
+    /// Locks the history of requests.
     pub(crate) fn activity(&self) -> MutexGuard<'_, History> {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }

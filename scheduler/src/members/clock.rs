@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock};
 use skerry_proto::memberpb::HelloMessage;
-use skerry_proto::nodepb::NodeReport;
+use skerry_proto::nodepb::{NodeReport, ProcessStats};
 use skerry_security::Dialer;
 
 use crate::planted::planted;
@@ -40,6 +40,8 @@ pub struct MajorityClock {
     clock: ClusterClock,
     address: String,
     process: u64,
+    /// Unset in the simulator, whose messages must not depend on the real machine.
+    process_stats: OnceLock<fn() -> ProcessStats>,
     /// By the address of the node.
     votes: Mutex<BTreeMap<String, Vote>>,
     first_vote_at: OnceLock<Duration>,
@@ -57,11 +59,24 @@ struct Vote {
 }
 
 /// Returns what a node of this process has to report.
-pub fn node_report(process: u64, clock: &ClusterClock, dialer: &Dialer) -> NodeReport {
+pub fn node_report(
+    process: u64,
+    clock: &ClusterClock,
+    dialer: &Dialer,
+    stats: Option<ProcessStats>,
+) -> NodeReport {
     let (certificate_expiry_s, authority_expiry_s) = dialer.expiries_s().unwrap_or_default();
     let (wall_ms, steady_ms, tls_error) =
         (clock.machine_ms(), clock.steady_ms(), dialer.reload_error().unwrap_or_default());
-    NodeReport { process, wall_ms, steady_ms, certificate_expiry_s, authority_expiry_s, tls_error }
+    NodeReport {
+        process,
+        wall_ms,
+        steady_ms,
+        certificate_expiry_s,
+        authority_expiry_s,
+        tls_error,
+        stats,
+    }
 }
 
 impl MajorityClock {
@@ -71,6 +86,7 @@ impl MajorityClock {
             clock: ClusterClock::new(machine),
             address: address.to_string(),
             process,
+            process_stats: OnceLock::new(),
             votes: Mutex::default(),
             first_vote_at: OnceLock::new(),
             is_settled: false.into(),
@@ -79,17 +95,33 @@ impl MajorityClock {
         })
     }
 
-    pub fn own_report(&self, dialer: &Dialer) -> NodeReport {
-        node_report(self.process, &self.clock, dialer)
+    /// Adds the statistics of this process to its own reports.
+    pub fn reporting(self: Arc<Self>, stats: fn() -> ProcessStats) -> Arc<MajorityClock> {
+        self.process_stats.get_or_init(|| stats);
+        self
     }
 
-    /// Returns the last report of the node at `address`, with its wall clock carried forward to now.
+    pub fn own_report(&self, dialer: &Dialer) -> NodeReport {
+        node_report(
+            self.process,
+            &self.clock,
+            dialer,
+            self.process_stats.get().map(|stats| stats()),
+        )
+    }
+
+    /// Returns the last report of the node at `address`, with its wall clock and uptime carried forward to now.
     pub fn report_of(&self, address: &str) -> Option<NodeReport> {
         let votes = self.votes();
-        let Vote { report, offsets: [last, before], .. } = votes.get(address)?;
+        let Vote { report, offsets: [last, before], at } = votes.get(address)?;
         let steady_ms = self.clock.at_offset(*last.max(before));
         let wall_ms = steady_ms.saturating_add(report.wall_ms).saturating_sub(report.steady_ms);
-        Some(NodeReport { wall_ms, steady_ms, ..report.clone() })
+        let mut report = NodeReport { wall_ms, steady_ms, ..report.clone() };
+        if let Some(ProcessStats { uptime_ms, .. }) = &mut report.stats {
+            *uptime_ms =
+                uptime_ms.saturating_add(self.monotonic().saturating_sub(*at).as_millis() as u64);
+        }
+        Some(report)
     }
 
     pub fn on_hello(&self, hello: &HelloMessage) {

@@ -109,6 +109,7 @@ impl Gateway {
         )));
         tokio::select! {
             () = leader_state.run() => {}
+            () = api::record_events(Arc::clone(leader_state), &self.address, self.security.dialer()) => {}
             () = until => {}
         }
         self.tracker.leader.send_replace(None);

@@ -1,9 +1,12 @@
-//! The cluster's requests in the last hour, for the scheduler's page: rates, latencies, slow requests and hot keys.
+//! The cluster's requests in the last day, for the scheduler's page: rates, latencies, slow requests and hot keys.
 //!
 //! 1. Each store heartbeat describes the requests since the one before.
-//! 2. The heartbeats of one [`STEP`] are added up. A store's rate is its requests over the time that its heartbeats
+//! 2. The heartbeats of one step are added up. A store's rate is its requests over the time that its heartbeats
 //!    cover, so it does not matter how many of them fall into the step.
-//! 3. A finished step becomes a [`Sample`]. Its percentiles are those of all stores' requests together.
+//! 3. A finished step becomes a [`Sample`] for each store, and one for the cluster, whose percentiles are those of all
+//!    stores' requests together. Each [`Span`] has steps of its own length.
+//! 4. Bytes arrive late and in lumps, with the reports of regions. A step's throughput is therefore its requests times
+//!    the mean size of a request around that time, so that both begin and end together.
 //!
 //! **Invariant.** Memory is bounded by the number of stores, whatever they send.
 //! Checked by `an_absurd_heartbeat_is_cut_down`.
@@ -19,11 +22,10 @@ use skerry_proto::pdpb::StoreStats;
 
 use crate::state::moment::Moment;
 
-pub const STEP: Duration = Duration::from_secs(10);
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Regions report their bytes only every few heartbeats, so these rates are averaged over this many steps.
-const BYTES_STEPS: usize = 6;
+/// The mean size of a request is taken from this long before a step to this long after it.
+const SIZE_REACH: Duration = Duration::from_secs(60);
 /// A store's hot keys are forgotten once it has missed a heartbeat, even at the longest interval.
 const HOT_KEYS_LIFE: Duration = Duration::from_secs(20);
 /// The length of the lists of slow requests and hot keys.
@@ -32,7 +34,37 @@ const LISTED_MAX: usize = 50;
 const BUCKETS_MAX: usize = 64;
 const ITEM_BYTES_MAX: usize = 256;
 
-/// One step. Rates are per second, for the whole cluster.
+/// How far a history reaches back.
+#[derive(Clone, Copy, Debug)]
+pub enum Span {
+    Hour,
+    Day,
+}
+
+impl Span {
+    const ALL: [Span; 2] = [Span::Hour, Span::Day];
+
+    pub fn step(self) -> Duration {
+        match self {
+            Span::Hour => Duration::from_secs(10),
+            Span::Day => Duration::from_secs(300),
+        }
+    }
+
+    fn length(self) -> Duration {
+        match self {
+            Span::Hour => HOUR,
+            Span::Day => 24 * HOUR,
+        }
+    }
+
+    /// [`SIZE_REACH`] in steps.
+    fn reach(self) -> usize {
+        (SIZE_REACH.as_secs() / self.step().as_secs()) as usize
+    }
+}
+
+/// One step of a store or of the cluster. Rates are per second.
 #[derive(Clone, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
 #[serde(default)]
 pub struct Sample {
@@ -46,6 +78,20 @@ pub struct Sample {
     pub read_p99_us: Option<u64>,
     pub write_p50_us: Option<u64>,
     pub write_p99_us: Option<u64>,
+    /// Only of a store.
+    #[serde(flatten)]
+    pub gauges: Option<Gauges>,
+}
+
+/// A store's state at the end of a step. A store of an older release does not report its processor.
+#[derive(Clone, Copy, Debug, Default, PartialEq, serde::Serialize, serde::Deserialize)]
+pub struct Gauges {
+    /// The mean over the step.
+    pub used_cores: Option<f64>,
+    pub resident_bytes: u64,
+    pub stored_bytes: u64,
+    pub replicas: u32,
+    pub leaders: usize,
 }
 
 /// A hot key with its store, and its reads and writes per second.
@@ -59,13 +105,19 @@ pub struct Hot {
 
 #[derive(Debug, Default)]
 pub struct History {
-    /// Finished steps with their monotonic ends, oldest first.
-    samples: VecDeque<(Duration, Sample)>,
-    step: Option<Step>,
+    /// Indexed by [`Span`].
+    timelines: [Timeline; 2],
     /// With their stores, newest first.
     slow: VecDeque<(Moment, u64, SlowRequest)>,
     /// By store, from its latest heartbeat.
     hot: BTreeMap<u64, (Moment, Vec<Hot>)>,
+}
+
+#[derive(Debug, Default)]
+struct Timeline {
+    /// By store; `None` is the cluster. Finished steps with their monotonic ends, oldest first.
+    samples: BTreeMap<Option<u64>, VecDeque<(Duration, Sample)>>,
+    step: Option<Step>,
 }
 
 /// The step in progress.
@@ -73,11 +125,10 @@ pub struct History {
 struct Step {
     began: Moment,
     stores: BTreeMap<u64, Totals>,
-    reads: Durations,
-    writes: Durations,
+    cluster: Totals,
 }
 
-/// One store's share of a step.
+/// A sum of heartbeats.
 #[derive(Debug, Default)]
 struct Totals {
     seconds: f64,
@@ -85,6 +136,10 @@ struct Totals {
     writes: f64,
     read_bytes: f64,
     written_bytes: f64,
+    read_durations: Durations,
+    write_durations: Durations,
+    cpu_seconds: f64,
+    gauges: Gauges,
 }
 
 impl History {
@@ -92,13 +147,11 @@ impl History {
     pub fn record(&mut self, stats: &StoreStats, activity: Activity, now: Moment) {
         self.advance(now);
         let (store, seconds) = (stats.store_id, activity.interval_ms.max(1) as f64 / 1_000.0);
-        let step = self.step.get_or_insert_with(|| Step { began: now, ..Step::default() });
-        let totals = step.stores.entry(store).or_default();
-        totals.seconds += seconds;
-        totals.reads += step.reads.add(&activity.reads);
-        totals.writes += step.writes.add(&activity.writes);
-        totals.read_bytes += stats.bytes_read as f64;
-        totals.written_bytes += stats.bytes_written as f64;
+        for timeline in &mut self.timelines {
+            let step = timeline.step.get_or_insert_with(|| Step { began: now, ..Step::default() });
+            step.stores.entry(store).or_default().add(stats, &activity, seconds);
+            step.cluster.add(stats, &activity, seconds);
+        }
 
         let mut slow = activity.slow;
         slow.retain(|request| request.key.len() + request.method.len() <= ITEM_BYTES_MAX);
@@ -121,31 +174,25 @@ impl History {
 
     /// Finishes the current step if its time is over, and forgets what is too old.
     pub fn advance(&mut self, now: Moment) {
-        if let Some(step) = self.step.take_if(|step| now.since(step.began) >= STEP) {
-            self.samples.push_back((step.began.monotonic + STEP, step.sample()));
-        }
-        while self.samples.front().is_some_and(|(end, _)| *end + HOUR <= now.monotonic) {
-            self.samples.pop_front();
+        for span in Span::ALL {
+            self.timelines[span as usize].advance(span, now);
         }
         self.slow.retain(|(at, ..)| now.since(*at) < HOUR);
         self.hot.retain(|_, (at, _)| now.since(*at) < HOT_KEYS_LIFE);
     }
 
-    /// Returns the finished steps, oldest first. There are none for times without heartbeats.
-    pub fn samples(&self) -> Vec<Sample> {
-        let steps: Vec<&Sample> = self.samples.iter().map(|(_, sample)| sample).collect();
-        let smoothed = |last: usize| {
-            let recent = &steps[(last + 1).saturating_sub(BYTES_STEPS)..=last];
-            let mean = |rate: fn(&Sample) -> f64| {
-                recent.iter().copied().map(rate).sum::<f64>() / recent.len() as f64
-            };
-            Sample {
-                read_bytes: mean(|sample| sample.read_bytes),
-                written_bytes: mean(|sample| sample.written_bytes),
-                ..steps[last].clone()
-            }
+    /// Returns the finished steps of a store or of the cluster, oldest first. Times without heartbeats have none.
+    pub fn samples(&self, span: Span, store: Option<u64>) -> Vec<Sample> {
+        let Some(steps) = self.timelines[span as usize].samples.get(&store) else {
+            return Vec::new();
         };
-        (0..steps.len()).map(smoothed).collect()
+        (0..steps.len()).map(|index| with_throughput(steps, index, span)).collect()
+    }
+
+    /// Returns a store's last sample.
+    pub fn latest(&self, store: u64) -> Option<Sample> {
+        let steps = self.timelines[Span::Hour as usize].samples.get(&Some(store))?;
+        Some(with_throughput(steps, steps.len().checked_sub(1)?, Span::Hour))
     }
 
     /// Returns slow requests with their stores, newest first.
@@ -170,21 +217,89 @@ fn detached(key: &[u8]) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(key)
 }
 
+/// Step 4 of the module docs.
+fn with_throughput(steps: &VecDeque<(Duration, Sample)>, index: usize, span: Span) -> Sample {
+    let near =
+        steps.range(index.saturating_sub(span.reach())..steps.len().min(index + span.reach() + 1));
+    let sum = |rate: fn(&Sample) -> f64| near.clone().map(|(_, it)| rate(it)).sum::<f64>();
+    let share = |own: f64, all: f64| if own > 0.0 { own / all } else { 0.0 };
+    let (_, sample) = &steps[index];
+    Sample {
+        read_bytes: sum(|it| it.read_bytes) * share(sample.reads, sum(|it| it.reads)),
+        written_bytes: sum(|it| it.written_bytes) * share(sample.writes, sum(|it| it.writes)),
+        ..sample.clone()
+    }
+}
+
+impl Timeline {
+    fn advance(&mut self, span: Span, now: Moment) {
+        if let Some(step) = self.step.take_if(|step| now.since(step.began) >= span.step()) {
+            for (store, sample) in step.samples(step.began.wall_ms + span.step().as_secs() * 1_000)
+            {
+                self.samples
+                    .entry(store)
+                    .or_default()
+                    .push_back((step.began.monotonic + span.step(), sample));
+            }
+        }
+        self.samples.retain(|_, samples| {
+            while samples.front().is_some_and(|(end, _)| *end + span.length() <= now.monotonic) {
+                samples.pop_front();
+            }
+            !samples.is_empty()
+        });
+    }
+}
+
 impl Step {
-    fn sample(&self) -> Sample {
-        let rate = |count: fn(&Totals) -> f64| {
-            self.stores.values().map(|totals| count(totals) / totals.seconds).sum()
+    fn samples(&self, at_ms: u64) -> Vec<(Option<u64>, Sample)> {
+        let mut samples =
+            Vec::from_iter(self.stores.iter().map(|(id, it)| (Some(*id), it.sample(at_ms))));
+        let sum = |rate: fn(&Sample) -> f64| samples.iter().map(|(_, it)| rate(it)).sum();
+        let cluster = Sample {
+            reads: sum(|it| it.reads),
+            writes: sum(|it| it.writes),
+            read_bytes: sum(|it| it.read_bytes),
+            written_bytes: sum(|it| it.written_bytes),
+            gauges: None,
+            ..self.cluster.sample(at_ms)
         };
+        samples.push((None, cluster));
+        samples
+    }
+}
+
+impl Totals {
+    fn add(&mut self, stats: &StoreStats, activity: &Activity, seconds: f64) {
+        self.seconds += seconds;
+        self.reads += self.read_durations.add(&activity.reads);
+        self.writes += self.write_durations.add(&activity.writes);
+        self.read_bytes += stats.bytes_read as f64;
+        self.written_bytes += stats.bytes_written as f64;
+        let report = stats.report.as_ref();
+        let process = report.and_then(|it| it.node.as_ref()?.stats.as_ref());
+        self.cpu_seconds += process.map_or(0.0, |it| seconds * it.used_millicores as f64 / 1_000.0);
+        self.gauges = Gauges {
+            used_cores: process.map(|_| self.cpu_seconds / self.seconds),
+            resident_bytes: stats.used_memory,
+            stored_bytes: stats.used_size,
+            replicas: stats.region_count,
+            leaders: report.map_or(0, |it| it.led_regions.len()),
+        };
+    }
+
+    fn sample(&self, at_ms: u64) -> Sample {
         Sample {
-            at_ms: self.began.wall_ms + STEP.as_secs() * 1_000,
-            reads: rate(|totals| totals.reads),
-            writes: rate(|totals| totals.writes),
-            read_bytes: rate(|totals| totals.read_bytes),
-            written_bytes: rate(|totals| totals.written_bytes),
-            read_p50_us: self.reads.quantile(0.5),
-            read_p99_us: self.reads.quantile(0.99),
-            write_p50_us: self.writes.quantile(0.5),
-            write_p99_us: self.writes.quantile(0.99),
+            at_ms,
+            reads: self.reads / self.seconds,
+            writes: self.writes / self.seconds,
+            read_bytes: self.read_bytes / self.seconds,
+            written_bytes: self.written_bytes / self.seconds,
+            read_p50_us: self.read_durations.quantile(0.5),
+            read_p99_us: self.read_durations.quantile(0.99),
+            write_p50_us: self.write_durations.quantile(0.5),
+            write_p99_us: self.write_durations.quantile(0.99),
+            gauges: Some(self.gauges),
         }
     }
 }
@@ -244,7 +359,7 @@ mod tests {
             history.record(&store(1), writes(3, 1_000, 240), at(second));
         }
         history.record(&store(2), writes(8, 100_000, 40), at(9));
-        assert_eq!(history.samples(), [], "the step is not over");
+        assert_eq!(history.samples(Span::Hour, None), [], "the step is not over");
         history.advance(at(10));
         let expected = Sample {
             at_ms: 10_000,
@@ -253,34 +368,50 @@ mod tests {
             write_p99_us: Some(175_000),
             ..Sample::default()
         };
-        assert_eq!(history.samples(), [expected]);
+        assert_eq!(history.samples(Span::Hour, None), [expected]);
+        let of = |store| history.latest(store).map(|it| (it.writes, it.write_p50_us));
+        assert_eq!(
+            [1, 2, 3].map(of),
+            [Some((80.0, Some(1_500))), Some((5.0, Some(150_000))), None]
+        );
     }
 
     #[test]
-    fn bytes_that_arrive_in_lumps_are_spread_over_a_minute() {
+    fn throughput_begins_and_ends_with_the_requests_although_bytes_arrive_late() {
         let mut history = History::default();
-        for step in 0..12 {
-            let stats = StoreStats { bytes_written: 2_000 * (step % 2), ..store(1) };
-            history.record(&stats, writes(10, 1, 1), at(10 * step));
+        let steps = [(0, 0), (10, 0), (30, 1_000), (0, 3_000), (0, 0)];
+        for (step, (count, bytes_written)) in (0..).zip(steps) {
+            history.record(
+                &StoreStats { bytes_written, ..store(1) },
+                writes(10, 1, count),
+                at(10 * step),
+            );
         }
-        assert!(history.samples()[5..].iter().all(|sample| sample.written_bytes == 100.0));
+        for store in [None, Some(1)] {
+            let rates = history.samples(Span::Hour, store).into_iter().map(|it| it.written_bytes);
+            assert_eq!(Vec::from_iter(rates), [0.0, 100.0, 300.0, 0.0]);
+        }
     }
 
     #[test]
-    fn a_day_of_heartbeats_leaves_an_hour_and_silence_leaves_nothing() {
+    fn each_span_keeps_its_length_and_silence_leaves_nothing() {
         let mut history = History::default();
         for second in (0..=86_400).step_by(10) {
             let slow = vec![SlowRequest { at_ms: second, ..SlowRequest::default() }];
             let hot_keys = vec![HotKey { reads: 50, ..HotKey::default() }];
             history.record(&store(1), Activity { slow, hot_keys, ..writes(10, 1, 1) }, at(second));
         }
-        assert_eq!(history.samples().len(), 360);
+        assert_eq!(history.samples(Span::Hour, None).len(), 360);
+        assert_eq!(history.samples(Span::Day, Some(1)).len(), 288);
         assert_eq!((history.slow().len(), history.slow()[0].1.at_ms), (LISTED_MAX, 86_400));
         assert_eq!(history.hot_keys()[0].reads, 5.0);
         history.advance(at(86_420));
         assert!(history.hot_keys().is_empty() && !history.slow().is_empty());
         history.advance(at(91_000));
-        assert!(history.samples().is_empty() && history.slow().is_empty());
+        assert!(history.samples(Span::Hour, None).is_empty() && history.slow().is_empty());
+        assert_eq!(history.samples(Span::Day, None).len(), 274);
+        history.advance(at(180_000));
+        assert!(history.timelines.iter().all(|it| it.samples.is_empty()));
     }
 
     #[test]
@@ -296,9 +427,12 @@ mod tests {
         };
         let mut history = History::default();
         history.record(&store(1), activity, at(0));
-        assert_eq!(history.step.as_ref().map(|step| step.reads.0.len()), Some(BUCKETS_MAX));
+        assert_eq!(
+            history.timelines[0].step.as_ref().map(|step| step.cluster.read_durations.0.len()),
+            Some(BUCKETS_MAX)
+        );
         history.advance(at(10));
-        let sample = &history.samples()[0];
+        let sample = &history.samples(Span::Hour, None)[0];
         assert!(sample.reads.is_finite() && sample.write_p50_us.is_none(), "{sample:?}");
         assert!(history.slow().is_empty() && history.hot_keys().is_empty());
     }

@@ -46,7 +46,7 @@ use tonic::service::Routes;
 use self::discovery::Peers;
 use self::replica::{Replica, open_log};
 use super::disk::{DiskMonitor, Limits};
-use super::report::PROCESS;
+use super::report::{PROCESS, process_stats};
 use super::{VIEWS_TIMEOUT, shutdown_signal};
 use crate::config::StorageConfig;
 use crate::error::Result;
@@ -112,7 +112,8 @@ impl Opened {
                 config.advertised().to_string(),
                 security.clone(),
             ),
-            clock: MajorityClock::new(Arc::new(SystemClock), config.advertised(), *PROCESS),
+            clock: MajorityClock::new(Arc::new(SystemClock), config.advertised(), *PROCESS)
+                .reporting(process_stats),
             process: entropy(),
             peers: Mutex::new(Peers::new(&config.join, security.dialer())),
             grow: Notify::new(),

@@ -3,8 +3,9 @@
 //! | path | module | holds |
 //! | --- | --- | --- |
 //! | `/`, `/page/FILE` | `files` | the page itself, from `scheduler/page/` |
-//! | `/page/overview` | `overview` | stores, operators, balancers, members, collection, and the `findings` |
+//! | `/page/overview` | `overview` | stores, machines, events, operators, balancers, collection, and the `findings` |
 //! | `/page/activity` | `overview` | rates, slow requests and hot keys |
+//! | `/page/history?span=day&store=ID` | `overview` | the rates of a day, or of one store |
 //! | `/page/regions` | `regions` | a few numbers for each region, in the order of keys |
 //! | `/page/region/ID` | `regions` | one region's replicas and explanation |
 //!
@@ -32,6 +33,7 @@ pub(super) fn router() -> Router<Api> {
     Router::new()
         .route(paths::PAGE_OVERVIEW, get(overview::overview))
         .route(paths::PAGE_ACTIVITY, get(overview::activity))
+        .route("/page/history", get(overview::history))
         .route("/page/regions", get(regions::all))
         .route("/page/region/{id}", get(regions::one))
 }

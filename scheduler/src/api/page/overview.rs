@@ -1,9 +1,6 @@
 //! `/page/overview`: one field for each section of the page. Its size does not grow with the number of regions.
 //!
-//! `/page/activity`: the [requests of the last hour](crate::state::activity).
-
-use std::collections::BTreeMap;
-use std::sync::Arc;
+//! `/page/activity` and `/page/history`: the [recent requests](crate::state::activity).
 
 use axum::extract::State;
 use axum::http::Uri;
@@ -16,22 +13,23 @@ use skerry_proto::types::Ts;
 
 use super::commands;
 use super::shapes::{
-    Activity, BalancerRow, BarrierRow, Collection, HotKeyRow, MemberRow, Operators, Overview,
-    SlowRow, StoreRow, Tenants,
+    Activity, BalancerRow, BarrierRow, Collection, HotKeyRow, MachineRow, MemberRow, Operators,
+    Overview, SlowRow, StoreRow, Tenants, Usage,
 };
 use crate::api::handler::{Api, Refusal, compact, sorted};
-use crate::api::input::Parameters;
+use crate::api::input::{Parameters, refused, store_id};
+use crate::api::nodes::Node;
 use crate::api::shapes::{EndedShape, OperatorShape};
 use crate::cluster::collection::GcStatus;
 use crate::cluster::summaries::StoreSummary;
-use crate::health::{Condition, Facts, command};
+use crate::health::{Facts, command};
 use crate::leader_state::members::Listed;
 use crate::schedule::balance::BalancerStatus;
 use crate::schedule::operator::{Ended, Operator};
-use crate::state::activity::{Hot, STEP};
+use crate::state::activity::{Hot, Span};
+use crate::state::host::host_name;
 use crate::state::moment::Moment;
-use crate::state::region_tree::{Flow, RegionRecord};
-use crate::state::stores::is_reserved_label;
+use crate::state::stores::{Liveness, is_reserved_label};
 
 /// The most running operators that are listed.
 const RUNNING_MAX: usize = 20;
@@ -42,8 +40,6 @@ const TENANTS_MAX: usize = 10;
 
 /// What the page shows besides the [`Facts`], copied so that it can be formatted without the mutex.
 struct Work {
-    /// Bytes per second, by store.
-    loads: BTreeMap<u64, Flow>,
     running_count: usize,
     running: Vec<Operator>,
     ended: Vec<Ended>,
@@ -52,35 +48,17 @@ struct Work {
 
 impl Work {
     fn gather(api: &Api, facts: &Facts) -> Work {
-        let (loads, cluster) = (loads(&facts.regions), api.leader_state.cluster());
+        let cluster = api.leader_state.cluster();
         // These queries fail only before bootstrap, when there is nothing to list.
         let running = || cluster.operators().into_iter().flatten();
         let ended = cluster.ended_operators().into_iter().flatten();
         Work {
-            loads,
             running_count: running().count(),
             running: running().take(RUNNING_MAX).cloned().collect(),
             ended: ended.take(ENDED_MAX).cloned().collect(),
             balancers: cluster.balancers(facts.now).unwrap_or_default(),
         }
     }
-}
-
-/// Adds up the rates of regions: reads load the leader, and writes every replica. A store's own heartbeats would not
-/// do, because most of them fall between two reports of its regions and count nothing.
-fn loads(regions: &[(Arc<RegionRecord>, Condition)]) -> BTreeMap<u64, Flow> {
-    let mut loads = BTreeMap::<u64, Flow>::new();
-    for (record, _) in regions {
-        let rates = record.rates();
-        for peer in &record.region.peers {
-            let load = loads.entry(peer.store_id).or_default();
-            load.bytes_written = load.bytes_written.saturating_add(rates.bytes_written);
-            if record.is_led_from(peer.store()) {
-                load.bytes_read = load.bytes_read.saturating_add(rates.bytes_read);
-            }
-        }
-    }
-    loads
 }
 
 pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal> {
@@ -94,7 +72,9 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
             now_ms: facts.now.wall_ms,
             findings: facts.verdict().findings,
             region_count: facts.regions.len(),
-            stores: facts.stores.iter().map(|it| store(&facts, &work, it)).collect(),
+            stores: facts.stores.iter().map(|it| store(&api, &facts, &work, it)).collect(),
+            machines: machines(api.nodes(&facts)),
+            events: api.event_log().into_events(),
             operators: Operators {
                 count: work.running_count,
                 running: running.collect(),
@@ -113,18 +93,27 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
     .await
 }
 
-fn store(facts: &Facts, work: &Work, summary: &StoreSummary) -> StoreRow {
+fn store(api: &Api, facts: &Facts, work: &Work, summary: &StoreSummary) -> StoreRow {
     let (record, is_silent, none) =
         (&summary.record, facts.is_silent(summary), StoreStats::default());
     let stats = record.heartbeat.as_ref().map_or(&none, |heartbeat| &heartbeat.stats);
-    let load = work.loads.get(&record.store.id).filter(|_| !is_silent).copied();
+    let load = api.leader_state.activity().latest(record.store.id).filter(|_| !is_silent);
     let load = load.unwrap_or_default();
     let labels = record.store.labels.iter().filter(|label| !is_reserved_label(&label.key));
+    let state = match summary.liveness {
+        Liveness::Down | Liveness::Tombstone => "Down",
+        _ if record.has_stopped() => "Stopped",
+        _ if is_silent => "Not responding",
+        Liveness::Disconnected => "Not reported yet",
+        Liveness::Offline => "Being emptied",
+        Liveness::Up => "Up",
+    };
     StoreRow {
         id: record.store.id,
+        host: host_name(&record.store.address).map(String::from),
         address: record.store.address.clone(),
         labels: labels.map(|label| format!("{}={}", label.key, label.value)).collect(),
-        state: summary.liveness.to_string(),
+        state: state.into(),
         silent_seconds: is_silent.then(|| record.silence(facts.now).as_secs()),
         leaving: summary.leaving.as_ref().map(ToString::to_string),
         replicas: summary.replicas,
@@ -133,10 +122,33 @@ fn store(facts: &Facts, work: &Work, summary: &StoreSummary) -> StoreRow {
         available: stats.available,
         used: stats.used_size,
         is_short: stats.disk_usage() > DiskUsage::Enough,
-        read_bytes: load.bytes_read,
-        written_bytes: load.bytes_written,
+        read_bytes: load.read_bytes as u64,
+        written_bytes: load.written_bytes as u64,
         commands: commands::of_store(summary, &work.balancers),
     }
+}
+
+/// Returns a row for each process. Nodes without a report are grouped by their host.
+fn machines(nodes: Vec<Node>) -> Vec<MachineRow> {
+    let mut rows: Vec<(_, MachineRow)> = Vec::new();
+    for Node { name, host, is_responding, report } in nodes {
+        let key = report.as_ref().map(|it| it.process).ok_or((host.clone(), is_responding));
+        if let Some((_, row)) = rows.iter_mut().find(|(known, _)| *known == key) {
+            row.runs.push(name);
+            continue;
+        }
+        let usage = report.and_then(|it| it.stats).map(|stats| Usage {
+            version: stats.version,
+            uptime_seconds: stats.uptime_ms / 1_000,
+            used_cores: stats.used_millicores as f64 / 1_000.0,
+            cores: stats.cores,
+            resident_bytes: stats.resident_bytes,
+            memory_bytes: stats.memory_bytes,
+        });
+        rows.push((key, MachineRow { host, runs: vec![name], is_responding, usage }));
+    }
+    rows.sort_by(|(_, one), (_, other)| one.host.cmp(&other.host));
+    rows.into_iter().map(|(_, row)| row).collect()
 }
 
 fn balancer(status: &BalancerStatus) -> BalancerRow {
@@ -177,13 +189,33 @@ fn collection(status: &GcStatus, now: Moment) -> Collection {
     }
 }
 
+pub(super) async fn history(State(api): State<Api>, uri: Uri) -> Result<Response, Refusal> {
+    let parameters = Parameters::of(&uri);
+    let span = match parameters.key("span") {
+        b"" | b"hour" => Span::Hour,
+        b"day" => Span::Day,
+        _ => return Err(refused("span is hour or day")),
+    };
+    let store = match parameters.key("store") {
+        b"" => None,
+        id => Some(store_id(&String::from_utf8_lossy(id))?.get()),
+    };
+    compact(move || {
+        let mut history = api.leader_state.activity();
+        history.advance(api.leader_state.now());
+        let (step_seconds, samples) = (span.step().as_secs(), history.samples(span, store));
+        Ok(Activity { step_seconds, samples, ..Activity::default() })
+    })
+    .await
+}
+
 pub(super) async fn activity(State(api): State<Api>, uri: Uri) -> axum::Json<Value> {
     let shows_keys = Parameters::of(&uri).key("keys") == b"show";
     let key = |key: &[u8]| shows_keys.then(|| key.escape_ascii().to_string());
     let (samples, slow, hot_keys) = {
         let mut history = api.leader_state.activity();
         history.advance(api.leader_state.now());
-        (history.samples(), history.slow(), history.hot_keys())
+        (history.samples(Span::Hour, None), history.slow(), history.hot_keys())
     };
     let slow = slow.into_iter().map(|(store, request): (u64, SlowRequest)| SlowRow {
         at_ms: request.at_ms,
@@ -206,7 +238,7 @@ pub(super) async fn activity(State(api): State<Api>, uri: Uri) -> axum::Json<Val
         writes,
     });
     axum::Json(sorted(Activity {
-        step_seconds: STEP.as_secs(),
+        step_seconds: Span::Hour.step().as_secs(),
         samples,
         slow: slow.collect(),
         hot_keys: hot_keys.collect(),

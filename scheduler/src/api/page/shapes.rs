@@ -7,6 +7,7 @@ use crate::api::shapes::{EndedShape, OperatorShape};
 use crate::cluster::quotas::TenantUsage;
 use crate::health::{Command, Finding};
 use crate::state::activity::Sample;
+use crate::state::events::Event;
 
 /// One field for each section of the page.
 #[derive(Default, Serialize, Deserialize)]
@@ -19,6 +20,9 @@ pub struct Overview {
     pub findings: Vec<Finding>,
     pub region_count: usize,
     pub stores: Vec<StoreRow>,
+    pub machines: Vec<MachineRow>,
+    /// The newest first.
+    pub events: Vec<Event>,
     pub operators: Operators,
     pub balancers: Vec<BalancerRow>,
     pub tenants: Tenants,
@@ -30,8 +34,10 @@ pub struct Overview {
 #[serde(default)]
 pub struct StoreRow {
     pub id: u64,
+    pub host: Option<String>,
     pub address: String,
     pub labels: Vec<String>,
+    /// In the words of the findings, not those of PD.
     pub state: String,
     pub silent_seconds: Option<u64>,
     pub leaving: Option<String>,
@@ -44,6 +50,29 @@ pub struct StoreRow {
     pub read_bytes: u64,
     pub written_bytes: u64,
     pub commands: Vec<Command>,
+}
+
+/// One process.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MachineRow {
+    pub host: String,
+    /// Its stores and its scheduler.
+    pub runs: Vec<String>,
+    pub is_responding: bool,
+    /// Also missing for an older release.
+    pub usage: Option<Usage>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Usage {
+    pub version: String,
+    pub uptime_seconds: u64,
+    pub used_cores: f64,
+    pub cores: u64,
+    pub resident_bytes: u64,
+    pub memory_bytes: u64,
 }
 
 #[derive(Default, Serialize, Deserialize)]

@@ -1,9 +1,11 @@
 //! The page's files and its JSON, without a browser. `tests/tests/processes/page/` has the tests with one.
 
 use serde_json::{Value, json};
+use skerry_proto::etcdserverpb::RangeRequest;
 
 use super::harness::{Served, region, within_patience};
 use super::http::{ask, send, tell};
+use crate::cluster::etcd::save_events;
 
 async fn get(served: &Served, path: &str) -> Value {
     let (status, body) = ask(served, "GET", path).await;
@@ -84,4 +86,24 @@ async fn keys_are_sent_only_on_request() {
         assert!(!text.contains("secret") && !text.contains("736563726574"), "{path}: {text}");
     }
     assert_eq!(get(&served, "/page/region/4?keys=show").await["start_key"], r"secret\n");
+}
+
+#[tokio::test]
+async fn a_history_needs_a_known_span_and_a_number_for_its_store() {
+    let served = with_two_regions().await;
+    assert_eq!(get(&served, "/page/history?span=day&store=7").await["step_seconds"], 300);
+    for path in ["/page/history?span=year", "/page/history?store=x"] {
+        assert_eq!(ask(&served, "GET", path).await.0, 400, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn clients_do_not_see_the_events_among_their_etcd_keys() {
+    let served = with_two_regions().await;
+    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
+    let seen = || served.leader_state.cluster().etcd_range(&all).expect("a range");
+    let (before, log) = (seen(), r#"{"events":[{"text":"about a tenant"}]}"#);
+    served.leader_state.decide(|_, _| Ok(save_events(log.into()))).await.expect("it leads");
+    assert_eq!(get(&served, "/pd/api/v1/events").await[0]["text"], "about a tenant");
+    assert_eq!(seen(), before);
 }
