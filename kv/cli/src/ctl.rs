@@ -30,12 +30,14 @@ mod backup;
 mod balancer;
 mod behind;
 mod checkpoint;
+mod events;
 mod gauge;
 mod gc;
 mod health;
 mod members;
 mod named;
 mod operator;
+mod page;
 mod pairs;
 mod quota;
 mod raw;
@@ -112,6 +114,10 @@ enum Command {
     Ready(ready::Arguments),
     /// Watch the cluster: problems, stores, load and operators, as on the scheduler's page
     Top(top::Arguments),
+    /// Serve the scheduler's page to a browser on this machine, which then needs no certificate
+    Page(page::Arguments),
+    /// List what has happened: starts, failures, changes of the leading scheduler and of settings
+    Events,
     /// Print a timestamp of the cluster
     Tso,
 }
@@ -162,6 +168,10 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Recover(arguments) => recover::run(arguments, &http, &scheduler.await?).await,
             Command::Ready(arguments) => ready::run(arguments, &addresses).await,
             Command::Top(arguments) => top::run(arguments, &http, is_json).await,
+            Command::Page(page) => {
+                page::run(page, &addresses, arguments.certs.as_deref(), is_json).await
+            }
+            Command::Events => events::run(&http).await,
             Command::Alarm(command) => health::alarm(command, &http).await,
             Command::Health => {
                 let answer;

@@ -141,8 +141,14 @@ impl Http {
         parsed(&Http::exchange(self.connect().await?, method, path, body).await?)
     }
 
-    /// Asks one scheduler after the other, without waiting long for one that is frozen or cut off from the leader.
     async fn query(&self, path: &str) -> Result<Value> {
+        parsed(&self.response(path).await?)
+    }
+
+    /// Returns the whole response to a GET, with its head.
+    ///
+    /// Asks one scheduler after the other, without waiting long for one that is frozen or cut off from the leader.
+    pub(crate) async fn response(&self, path: &str) -> Result<Vec<u8>> {
         let ask = async |(index, address): (usize, &str)| {
             let answer = async {
                 let answer =
@@ -166,7 +172,7 @@ impl Http {
             match tokio::time::timeout(NEXT_AFTER, asked.next()).await {
                 Ok(Some(Ok((index, answer)))) => {
                     self.preferred.store(index, Ordering::Relaxed);
-                    return parsed(&answer);
+                    return Ok(answer);
                 }
                 Ok(Some(Err(failure))) => failures.push(failure),
                 Ok(None) => return Err(unreached(&failures)),

@@ -1,11 +1,13 @@
 //! The text of `skerry ctl top`, from the scheduler's `/page/overview` and `/page/activity`. Empty sections are left
 //! out, so that a healthy cluster fits on a small screen.
 
+use std::time::Duration;
+
 use ratatui::style::{Color, Stylize};
 use ratatui::text::{Line, Text};
 use skerry_base::size::size;
 use skerry_scheduler::api::page::shapes::{
-    Activity, HotKeyRow, MemberRow, Operators, Overview, SlowRow, StoreRow,
+    Activity, HotKeyRow, MachineRow, MemberRow, Operators, Overview, SlowRow, StoreRow,
 };
 use skerry_scheduler::api::shapes::{EndedShape, OperatorShape};
 use skerry_scheduler::health::{Command, Level};
@@ -27,6 +29,7 @@ pub(super) fn report(overview: &Overview, activity: &Activity) -> Text<'static> 
     let sections = [
         findings(overview),
         stores(overview),
+        machines(overview),
         rates(activity, now_ms),
         operators(&overview.operators, now_ms),
         hot_keys(activity),
@@ -57,7 +60,7 @@ fn stores(overview: &Overview) -> Lines {
     let row = |store: &StoreRow| {
         let state = match (store.state.clone(), store.silent_seconds) {
             (state, None) => state,
-            (state, Some(seconds)) => format!("{state}, not responding for {seconds} s"),
+            (state, Some(seconds)) => format!("{state} for {seconds} s"),
         };
         let counts = [store.replicas, store.leaders].map(|count| count.to_string());
         let sizes = [store.read_bytes, store.written_bytes, store.available].map(size);
@@ -66,6 +69,22 @@ fn stores(overview: &Overview) -> Lines {
     let heading =
         ["store", "address", "state", "replicas", "leaders", "read/s", "written/s", "free"];
     tabulated(&heading, overview.stores.iter().map(row))
+}
+
+fn machines(overview: &Overview) -> Lines {
+    let row = |machine: &MachineRow| {
+        let usage = machine.usage.as_ref()?;
+        Some(vec![
+            machine.host.clone(),
+            usage.version.clone(),
+            humantime::format_duration(Duration::from_secs(usage.uptime_seconds)).to_string(),
+            format!("{:.2} of {}", usage.used_cores, usage.cores),
+            size(usage.resident_bytes),
+            machine.runs.join(", "),
+        ])
+    };
+    let heading = ["machine", "version", "uptime", "cores", "memory", "runs"];
+    tabulated(&heading, overview.machines.iter().filter_map(row))
 }
 
 fn rates(activity: &Activity, now_ms: u64) -> Lines {
