@@ -10,10 +10,10 @@ const SIDE = 1000;
 const SPAN_MIN_MS = 60_000;
 
 /** `series` lists `{ name, field, tone }`, where `field` names a number in each sample. */
-export function chart({ title, series, format, base = 10 }, { samples, step_seconds }, nowMs) {
+export function chart({ title, series, format, base = 10 }, { samples, step_seconds }, nowMs, isResponding) {
   const stepMs = 1000 * step_seconds;
   // The newest sample is up to two steps old. An older one means that the reports have stopped.
-  const latest = samples.findLast((sample) => nowMs - sample.at_ms < 3 * stepMs);
+  const latest = samples.findLast((sample) => isResponding && nowMs - sample.at_ms < 3 * stepMs);
   const endMs = latest?.at_ms ?? nowMs;
   const spanMs = Math.max(SPAN_MIN_MS, endMs - samples[0].at_ms);
   const peak = Math.max(...series.flatMap(({ field }) => samples.map((sample) => sample[field] ?? 0)));

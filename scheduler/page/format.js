@@ -2,6 +2,9 @@
 
 const NUMBER = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const ROUNDED = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
+const TIME = new Intl.DateTimeFormat("en", {
+  month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23",
+});
 
 export const count = (number) => NUMBER.format(number);
 
@@ -15,6 +18,8 @@ export const byteRate = (number) => `${bytes(number)}/s`;
 
 export const mebibytes = (number) => bytes(number * 2 ** 20);
 
+export const cores = (number) => `${Number(number.toFixed(2))} core${number === 1 ? "" : "s"}`;
+
 export const micros = (number) => scaled(number, 1000, ["µs", "ms", "s"]);
 
 export function seconds(number) {
@@ -24,6 +29,9 @@ export function seconds(number) {
 
 /** `nowMs` is the scheduler's time: the browser's clock may differ. */
 export const ago = (thenMs, nowMs) => `${seconds((nowMs - thenMs) / 1000)} ago`;
+
+/** In the time zone of the browser. */
+export const dateAndTime = (ms) => TIME.format(ms);
 
 export const capitalised = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 

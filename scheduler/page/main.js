@@ -1,12 +1,14 @@
 // Polls the scheduler and draws every part of the page from its answers. See docs/operate/page.md.
 
 import { byId, h, patch } from "./dom.js";
-import { copy } from "./parts.js";
-import { activity } from "./sections/activity.js";
+import { copy, useCtlFlags } from "./parts.js";
+import { activity, chosen } from "./sections/activity.js";
 import { balancers } from "./sections/balancers.js";
 import { collection } from "./sections/collection.js";
+import { events } from "./sections/events.js";
 import { findings, totals, verdict } from "./sections/findings.js";
 import { hotKeys, slowRequests } from "./sections/keys.js";
+import { machines } from "./sections/machines.js";
 import { members } from "./sections/members.js";
 import { operators } from "./sections/operators.js";
 import { region } from "./sections/region.js";
@@ -14,21 +16,23 @@ import { stores } from "./sections/stores.js";
 import { tenants } from "./sections/tenants.js";
 import { Strip } from "./strip/strip.js";
 
-/** The sections below the strip, in order. Each is `{ id, title, isWide, render(data) }`. */
-const SECTIONS = [stores, activity, operators, balancers, hotKeys, slowRequests, collection, members, tenants];
+/** The sections below the strip, in order. Each is `{ id, title, isWide, controls(data), render(data) }`. */
+const SECTIONS = [
+  stores, activity, machines, operators, balancers, events, members, hotKeys, slowRequests, collection, tenants,
+];
 
 const POLL_MS = 1000;
 /** Large clusters are polled less often, so that the scheduler lists at most this many regions a second. */
 const REGIONS_PER_SECOND = 20_000;
 const TIMEOUT_MS = 10_000;
 
-/** The latest answers: `{ overview, regions, activity }`. They are kept while the scheduler does not answer. */
+/** The latest answers: `{ overview, regions, activity, history }`. They are kept while the scheduler does not answer. */
 let data = null;
 let failure = null;
 const strip = new Strip(showRegion);
 
 async function get(path) {
-  const query = byId("show-keys").checked ? "?keys=show" : "";
+  const query = byId("show-keys").checked && !path.includes("?") ? "?keys=show" : "";
   const response = await fetch(`page/${path}${query}`, { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
     throw new Error("the scheduler is not responding");
   });
@@ -38,6 +42,7 @@ async function get(path) {
     byId("show-keys").nextSibling.data = "Keys are for admins";
     return get(path);
   }
+  useCtlFlags(response.headers.get("skerry-ctl-flags"));
   const body = await response.json();
   if (!response.ok) throw new Error(body.error);
   return body;
@@ -46,7 +51,15 @@ async function get(path) {
 async function refresh() {
   try {
     const [overview, regions, activity] = await Promise.all(["overview", "regions", "activity"].map(get));
-    [data, failure] = [{ overview, regions, activity }, null];
+    // During an upgrade, the leader may be of an older release than these files.
+    overview.machines ??= [];
+    overview.events ??= [];
+    if (!overview.stores.some(({ id }) => String(id) === chosen.store)) chosen.store = "";
+    const path = () => `history?${new URLSearchParams(chosen)}`;
+    const asked = path();
+    const history = chosen.store || chosen.span ? await get(asked).catch((error) => error) : activity;
+    if (asked !== path()) return;
+    [data, failure] = [{ overview, regions, activity, history }, null];
   } catch (error) {
     failure = error.message;
   }
@@ -68,9 +81,9 @@ function render() {
   patch(byId("findings"), findings(data));
   byId("key-space").hidden = data.regions.id.length === 0;
   strip.update(data.regions, data.overview.stores);
-  patch(byId("sections"), SECTIONS.map(({ id, title, isWide, render }) =>
+  patch(byId("sections"), SECTIONS.map(({ id, title, isWide, controls, render }) =>
     h(`section.${isWide ? "wide" : "card"}`, { id, "aria-labelledby": `${id}-title` },
-      h("h2", { id: `${id}-title` }, title),
+      h("div.bar.title", h("h2", { id: `${id}-title` }, title), controls?.(data)),
       render(data))));
 }
 
@@ -95,6 +108,11 @@ async function poll() {
 document.addEventListener("click", ({ target }) => {
   if (target.matches("[data-copy]")) copy(target);
   if (target.matches("[data-region]")) strip.visit(Number(target.dataset.region) || null);
+});
+document.addEventListener("change", ({ target }) => {
+  if (!target.matches("#activity select")) return;
+  chosen[target.name] = target.value;
+  refresh();
 });
 byId("show-keys").addEventListener("change", refresh);
 byId("pause").addEventListener("change", render);

@@ -10,6 +10,9 @@ export function hueOf(stores, id) {
   return index < 0 ? "state-unreported" : `hue-${index % HUES}`;
 }
 
+/** `Store 4 on db1`. A store on the loopback has no host. */
+export const storeName = ({ id, host }) => host ? `Store ${id} on ${host}` : `Store ${id}`;
+
 export const dot = (tone) => h(`span.dot.${tone}`);
 
 export const pill = (tone, text) => h(`span.pill.${tone}`, text);
@@ -35,13 +38,21 @@ export const table = (label, headings, rows) =>
 
 export const details = (label, ...content) => h("details", h("summary", label), h("div.stack", content));
 
+/** How `skerry ctl page` reaches the cluster, if it serves this page. */
+let ctlFlags = null;
+
+export function useCtlFlags(header) {
+  // A header arrives as Latin-1.
+  if (header) ctlFlags = `${new TextDecoder().decode(Uint8Array.from(header, (it) => it.charCodeAt(0)))} `;
+}
+
 /** A `ctl` line for this scheduler, with a button that copies it. */
 export function command({ purpose, words }) {
   const port = location.port || (location.protocol === "https:" ? 443 : 80);
   const address = `${location.hostname}:${port}`;
   const flag = ["127.0.0.1:2379", "localhost:2379"].includes(address) ? "" : `--scheduler-addr ${address} `;
   // A line wraps between words, and not at their hyphens.
-  const line = `skerry ctl ${flag}${words}`.split(/(?<= )/).map((word) => h("span", word));
+  const line = `skerry ctl ${ctlFlags ?? flag}${words}`.split(/(?<= )/).map((word) => h("span", word));
   return h("div.command",
     h("p.quiet.small", purpose),
     h("div", h("code", line), h("button", { "data-copy": "", "aria-label": `Copy: ${words}` }, "Copy")));

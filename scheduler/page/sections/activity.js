@@ -1,9 +1,9 @@
-// The rates and latencies of the last hour.
+// The charts of the cluster or of one store, over the last hour or day.
 
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
-import { byteRate, micros, rate } from "../format.js";
-import { note } from "../parts.js";
+import { byteRate, bytes, cores, count, micros, rate, seconds } from "../format.js";
+import { note, storeName } from "../parts.js";
 
 const both = (read, write) => [
   { name: "read", field: read, tone: "read" },
@@ -17,11 +17,36 @@ const CHARTS = [
   { title: "99th percentile", format: micros, series: both("read_p99_us", "write_p99_us") },
 ];
 
+const one = (name, field, tone = "read") => ({ name, field, tone });
+
+const STORE_CHARTS = [
+  { title: "Processor", format: cores, series: [one("its process", "used_cores")] },
+  { title: "Memory", format: bytes, base: 1024, series: [one("its process", "resident_bytes")] },
+  { title: "Data", format: bytes, base: 1024, series: [one("stored", "stored_bytes")] },
+  { title: "Regions", format: count, series: [one("replicas", "replicas"), one("leaders", "leaders", "write")] },
+];
+
+/** The reader's choice, as the parameters of /page/history. Empty values mean the cluster and the hour. */
+export const chosen = { store: "", span: "" };
+
 export const activity = {
   id: "activity",
-  title: "The last hour",
+  title: "History",
   isWide: true,
-  render: ({ activity, overview }) => activity.samples.length === 0
-    ? note("The stores have not reported yet. The history begins when a scheduler starts to lead.")
-    : h("div.cards", CHARTS.map((it) => chart(it, activity, overview.now_ms))),
+  controls: ({ overview: { stores } }) => [
+    select("store", "Charts of", [["", "Whole cluster"], ...stores.map((it) => [it.id, storeName(it)])]),
+    select("span", "Time span", [["", "Last hour"], ["day", "Last 24 hours"]]),
+  ],
+  render({ history, overview }) {
+    if (history instanceof Error) return note(`These charts are not available: ${history.message}`);
+    if (history.samples.length === 0) {
+      return note(`The first point takes ${seconds(history.step_seconds)}. The history begins when a scheduler starts to lead.`);
+    }
+    const charts = "replicas" in history.samples[0] ? [...CHARTS, ...STORE_CHARTS] : CHARTS;
+    const isResponding = !overview.stores.some((it) => String(it.id) === chosen.store && it.silent_seconds !== null);
+    return h("div.cards", charts.map((it) => chart(it, history, overview.now_ms, isResponding)));
+  },
 };
+
+const select = (name, label, options) =>
+  h("select", { name, "aria-label": label }, options.map(([value, text]) => h("option", { value, "data-key": value }, text)));

@@ -2,7 +2,7 @@
 
 import { h } from "../dom.js";
 import { byteRate, count, mebibytes } from "../format.js";
-import { command, details, dot, facts, hueOf, pill } from "../parts.js";
+import { command, details, dot, facts, hueOf, pill, storeName } from "../parts.js";
 import { CONDITION_NAMES } from "../strip/colours.js";
 
 const TONES = { well: "well", changing: "busy", unreported: "neutral", degraded: "warning", leaderless: "fault" };
@@ -17,8 +17,8 @@ export const region = (found, { overview }) =>
         facts({
           Size: mebibytes(found.size_mib),
           Keys: count(found.keys),
-          Read: byteRate(found.read_bytes),
-          Written: byteRate(found.written_bytes),
+          "Recently read": byteRate(found.read_bytes),
+          "Recently written": byteRate(found.written_bytes),
           Range: range(found),
         }),
         h("ul.replicas", { "aria-label": "Replicas" }, found.replicas.map((it) => replica(it, overview.stores))),
@@ -35,5 +35,8 @@ function range({ start_key, end_key }) {
 
 const replica = ({ id, store, role, trouble }, stores) =>
   h("li", { "data-key": store },
-    h("div", dot(hueOf(stores, store)), h("b", `Store ${store}`), trouble && [" ", pill("warning", trouble)]),
-    h("div.quiet.small", `${role}, replica ${id}`));
+    h("div",
+      dot(hueOf(stores, store)),
+      h("b", storeName(stores.find((it) => it.id === store) ?? { id: store })),
+      trouble && [" ", pill("warning", trouble)]),
+    h("div.quiet.small", `${role}, peer ${id}`));

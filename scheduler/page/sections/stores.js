@@ -2,7 +2,7 @@
 
 import { h } from "../dom.js";
 import { byteRate, bytes, count, seconds } from "../format.js";
-import { command, details, dot, facts, hueOf, meter, note, pill } from "../parts.js";
+import { command, details, dot, facts, hueOf, meter, note, pill, storeName } from "../parts.js";
 
 export const stores = {
   id: "stores",
@@ -16,12 +16,13 @@ export const stores = {
 const card = (store, hue) =>
   h("li.card.store.stack", { "data-key": store.id },
     h("div",
-      h("div.bar", h("h3", dot(hue), `Store ${store.id}`), state(store)),
+      h("div.bar", h("h3", dot(hue), storeName(store)), state(store)),
       h("p.quiet.small", [store.address, ...store.labels].join(" · "))),
     store.leaving && h("p", `Being emptied: ${store.leaving}`),
     facts({
       Replicas: count(store.replicas),
       Leaders: count(store.leaders),
+      Stored: bytes(store.used),
       Read: byteRate(store.read_bytes),
       Written: byteRate(store.written_bytes),
     }),
@@ -30,10 +31,12 @@ const card = (store, hue) =>
 
 function state({ state, silent_seconds }) {
   if (silent_seconds === null) return pill(state === "Up" ? "well" : "warning", state);
-  return pill("fault", `${state === "Up" ? "Not responding" : state} for ${seconds(silent_seconds)}`);
+  return pill("fault", `${state} for ${seconds(silent_seconds)}`);
 }
 
-const disk = ({ capacity, available, used, is_short }, hue) =>
+const disk = ({ capacity, available, is_short }, hue) =>
   h("div",
-    h("div.bar.quiet.small", h("span", `${bytes(used)} stored`), h("span", `${bytes(available)} free of ${bytes(capacity)}`)),
+    h("div.bar.quiet.small",
+      h("span", `Whole disk: ${count(100 * (1 - available / capacity))} % used`),
+      h("span", `${bytes(available)} free`)),
     meter(is_short ? "fault" : hue, 1 - available / capacity));

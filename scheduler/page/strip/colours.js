@@ -3,7 +3,7 @@
 
 import { h } from "../dom.js";
 import { byteRate, capitalised, count, mebibytes } from "../format.js";
-import { dot, hueOf } from "../parts.js";
+import { dot, hueOf, storeName } from "../parts.js";
 
 /** The most stores in the legend. Their colours repeat long before. */
 const LEGEND_STORES_MAX = 16;
@@ -20,7 +20,7 @@ export const COLOURINGS = {
   leader(regions, stores) {
     const tones = new Map(stores.map(({ id }) => [id, hueOf(stores, id)]));
     return {
-      legend: stores.slice(0, LEGEND_STORES_MAX).map(({ id }) => h("li", dot(tones.get(id)), `Store ${id}`)),
+      legend: stores.slice(0, LEGEND_STORES_MAX).map((it) => h("li", dot(tones.get(it.id)), storeName(it))),
       bands: (start, end) => [...tally(regions.leader, start, end)]
         .sort(([one], [other]) => one - other)
         .map(([id, led]) => ({ tone: tones.get(id) ?? "state-unreported", share: led / (end - start) })),

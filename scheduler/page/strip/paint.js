@@ -32,6 +32,9 @@ export function paint(canvas, { regions, stores, view, colouring, position }) {
   const cells = Math.min(view.length, Math.floor(width / CELL_MIN));
   // Gaps separate regions, so there are none between shared cells.
   const gap = cells < view.length ? 0 : width / cells > 16 ? 3 : 1;
+  // Either every cell has its number, or none.
+  const fits = (id) => brush.tagWidth(id) + 2 <= Math.floor(width / cells) - gap;
+  const hasTags = cells === view.length && regions.id.slice(view.first, view.first + cells).every(fits);
 
   brush.text("Regions", "quiet", 0, MARKS + STRIP / 2);
   lanes.forEach(({ id }, index) => brush.text(`Store ${id}`, "quiet", 0, laneTop(index) + 7, "left", LABELS - 4));
@@ -43,7 +46,7 @@ export function paint(canvas, { regions, stores, view, colouring, position }) {
     const condition = worst(regions, start, end);
     if (condition !== "well") brush.box(`state-${condition}`, x, 0, breadth, MARKS - 4);
     paintBands(brush, colouring.bands(start, end), x, breadth);
-    if (breadth > 24) brush.tag(String(regions.id[start]), x + breadth / 2, MARKS + STRIP / 2, breadth);
+    if (hasTags) brush.tag(regions.id[start], x + breadth / 2, MARKS + STRIP / 2);
 
     const [led, held] = [tally(regions.leader, start, end), holdings(regions, start, end)];
     lanes.forEach(({ id, silent_seconds }, index) => {
@@ -116,10 +119,13 @@ class Brush {
     this.context.fillText(text, x, y, widthMax);
   }
 
-  /** Writes on a backing that is legible over any colour, if there is space. */
-  tag(text, x, y, space) {
-    const width = this.context.measureText(text).width + 6;
-    if (width + 4 > space) return;
+  tagWidth(text) {
+    return this.context.measureText(text).width + 5;
+  }
+
+  /** Writes on a backing that is legible over any colour. */
+  tag(text, x, y) {
+    const width = this.tagWidth(text);
     this.box("card", x - width / 2, y - 8, width, 16, 0.85);
     this.text(text, "text", x, y + 0.5, "center");
   }

@@ -2,12 +2,14 @@
 //!
 //! * `page/tour.rs` follows `docs/start/tour.md`: regions split, leaders move, a store joins and dies.
 //! * `page/group.rs` watches through a follower while schedulers die, and attacks it from another site.
+//! * `page/tls.rs` opens the page of a cluster that requires TLS.
 //! * `page/scale.rs` measures updates with very many regions.
 //!
 //! `page/reader.js` reads the page as a person would: from its text and its pixels, never from its JSON.
 
 mod group;
 mod scale;
+mod tls;
 mod tour;
 
 use std::net::SocketAddr;
@@ -29,8 +31,12 @@ fn browser(ground: &Ground) -> Option<Browser> {
 }
 
 impl Page {
-    fn open(mut browser: Browser, scheduler: SocketAddr) -> Page {
-        browser.open(&format!("http://{scheduler}/"));
+    fn open(browser: Browser, scheduler: SocketAddr) -> Page {
+        Page::open_at(browser, &format!("http://{scheduler}/"), scheduler)
+    }
+
+    fn open_at(mut browser: Browser, url: &str, scheduler: SocketAddr) -> Page {
+        browser.open(url);
         let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/processes/page/reader.js");
         browser.run(&std::fs::read_to_string(reader).expect("it is in the repository"));
         browser.until("document.querySelector('#members')");
@@ -94,6 +100,9 @@ impl Page {
         });
         self.agrees("read.findings()", "top", |top| {
             each(&top["overview"]["findings"]).map(|it| it["title"].clone()).collect()
+        });
+        self.agrees("read.texts('.event p')", "events", |events| {
+            each(events).map(|it| it["text"].clone()).collect()
         });
         self.offers_valid_commands();
         assert_eq!(self.browser.errors, [""; 0]);

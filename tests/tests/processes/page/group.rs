@@ -57,8 +57,16 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     ctl(page.scheduler, &format!("operator cancel {region}")).assert_clean();
     second.signal(Signal::CONT);
 
+    let start = format!("Store {store} started");
+    page.until_says("#events", &start);
+    page.browser.until("read.texts('#machines .meter').length === 2 * 5");
+    let before = page.ctl("events");
     members.take(leader).kill();
     page.until_says("#findings", "is not responding or lagging");
+    page.until_says("#events", "is not responding or lagging");
+    let after = until("the new leader lists the events", || page.ctl("events").as_array().cloned());
+    assert!(each(&before).all(|event| after.contains(event)), "{before} {after:?}");
+    assert_eq!(json!(after).to_string().matches(&start).count(), 1, "{after:?}");
     page.agrees_with_ctl();
 
     members.take(third).kill();

@@ -4,7 +4,7 @@ window.read = (() => {
   const all = (selector, within = document) => [...within.querySelectorAll(selector)];
   const texts = (selector, within) => all(selector, within).map((it) => it.textContent);
   const text = (selector, within) => texts(selector, within).join("\n");
-  const number = (words) => Number(words.replace(/\D/g, ""));
+  const number = (words) => Number(words.replaceAll(",", "").match(/\d+/));
   const fact = (within, name) => all("dt", within).find((it) => it.textContent === name).nextSibling.textContent;
   const strip = document.querySelector("#strip");
   const press = (key) => strip.dispatchEvent(new KeyboardEvent("keydown", { key }));
@@ -29,7 +29,24 @@ window.read = (() => {
     });
   }
 
+  /** Repaints the strip, and returns how many regions get their number. */
+  function numbered() {
+    const context = strip.getContext("2d");
+    const numbers = new Set();
+    context.fillText = (words) => /^\d+$/.test(words) && numbers.add(words);
+    press("0");
+    delete context.fillText;
+    press("0");
+    return numbers.size;
+  }
+
   return {
+    numbered,
+    choose(name, value) {
+      const select = document.querySelector(`select[name=${name}]`);
+      select.value = value;
+      select.dispatchEvent(new Event("change", { bubbles: true }));
+    },
     text,
     texts,
     regions,
@@ -37,7 +54,7 @@ window.read = (() => {
     findings: () => texts(".finding h2"),
     stores: () => all(".store").map((it) => [
       number(text("h3", it)),
-      texts("p", it)[0],
+      texts("p", it)[0].split(" ")[0],
       !it.querySelector(".pill.fault"),
       number(fact(it, "Replicas")),
       number(fact(it, "Leaders")),

@@ -142,6 +142,7 @@ fn one_of_very_many_regions_can_be_reached() {
     let mut page = Page::open(browser, address);
     page.browser.until(&format!("document.querySelector('#strip').ariaValueMax == {count}"));
     page.until_says("#verdict", "All is well");
+    page.until_says(".store h3", "Store 2 on 10.0.0.2");
     page.browser.run("document.querySelector('#strip').focus()");
     if wanted.is_some() {
         measure(&mut page, count);

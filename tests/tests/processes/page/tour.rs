@@ -182,6 +182,29 @@ fn balance(reader: &mut Reader<'_>, page: &mut Page) {
     });
     page.browser.click("#show-keys");
     page.agrees_with_ctl();
+    // Around these widths, the longer numbers stop fitting.
+    let numbered = [700, 900, 1_000, 1_100, 1_600].map(|width| {
+        page.browser.resize(width, 1.0, "light");
+        page.browser.run("read.numbered() / document.querySelector('#strip').ariaValueMax")
+    });
+    assert!(
+        numbered.iter().all(|share| *share == 0 || *share == 1) && numbered[4] == 1,
+        "{numbered:?}"
+    );
+    one_store(page);
+}
+
+fn one_store(page: &mut Page) {
+    let store = page.ctl("store list")[3]["id"].clone();
+    // The playground is one process, and the new store another.
+    page.browser.until("read.texts('#machines tbody tr').length === 2");
+    page.until_says("#machines", &format!("Store {store}{}", env!("CARGO_PKG_VERSION")));
+    page.browser.until(
+        r"/\n(?!0\.00)[\d.]+ of \d+ cores?\n[\d.]+ [MG]iB of/.test(read.text('#machines td'))",
+    );
+    page.browser.run(&format!("read.choose('store', {store})"));
+    page.browser.until("/replicas [1-9]/.test(read.text('#activity'))");
+    page.picture("store", "#activity", "#machines");
     page.is_accessible(1_280, "light");
 }
 
@@ -191,6 +214,12 @@ fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     page.until_says("#findings", &format!("Store {store} is not responding"));
     page.browser.until("/lacks? a replica/.test(read.text('#findings')) && !/no leader/.test(read.text('#findings'))");
     page.agrees_with_ctl();
+
+    page.until_says("#events", &format!("Store {store} is not responding"));
+    page.until_says("#machines", "Not responding");
+    assert_eq!(page.browser.run("read.texts('#activity b').every((it) => it === '–')"), true);
+    page.browser
+        .until(&format!("!read.text('#operators .running').includes('leader to store {store}.')"));
 
     // The link leads to the region, whose explanation is that of `ctl`, apart from the seconds that pass.
     page.browser.run("document.querySelector('.finding [data-region]').click()");
@@ -213,6 +242,11 @@ fn kill(reader: &mut Reader<'_>, page: &mut Page) {
     page.until_says(".finding code", &format!("store offline {store}"));
     reader.types("store offline");
     page.until_says("#verdict", "All is well");
+    page.until_says("#events", &format!("Store {store} was removed"));
+    page.until_says("#events", "Setting max-store-down-time was changed");
+    // The charts were those of the removed store.
+    page.browser
+        .until("read.texts('.chart').length === 4 && !document.querySelector('select').value");
     page.agrees_with_ctl();
 }
 

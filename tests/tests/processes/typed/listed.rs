@@ -45,6 +45,8 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ),
     ("skerry ctl backup restore s3://my-bucket/skerry", Understood(ELSEWHERE)),
     ("skerry ctl import tikv://10.0.0.1:2379 --txn", Understood(ELSEWHERE)),
+    ("skerry ctl page ...", Understood("tests/tests/processes/page/tls.rs runs it")),
+    ("openssl pkcs12 -export -name ...", Left("tests/tests/processes/page/tls.rs runs it")),
     ("skerry ctl quota set ...", Understood(TENANTS)),
     ("skerry ctl quota unset ...", Understood(TENANTS)),
     ("skerry cert create HOST", After("HOST=localhost")),

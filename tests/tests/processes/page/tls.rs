@@ -1,0 +1,126 @@
+//! The two ways in `docs/operate/page.md` to the page of a cluster that requires TLS: `ctl page`, and a `.p12` file.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::process::Command;
+
+use skerry_tests::not_tested;
+use skerry_tests::process::{Ground, Launch, Process, binary};
+
+use super::{Page, browser};
+
+fn cluster(ground: &Ground) -> Process {
+    let certs = ground.path("certs");
+    Launch::of("cert").argument("create").with("--dir", &certs).run_to_end().assert_clean();
+    ground.playground().with("--certs", certs).start()
+}
+
+/// `ctl page` with only this role's certificate. The first scheduler in its list is dead.
+fn ctl_page(ground: &Ground, cluster: &Process, role: &str) -> Launch {
+    let folder = ground.path(&format!("{role}'s clés"));
+    std::fs::create_dir(&folder).expect("the directory is ours");
+    for name in ["ca.crt".to_string(), format!("{role}.crt"), format!("{role}.key")] {
+        std::fs::copy(ground.path("certs").join(&name), folder.join(name)).expect("it was made");
+    }
+    let schedulers = format!("127.0.0.1:1,{}", cluster.addresses().scheduler);
+    Launch::of("ctl").argument("page").with("--scheduler-addr", schedulers).with("--certs", folder)
+}
+
+fn url(proxy: &Process) -> &str {
+    proxy.ready_line().trim_start_matches("Ready:").trim()
+}
+
+#[track_caller]
+fn shell(ground: &Ground, script: &str) -> String {
+    let ran = Command::new("sh").args(["-ec", script]).current_dir(ground.path("")).output();
+    let ran = ran.expect("every system has sh");
+    assert!(ran.status.success(), "{script}: {ran:?}");
+    String::from_utf8_lossy(&ran.stdout).into_owned()
+}
+
+#[test]
+fn a_browser_without_a_certificate_sees_the_page_through_ctl() {
+    let ground = Ground::new();
+    let Some(browser) = browser(&ground) else { return };
+    let cluster = cluster(&ground);
+    let [admin, metrics] =
+        ["admin", "metrics"].map(|role| ctl_page(&ground, &cluster, role).start());
+    let mut page = Page::open_at(browser, url(&admin), cluster.addresses().scheduler);
+    let line = page.browser.run("read.texts('#balancers .command code')[0]");
+    shell(
+        &ground,
+        &line.as_str().expect("a line").replacen("skerry", &format!("{:?}", binary()), 1),
+    );
+    page.until_says("#balancers", "paused for");
+    page.browser.run("read.choose('span', 'day')");
+    page.until_says("#activity", "The first point takes 5 min");
+
+    let mut page = Page::open_at(page.browser, url(&metrics), page.scheduler);
+    page.browser.click("#show-keys");
+    page.until_says("header", "Keys are for admins");
+    cluster.kill();
+    page.until_says("#totals", "No scheduler can be reached");
+    assert_eq!(page.browser.errors, [""; 0]);
+}
+
+#[test]
+fn ctl_page_passes_on_only_reads_of_the_page_with_its_token() {
+    let ground = Ground::new();
+    let cluster = cluster(&ground);
+    ctl_page(&ground, &cluster, "client").run_to_end().assert_failed(&["metrics"]);
+    let launch = ctl_page(&ground, &cluster, "admin");
+    let (proxy, other) = (launch.start(), launch.start());
+    let [own, others] = [&proxy, &other].map(|it| Vec::from_iter(url(it).split('/')));
+    let (address, token) = (own[2], own[3]);
+    assert!(address.starts_with("127.0.0.1:") && token.len() == 32, "{own:?}");
+    let ask = |request: &str, headers: &str| {
+        let request = request.replace("TOKEN", token).replace("OTHER", others[3]);
+        let (mut stream, mut response) =
+            (TcpStream::connect(address).expect("it listens"), String::new());
+        stream
+            .write_all(format!("{request} HTTP/1.0\r\n{headers}\r\n").as_bytes())
+            .expect("it reads");
+        stream.read_to_string(&mut response).expect("it responds");
+        response
+    };
+    assert!(ask("GET /TOKEN/", "").contains("content-security-policy: default-src 'none'"));
+    assert!(ask("GET /TOKEN/page/activity?keys=show", "").contains("hot_keys"));
+    for (request, headers, reason) in [
+        ("GET /page/overview", "", "the whole address"),
+        ("GET /OTHER/page/overview", "", "the whole address"),
+        ("GET /TOKEN", "", "the whole address"),
+        ("POST /TOKEN/page/overview", "", "only the page"),
+        ("GET /TOKEN/pd/api/v1/stores", "", "only the page"),
+        ("GET /TOKEN/kv/raw/secret", "", "only the page"),
+        ("GET /TOKEN/page/../metrics", "", "only the page"),
+        ("GET /TOKEN/page/%2e%2e/metrics", "", "only the page"),
+        ("GET /TOKEN/", "Host: evil.test\r\nAccept-Language: en\r\n", "under the name evil.test"),
+        ("GET /TOKEN/", "Host: 127.0.0.1:1\r\nOrigin: http://127.0.0.1:2\r\n", "other web sites"),
+    ] {
+        let response = ask(request, headers);
+        assert!(
+            response.starts_with("HTTP/1.0 403") && response.contains(reason),
+            "{request}: {response}"
+        );
+    }
+    let port = address.trim_start_matches("127.0.0.1:");
+    launch.with("--port", port).run_to_end().assert_failed(&["cannot listen", address]);
+    proxy.stop().assert_clean();
+}
+
+#[test]
+fn the_documented_line_makes_a_p12_that_opens_the_page() {
+    if ["openssl", "curl"].iter().any(|it| Command::new(it).arg("--help").output().is_err()) {
+        return not_tested("the .p12 file", "openssl or curl is not installed");
+    }
+    let ground = Ground::new();
+    let cluster = cluster(&ground);
+    let text = include_str!("../../../../docs/operate/page.md");
+    let line = text.lines().find(|line| line.starts_with("    openssl ")).expect("it is there");
+    shell(&ground, &format!("{line} -passout pass:typed"));
+    let curl =
+        "curl -sSf --noproxy '*' --cacert certs/ca.crt --cert-type P12 --cert skerry.p12:typed";
+    let overview =
+        shell(&ground, &format!("{curl} https://{}/page/overview", cluster.addresses().scheduler));
+    assert!(overview.contains("machines"), "{overview}");
+}
