@@ -30,7 +30,7 @@ use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 
-#[cfg(feature = "planted-bugs")]
+#[cfg(any(test, feature = "planted-bugs"))]
 mod planted;
 
 /// The name of the operator that replaces a dead replica.
