@@ -35,6 +35,7 @@ pub mod page;
 pub mod paths;
 mod regions;
 pub mod requests;
+mod restarts;
 mod rules;
 mod schedulers;
 mod settings;
@@ -82,6 +83,7 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         .merge(hot::router())
         .merge(timestamps::router())
         .merge(health::router())
+        .merge(restarts::router())
         .merge(status::router())
         .merge(absent::router())
         .route_layer(from_fn(refuse_head));

@@ -21,7 +21,9 @@ pub const STORE_LABEL: &str = "/store/{id}/label";
 pub const STORE_WEIGHT: &str = "/store/{id}/weight";
 pub const STORE_LIMIT: &str = "/store/{id}/limit";
 pub const STORE_LOST: &str = "/store/{id}/lost";
-/// Only stores call it, also those of another version. So it is never renamed.
+// Only stores call these three, also those of another version. So they are never renamed.
+pub const STORE_PREPARE_STOP: &str = "/store/{id}/prepare-stop";
+pub const STORE_FINISH_START: &str = "/store/{id}/finish-start";
 pub const STORE_CORRUPTION: &str = "/store/{id}/damage";
 pub const REGIONS: &str = "/regions";
 pub const REGIONS_CHECK: &str = "/regions/check/{fault}";

@@ -129,3 +129,10 @@ pub struct KeyspaceConfig {
 pub struct NewState {
     pub state: String,
 }
+
+/// A store's request before it stops, or after it has started.
+#[derive(Serialize, Deserialize)]
+pub struct Restart {
+    /// The address of the scheduler in the same process.
+    pub member: Option<String>,
+}

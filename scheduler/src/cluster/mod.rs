@@ -80,6 +80,7 @@ pub(crate) mod old_copy;
 mod patrol;
 pub mod quotas;
 pub(crate) mod range_deletions;
+pub mod restarts;
 mod rules;
 pub(crate) mod scatter;
 pub(crate) mod steps;

@@ -347,15 +347,18 @@ impl Cluster {
         records.filter(|record| self.needs(record, store, now)).count()
     }
 
+    /// Whether the store has sent a heartbeat to this leader, and shows no sign of having stopped since.
+    pub(super) fn is_responding(&self, id: StoreId, now: Moment) -> bool {
+        self.stores
+            .get(id)
+            .is_some_and(|it| it.heartbeat.is_some() && !it.is_silent(now, self.patience()))
+    }
+
     /// Whether a region has no leader on another store, or no healthy majority without `store`.
     pub(super) fn needs(&self, record: &RegionRecord, store: StoreId, now: Moment) -> bool {
         // Stricter than *reachable*: a second store may have died since, and its regions would still look healthy.
-        let is_alive = |id| {
-            self.stores
-                .get(id)
-                .is_some_and(|it| it.heartbeat.is_some() && !it.is_silent(now, self.patience()))
-        };
-        let is_elsewhere = |peer: &metapb::Peer| peer.store() != store && is_alive(peer.store());
+        let is_elsewhere =
+            |peer: &metapb::Peer| peer.store() != store && self.is_responding(peer.store(), now);
         let healthy = record.voters().filter(|peer| is_elsewhere(peer) && record.is_well(peer));
         !record.leader.as_ref().is_some_and(is_elsewhere)
             || 2 * healthy.count() <= record.voters().count()

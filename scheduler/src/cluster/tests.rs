@@ -61,6 +61,14 @@ enum Command {
         #[arg(key)]
         label: Option<String>,
     },
+    PrepareStop {
+        id: u64,
+        #[arg(key, optional)]
+        member: bool,
+    },
+    FinishStart {
+        id: u64,
+    },
     /// Makes a store a tombstone directly.
     Bury {
         id: u64,
@@ -255,6 +263,14 @@ impl Runner {
                 store.labels = label.iter().map(|label| parse_label(label)).collect();
                 let decision = self.cluster.put_store(Some(store), self.now());
                 self.carry_out(context, decision, |()| "registered".to_string())
+            }
+            Command::PrepareStop { id, member } => {
+                let decision = self.cluster.prepare_stop(StoreId::new(*id), *member, self.now());
+                self.carry_out(context, decision, |wait| wait.unwrap_or(format!("s{id} may stop")))
+            }
+            Command::FinishStart { id } => {
+                let decision = self.cluster.finish_start(StoreId::new(*id), self.now());
+                self.carry_out(context, decision, |wait| wait.unwrap_or(format!("s{id} is ready")))
             }
             Command::Bury { id } => {
                 let mut store = self.cluster.store(StoreId::new(*id))?.store.clone();

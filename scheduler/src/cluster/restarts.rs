@@ -1,0 +1,120 @@
+//! Rolling restarts by a supervisor that knows nothing of regions, such as Kubernetes: stores stop one at a time.
+//!
+//! 1. A store that was told to stop asks for the *restart lock* ([`Cluster::prepare_stop`]). It gets the lock once no
+//!    other store has it, and the other voters of all its regions are healthy.
+//! 2. After its start, it asks whether a region still waits for it ([`Cluster::finish_start`]). If none does, the store
+//!    is ready, and the lock is released.
+//!
+//! The lock is an etcd key, so it outlives the leader. It names an address, because a store may return with a new disk
+//! and id. It expires when its holder would count as down.
+//!
+//! **Invariant.** Of two stores with replicas that ask at once, only one may stop. Checked by `restart_lock`.
+//!
+//! What it does not do: it cannot keep a store from stopping, and knows nothing of the scheduler's members.
+
+use serde::{Deserialize, Serialize};
+use skerry_proto::metapb::Peer;
+use skerry_proto::types::{RegionId, StoreId};
+
+use super::{Cluster, Decision};
+use crate::Result;
+use crate::persist::Change;
+use crate::state::moment::Moment;
+use crate::state::region_tree::RegionRecord;
+
+const LOCK_KEY: &str = "/skerry/restart-lock";
+/// The fewest voters of which one may stop.
+const VOTERS_MIN: usize = 3;
+
+#[derive(Serialize, Deserialize)]
+struct Lock {
+    address: String,
+    since_ms: u64,
+}
+
+/// The reason to ask again later, or `None` to go on.
+pub type Wait = Option<String>;
+
+impl Cluster {
+    /// Step 1. `is_member` says that a member of the scheduler's group stops with the store. Safe to repeat.
+    pub fn prepare_stop(
+        &self,
+        id: StoreId,
+        is_member: bool,
+        now: Moment,
+    ) -> Result<Decision<Wait>> {
+        if self.regions.replicas_on(id) == 0 && !is_member {
+            return Ok(unchanged(None));
+        }
+        let address = self.store(id)?.store.address.clone();
+        if let Some(lock) = self.restart_lock().filter(|lock| lock.address != address)
+            && u128::from(now.wall_ms.abs_diff(lock.since_ms)) < self.patience().down.as_millis()
+        {
+            return Ok(unchanged(Some(format!("the store at {} is restarting", lock.address))));
+        }
+        let mut regions = self.regions.on(id).replicas.iter().filter_map(|it| self.regions.get(it));
+        if let Some(reason) = regions.find_map(|record| self.delays_stop(record, id, now)) {
+            return Ok(unchanged(Some(reason)));
+        }
+        let put = self.etcd_put_json(LOCK_KEY.into(), &Lock { address, since_ms: now.wall_ms });
+        Ok(Decision { answer: None, changes: put.changes })
+    }
+
+    /// Step 2. Ignores the health of other stores, so that the loss of one does not keep the rest unready.
+    pub fn finish_start(&self, id: StoreId, now: Moment) -> Result<Decision<Wait>> {
+        let address = &self.stores.registered(id)?.store.address;
+        if !self.is_responding(id, now) {
+            return Ok(unchanged(Some("the scheduler has no heartbeat of this store".into())));
+        }
+        let at_address = self.stores.iter().filter(|it| it.store.address == *address);
+        let former = at_address.filter(|it| it.id() != id);
+        let lost: usize = former.map(|it| self.regions.replicas_on(it.id())).sum();
+        if lost > 0 {
+            return Ok(unchanged(Some(format!("replicas of the lost disk to rebuild: {lost}"))));
+        }
+        let mut regions = self.regions.after(RegionId::new(0), usize::MAX);
+        if let Some(record) = regions.find(|record| self.delays_start(record, id)) {
+            let reason = format!("region {} waits for its replica on this store", record.region.id);
+            return Ok(unchanged(Some(reason)));
+        }
+        let held = self.restart_lock().filter(|lock| lock.address == *address);
+        let changes = Vec::from_iter(held.map(|_| Change::EtcdKeyGone(LOCK_KEY.into())));
+        Ok(Decision { answer: None, changes })
+    }
+
+    fn delays_stop(&self, record: &RegionRecord, id: StoreId, now: Moment) -> Wait {
+        let is_healthy =
+            |peer: &Peer| record.is_well(peer) && self.is_responding(peer.store(), now);
+        let problem = match record.voters().find(|peer| peer.store() != id && !is_healthy(peer)) {
+            Some(peer) => format!("has no healthy replica on store {}", peer.store_id),
+            None if record.leader.is_none() => "has not reported yet".to_string(),
+            None if self.is_too_few(record, record.voters().count()) => {
+                "lacks a replica".to_string()
+            }
+            None => return None,
+        };
+        Some(format!("region {} {problem}", record.region.id))
+    }
+
+    /// A learner that only balances the stores does not count: a new store receives those for hours.
+    fn delays_start(&self, record: &RegionRecord, id: StoreId) -> bool {
+        match record.region.peer_on_store(id) {
+            Some(own) if record.is_well(own) => false,
+            Some(own) => !own.is_learner() || self.is_too_few(record, record.voters().count()),
+            None => self.is_too_few(record, record.region.peers.len()),
+        }
+    }
+
+    /// Whether `count` replicas are fewer than the region should have, and too few to lose one.
+    fn is_too_few(&self, record: &RegionRecord, count: usize) -> bool {
+        count < VOTERS_MIN && count < self.rules.replicas_at(&record.region.start_key)
+    }
+
+    fn restart_lock(&self) -> Option<Lock> {
+        serde_json::from_slice(&self.etcd_value(LOCK_KEY)?).ok()
+    }
+}
+
+fn unchanged(answer: Wait) -> Decision<Wait> {
+    Decision { answer, changes: Vec::new() }
+}
