@@ -134,6 +134,10 @@ pub enum Error {
     /// A new store cannot start yet, because the scheduler still counts on an old store at its address.
     #[error("{0}")]
     AddressTaken(String),
+
+    /// The store was removed from the cluster, and its directory has no replica left.
+    #[error("{0}")]
+    Drained(String),
 }
 
 /// How an error is sent to the client.

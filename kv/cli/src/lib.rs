@@ -23,6 +23,8 @@
 //! | `supervisor` | the server processes of benchmarks and demos |
 //! | `backup` | a running cluster as backups need it; scheduled backups |
 //! | `heal` | runs a store, and replaces its corrupted data |
+//! | `kubernetes` | the zone of a Kubernetes node |
+//! | `lifecycle` | a store under a supervisor: probes, and one restart at a time |
 //! | `recover` | asks the stores for what a lost scheduler knew |
 //! | `server` | `skerry server` |
 //! | `scheduler` | `skerry scheduler` |
@@ -55,6 +57,8 @@ mod error;
 mod flags;
 mod heal;
 mod http;
+mod kubernetes;
+mod lifecycle;
 mod manual;
 mod monitoring;
 mod node;

@@ -6,32 +6,25 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::path::PathBuf;
 
 use clap::Args;
 use skerry_kv::config::Config;
 use skerry_kv::config::address::{from_here, host_of, port_of};
 use skerry_kv::config::load::Loaded;
-use skerry_kv::node::{Link, Listeners, Node, PortFlags, member, scheduler};
+use skerry_kv::node::{Listeners, PortFlags, member, scheduler};
 use skerry_kv::storage::ApiVersion;
-use skerry_security::Security;
-use slog::{Logger, warn};
 use tokio::net::TcpListener;
-use tokio::sync::watch;
 use tokio::task::block_in_place;
 
 use crate::error::{Error, Result};
 use crate::flags::{Common, LabelFlag, checked, data_directory, schedulers, set, wanted_version};
-use crate::heal;
+use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, say, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::scheduler::Beside;
 use crate::security::{self, check_ports, scheme};
 use crate::server::status_beside;
-
-/// The pause before a store with a new disk asks again for the place of the old one.
-const TAKEOVER_PAUSE: Duration = Duration::from_secs(2);
 
 const PORT_FLAGS: PortFlags = PortFlags { store: "--store-addr", status: "--status-addr" };
 
@@ -68,6 +61,8 @@ pub(super) struct Arguments {
     /// Write this file when ready: name=value lines for scripts. Removed on exit
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
+    #[command(flatten)]
+    lifecycle: LifecycleFlags,
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
@@ -91,6 +86,8 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;
         check_ports([&listener, &store, &status], &data.join("scheduler"), &config, &logger)?;
         drop((store, status));
+        let member = Some(config.scheduler.advertised());
+        let lifecycle = Lifecycle::begin(arguments.lifecycle, member, &logger).await?;
         let opened = block_in_place(|| {
             member::Opened::open(
                 &config.scheduler,
@@ -101,9 +98,10 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         })?;
         let beside = Beside::start([(opened, listener)]);
         let served = async {
-            let (halt, halted) = watch::channel(false);
-            let starting = start_store(&mut config, wanted, &data, &security, halted, &logger);
-            let Some(node) = signals.halting(&halt, starting).await? else { return Ok(()) };
+            let ports = (Listeners::bind(&mut config, PORT_FLAGS, &security).await?, PORT_FLAGS);
+            let directory = data.join("store");
+            let start = lifecycle.start_store(&mut config, wanted, &directory, ports, &mut signals);
+            let Some(node) = start.await? else { return Ok(()) };
             let (scheduler, store) =
                 (config.scheduler.advertised().to_string(), config.server.advertised().to_string());
             let (id, status) = (node.store_id(), config.server.advertised_status());
@@ -118,8 +116,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
                 data,
             })?;
             say(&line);
-            signals.next().await;
-            Ok(signals.or_force_exit(node.stop()).await?)
+            lifecycle.serve(node, &config, &mut signals).await
         };
         let result = served.await;
         signals.or_force_exit(beside.stop(true)).await;
@@ -222,27 +219,4 @@ async fn find_self(join: &[String]) -> Result<(TcpListener, String, String)> {
 
 fn is_name(address: &str) -> bool {
     address.parse::<SocketAddr>().is_err() && host_of(address) != "localhost"
-}
-
-/// Starts the store. After the loss of its disk, waits until the scheduler gives it the old store's place.
-async fn start_store(
-    config: &mut Config,
-    wanted: Option<ApiVersion>,
-    data: &Path,
-    security: &Security,
-    halted: watch::Receiver<bool>,
-    logger: &Logger,
-) -> Result<Option<Node>> {
-    loop {
-        let link = Link::Ports(Listeners::bind(config, PORT_FLAGS, security).await?);
-        match heal::start_store(config, wanted, &data.join("store"), link, halted.clone(), logger)
-            .await
-        {
-            Err(skerry_kv::Error::AddressTaken(reason)) => {
-                warn!(logger, "waiting to replace the old store at this address"; "reason" => reason);
-                tokio::time::sleep(TAKEOVER_PAUSE).await;
-            }
-            started => return Ok(started?),
-        }
-    }
 }

@@ -50,7 +50,7 @@ pub(crate) fn check_ports<'a>(
     let Some(address) = open.filter(|_| !is_settled) else { return Ok(()) };
     let danger = format!(
         "{address} is open to the network without TLS, so any machine there can read and destroy all data; require \
-         TLS (`skerry cert create HOST`, then --certs), or add --insecure"
+         TLS (`skerry cert create HOST`, then --certs), or add --insecure (in a container: SKERRY_INSECURE=true)"
     );
     if !directory.join(MANIFEST).exists() {
         return Err(Error(danger));

@@ -4,15 +4,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use skerry_kv::config::address::{host_of, is_address, plain, port_of};
-use skerry_kv::node::{Link, Listeners, PortFlags};
+use skerry_kv::node::{Listeners, PortFlags};
 use skerry_kv::storage::ApiVersion;
-use tokio::sync::watch;
 
 use crate::error::Result;
 use crate::flags::{
     Common, LabelFlag, SCHEDULER_VARIABLE, checked, data_directory, set, wanted_version,
 };
-use crate::heal;
+use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, say, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::security::{self, check_ports, scheme};
@@ -47,6 +46,8 @@ pub(super) struct Arguments {
     /// Write this file when ready: name=value lines for scripts. Removed on exit
     #[arg(long, value_name = "FILE")]
     ready_file: Option<PathBuf>,
+    #[command(flatten)]
+    lifecycle: LifecycleFlags,
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
@@ -73,10 +74,10 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let security = security::open(&config, &[config.server.advertised()], &logger)?;
         let ports = Listeners::bind(&mut config, flags, &security).await?;
         check_ports([&ports.store, &ports.status], &directory, &config, &logger)?;
-        let link = Link::Ports(ports);
-        let (halt, halted) = watch::channel(false);
-        let start = heal::start_store(&config, wanted, &directory, link, halted, &logger);
-        let Some(node) = signals.halting(&halt, start).await? else { return Ok(()) };
+        let lifecycle = Lifecycle::begin(arguments.lifecycle, None, &logger).await?;
+        let start =
+            lifecycle.start_store(&mut config, wanted, &directory, (ports, flags), &mut signals);
+        let Some(node) = start.await? else { return Ok(()) };
         let (address, status) = (config.server.advertised(), config.server.advertised_status());
         ready_file.write(&ReadyInfo {
             scheduler: config.server.scheduler_addr.clone(),
@@ -86,8 +87,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         })?;
         let (id, scheme) = (node.store_id(), scheme(&config));
         say(&format!("Ready: store {id} at {address}, status {scheme}://{status}\n"));
-        signals.next().await;
-        Ok(signals.or_force_exit(node.stop()).await?)
+        lifecycle.serve(node, &config, &mut signals).await
     })
 }
 

@@ -19,6 +19,8 @@ use skerry_proto::pdpb::ErrorType;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_proto::types::StoreId;
+use skerry_raftstore::engine::Engine;
+use skerry_raftstore::store::repair;
 use skerry_security::Dialer;
 use tokio::io::AsyncWriteExt as _;
 use tokio::time::{sleep, timeout};
@@ -34,6 +36,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn claim(
     cluster_id: u64,
     store: metapb::Store,
+    engine: &dyn Engine,
     scheduler: &SchedulerClient,
 ) -> Result<bool> {
     let (id, address) = (store.id, store.address.clone());
@@ -61,9 +64,12 @@ pub(crate) async fn claim(
             };
             let reason =
                 format!("the scheduler refuses this store as store {id} at {address}: {cause}");
-            if matches!(&failure, Failure::Refused(error) if error.r#type() == ErrorType::DuplicatedEntry)
-            {
+            let is = |kind| matches!(&failure, Failure::Refused(error) if error.r#type() == kind);
+            if is(ErrorType::DuplicatedEntry) {
                 return Err(Error::AddressTaken(reason));
+            }
+            if is(ErrorType::StoreTombstone) && repair::concerned(engine, |_| true)?.is_empty() {
+                return Err(Error::Drained(format!("{reason}{advice}, as it does with --rejoin")));
             }
             Err(Error::Startup(format!("{reason}{advice}")))
         }
@@ -109,6 +115,8 @@ pub(crate) async fn is_running(dialer: &Dialer, cluster_id: u64, id: u64, addres
 
 #[cfg(test)]
 mod tests {
+    use skerry_raftstore::engine::memory::MemoryEngine;
+
     use super::*;
     use crate::fixtures::{CLUSTER, StandIn, StoppedTime, port};
 
@@ -124,9 +132,9 @@ mod tests {
         let scheduler = StandIn::default();
         scheduler.knows().stores.insert(1, store(&before));
         let client = scheduler.client().await;
-        let time = StoppedTime::now();
+        let (time, engine) = (StoppedTime::now(), MemoryEngine::new());
         tokio::select! {
-            claimed = claim(CLUSTER, store("here:1"), &client) => assert!(claimed.expect("the old address is not responding")),
+            claimed = claim(CLUSTER, store("here:1"), &engine, &client) => assert!(claimed.expect("the old address is not responding")),
             () = time.pass(Duration::from_secs(8)) => panic!("its regions lack a replica"),
         }
         assert_eq!(scheduler.knows().stores[&1].address, "here:1");

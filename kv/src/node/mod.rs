@@ -414,6 +414,10 @@ impl Node {
         self.identity.store_id.get()
     }
 
+    pub fn storage(&self) -> &dyn Storage {
+        &*self.replicas.storage
+    }
+
     /// Lets the store run backup jobs, with a worker that is made from its connection to the scheduler.
     pub fn run_backup_jobs(
         &self,
@@ -551,7 +555,7 @@ async fn join(
     membership::found(&identity, &**engine, &**log, scheduler, store.clone(), logger).await?;
     if let Link::Ports(_) = link {
         let store = metapb::Store { generation: sources.generation.get().0, ..store };
-        if claim(identity.cluster_id, store, scheduler).await? {
+        if claim(identity.cluster_id, store, &**engine, scheduler).await? {
             // So that a copy of the stopped store is old before this one votes.
             sources.generation.advance();
         }

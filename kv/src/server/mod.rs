@@ -5,7 +5,7 @@
 //!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`Probe`] reports liveness and shutdown, and
 //!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections
 //!    on the same port go to [`crate::transport::receiver`], and calls for other stores to `forwarding`.
-//! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port.
+//! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port, and [`probes`] has another.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message fails
 //! its call, and memory is reserved within its tenant's share. `docs/operate/tenants.md` says what is not
@@ -42,6 +42,7 @@ mod dispatch;
 mod encoding;
 mod forwarding;
 pub mod kv_service;
+pub mod probes;
 pub(crate) mod repair;
 pub(crate) mod status;
 

@@ -48,6 +48,7 @@ use crate::error::{Error, Refusal, Result};
 pub mod account;
 pub mod answer;
 mod api_version;
+pub mod caught_up;
 pub mod disk_space;
 pub mod fair_queue;
 pub(crate) mod incremental;

@@ -24,6 +24,7 @@ mod habits;
 mod healing;
 mod keyspaces;
 mod languages;
+mod lifecycle;
 mod members;
 mod merges;
 mod operators;

@@ -19,7 +19,7 @@ const ENUMS: [(&str, &str); 3] = [
 ];
 
 /// The errors that no request to a healthy store causes, with what their texts are made of.
-const NOT_PROVOKED: [(&str, &str); 13] = [
+const NOT_PROVOKED: [(&str, &str); 14] = [
     ("Other", "wraps the store's errors"),
     ("Refused", "wraps the replica's"),
     ("NotLeader", "ids"),
@@ -32,6 +32,7 @@ const NOT_PROVOKED: [(&str, &str); 13] = [
     ("Late", "a constant"),
     ("Startup", "paths and addresses"),
     ("AddressTaken", "an address"),
+    ("Drained", "an address"),
     ("Store", "paths, and keys through `Redacted`"),
 ];
 

@@ -1,0 +1,66 @@
+//! Reads the zone of a Kubernetes node from the API server, for `lifecycle`. The downward API has no labels of nodes,
+//! and the image has no shell for an init container.
+
+use std::error::Error as StdError;
+use std::path::Path;
+use std::time::Duration;
+use std::{env, fs, iter};
+
+use reqwest::{Certificate, Client};
+use serde_json::Value;
+use skerry_kv::config::ServerConfig;
+use skerry_raftstore::engine::directory::owner_of;
+use slog::{Logger, warn};
+
+use crate::error::{Error, Result};
+
+const ACCOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Gives the store in `directory` the zone of `node`. An existing store starts without the API server too: the
+/// scheduler remembers its labels.
+pub(crate) async fn label_zone(
+    config: &mut ServerConfig,
+    node: &str,
+    directory: &Path,
+    logger: &Logger,
+) -> Result<()> {
+    match zone_of(node).await {
+        Ok(Some(zone)) => config.labels.extend([("zone".to_string(), zone)]),
+        Ok(None) => warn!(logger, "the Kubernetes node {node} has no label {ZONE_LABEL}"),
+        Err(error) => {
+            let causes = iter::successors(Some(&*error), |error| (*error).source());
+            let causes = Vec::from_iter(causes.map(ToString::to_string)).join(": ");
+            let problem = format!("cannot read the zone of the Kubernetes node {node}: {causes}");
+            if owner_of(directory).is_none() {
+                return Err(Error(problem));
+            }
+            warn!(logger, "{problem}; the store keeps its zone");
+        }
+    }
+    Ok(())
+}
+
+async fn zone_of(node: &str) -> std::result::Result<Option<String>, Box<dyn StdError>> {
+    let variable = |name| {
+        let value = env::var_os(name).and_then(|value| value.into_string().ok());
+        value.ok_or_else(|| format!("{name} is not set, so this is not a pod"))
+    };
+    let file = |name| {
+        let path = format!("{ACCOUNT}/{name}");
+        fs::read_to_string(&path).map_err(|error| format!("{path}: {error}"))
+    };
+    let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
+    let host = if host.contains(':') { format!("[{host}]") } else { host };
+    // An error means that a backup has installed it.
+    #[allow(deprecated, reason = "ring has no post-quantum key exchange")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let authorities = Certificate::from_pem_bundle(file("ca.crt")?.as_bytes())?;
+    let client =
+        Client::builder().tls_certs_only(authorities).no_proxy().timeout(TIMEOUT).build()?;
+    let request = client.get(format!("https://{host}:{port}/api/v1/nodes/{node}"));
+    let response = request.bearer_auth(file("token")?.trim()).send().await?.error_for_status()?;
+    let node: Value = serde_json::from_slice(&response.bytes().await?)?;
+    Ok(node["metadata"]["labels"][ZONE_LABEL].as_str().map(String::from))
+}

@@ -1,0 +1,138 @@
+//! The flags for a supervisor: probes, a stop that waits, and a store that joins anew.
+//! `tests/tests/drills/containers.rs` tries them under Kubernetes' own controllers.
+
+use std::net::{SocketAddr, TcpStream};
+
+use serde_json::json;
+use skerry_tests::client::{http, http_with_body, send_raw};
+use skerry_tests::members::Members;
+use skerry_tests::process::{Addresses, Ground, Launch, Process, ctl};
+use skerry_tests::wait::until;
+
+const QUICK: &str =
+    "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbeat-interval-ms = 500\n";
+
+fn store(ground: &Ground, scheduler: SocketAddr, name: &str) -> Launch {
+    ground.member(scheduler, name).with("--config", ground.file(&format!("{name}.toml"), QUICK))
+}
+
+fn store_id(process: &Process) -> u64 {
+    process.ready_line().split(' ').find_map(|word| word.parse().ok()).expect("`Ready: store 4`")
+}
+
+fn until_logged(process: &Process, words: &str) {
+    until(words, || process.stderr().contains(words).then_some(()));
+}
+
+#[test]
+fn a_store_that_waits_is_live_and_its_probe_port_gives_nothing_else() {
+    let (ground, Addresses { scheduler, status: probe, .. }) = (Ground::new(), Addresses::free());
+    let launch = ground.server(scheduler).with("--probe-addr", probe.to_string());
+    let waiting = launch.start_until("probes are served");
+    let codes = ["/livez", "/readyz", "/metrics"].map(|path| http(probe, "GET", path).0);
+    assert_eq!(codes, [200, 503, 404]);
+    let idle = [(); 9].map(|()| {
+        let mut connection = TcpStream::connect(probe).expect("it listens");
+        let _ = std::io::Write::write_all(&mut connection, b"GET /livez HTTP/1.1\r\n\r\n");
+        connection
+    });
+    until_logged(&waiting, "connections-per-address-max");
+    drop(idle);
+    until("it has room again", || {
+        send_raw(probe, b"GET /livez HTTP/1.0\r\n\r\n").filter(|it| !it.is_empty())
+    });
+}
+
+#[test]
+fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() {
+    let ground = Ground::new();
+    let scheduler = ground.scheduler().start();
+    let (address, probes) =
+        (scheduler.addresses().scheduler, [(); 3].map(|()| Addresses::free().status));
+    let launches = [(0, "1h"), (1, "1h"), (2, "1s")].map(|(number, timeout)| {
+        store(&ground, address, &format!("s{number}"))
+            .with("--probe-addr", probes[number].to_string())
+            .with("--safe-stop-timeout", timeout)
+    });
+    let is_ready = |number: usize| http(probes[number], "GET", "/readyz").0 == 200;
+    let [first, second, impatient] = launches.each_ref().map(Launch::start);
+    until("all are ready", || (0..3).all(is_ready).then_some(()));
+
+    first.stop().assert_clean();
+    second.ask_to_stop();
+    until_logged(&second, "is restarting");
+    until("it still serves", || ctl(address, "raw put a b").status.success().then_some(()));
+    assert!(is_ready(1) && is_ready(2));
+    let first = launches[0].start();
+    second.end().assert_clean();
+    assert!(impatient.stop().stderr.contains("--safe-stop-timeout has passed"));
+
+    // Alone, a replica cannot know what it has missed. Two are ready without the third.
+    first.kill();
+    let first = launches[0].start();
+    until_logged(&first, "replicas that have not caught up");
+    assert!(!is_ready(0));
+    let _second = launches[1].start();
+    until("two are ready", || (0..2).all(is_ready).then_some(()));
+
+    scheduler.kill();
+    assert!(first.stop().stderr.contains("stopping, although"));
+}
+
+#[test]
+fn a_node_also_waits_for_the_schedulers() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&Members::schedulers(&ground, 3));
+    let store = store(&ground, members.address(0), "store").start();
+    members.take(2).kill();
+    for (call, member, reason) in [
+        ("prepare-stop", Some(0), "is not healthy"),
+        ("prepare-stop", None, "lacks a replica"),
+        ("finish-start", Some(2), "is behind"),
+        ("finish-start", Some(0), "null"),
+    ] {
+        let path = format!("/pd/api/v1/store/{}/{call}", store_id(&store));
+        let body = json!({ "member": member.map(|it| members.address(it)) }).to_string();
+        until(reason, || {
+            http_with_body(members.address(0), "POST", &path, &body)
+                .1
+                .contains(reason)
+                .then_some(())
+        });
+    }
+}
+
+#[test]
+fn only_a_drained_store_rejoins() {
+    let ground = Ground::new();
+    let settings = format!("{QUICK}[scheduler]\nreplicas-max = 1\nstore-disconnected-ms = 2000\n");
+    let scheduler =
+        ground.scheduler().with("--config", ground.file("scheduler.toml", &settings)).start();
+    let address = scheduler.addresses().scheduler;
+    let launches =
+        ["drained", "lost"].map(|name| store(&ground, address, name).argument("--rejoin"));
+    let [drained, lost] = launches.each_ref().map(Launch::start);
+    let ids = [&drained, &lost].map(store_id);
+    ctl(address, &format!("store offline {}", ids[0])).assert_clean();
+    drained.stop().assert_clean();
+    lost.stop().assert_clean();
+    assert!(!ids.contains(&store_id(&launches[0].start())));
+
+    // This one has the only replicas.
+    let path = format!("/pd/api/v1/store/{}/lost", ids[1]);
+    until("it counts as lost", || (http(address, "POST", &path).0 == 200).then_some(()));
+    launches[1].run_to_end().assert_refused(&["removed from the cluster for good"]);
+}
+
+#[test]
+fn only_a_new_store_needs_the_api_server_for_its_zone() {
+    let ground = Ground::new();
+    let scheduler = ground.scheduler().start();
+    let address = scheduler.addresses().scheduler;
+    let launch = ground.server(address);
+    let in_pod = launch.clone().with("--zone-from-node", "none");
+    in_pod.run_to_end().assert_refused(&["cannot read the zone of the Kubernetes node none"]);
+    launch.with("--labels", "zone=a").start().stop().assert_clean();
+    let _store = in_pod.start();
+    assert!(ctl(address, "store list").stdout.contains("zone=a"));
+}
