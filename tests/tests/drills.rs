@@ -15,6 +15,7 @@
 //! | the leader of three schedulers is killed; hands over | timestamps after 1 s in the median, 2 s at most; 50 ms |
 //! | one of three nodes is killed, frozen, cut off or wiped | nothing is lost, and nothing is done by hand |
 //! | the cause of each alert; half an hour of peace | Prometheus raises that alert; none |
+//! | the Helm chart is installed, scaled and upgraded | no failed write, and never two pods down |
 //! | rolling restarts, ten rounds | no failed write, 99.9 % under 200 ms, the longest 1 s |
 //!
 //! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
@@ -25,6 +26,7 @@ use skerry_tests::{assert_in_time, is_full_size};
 
 mod drills {
     mod alerts;
+    mod containers;
     mod disks;
     mod far_behind;
     mod full_disks;

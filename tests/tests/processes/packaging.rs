@@ -81,7 +81,9 @@ fn each_part_of_a_tier_has_a_job() {
 fn one_version_is_named_everywhere() {
     let action = format!("    default: '{}'\n", version());
     assert!(text("action.yml").contains(&action), "action.yml downloads another version");
-    let page = text("docs/start/in_tests.md");
+    let chart = format!("\nversion: {0}\nappVersion: {0}\n", version());
+    assert!(text("packaging/chart/Chart.yaml").contains(&chart), "the chart has another version");
+    let page = text("docs/start/in_tests.md") + &text("packaging/compose/compose.yaml");
     let mut named = 0;
     for before in ["skerry-", "download/v", "skerry@v", "skerry:"] {
         let found = page.split(before).skip(1);
