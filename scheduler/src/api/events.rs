@@ -38,8 +38,8 @@ pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str,
     loop {
         tokio::time::sleep(pause).await;
         let shared = api.clone();
-        let Ok(facts) = blocking(move || shared.facts()).await else { continue };
-        let (findings, facts) = blocking(move || (facts.verdict().findings, facts)).await;
+        let judged = blocking(move || shared.facts().map(|it| (it.verdict().findings, it)));
+        let Ok((findings, facts)) = judged.await else { continue };
         pause = PAUSE + PAUSE_PER_REGION.mul_f64(facts.regions.len() as f64);
         let now_ms = facts.now.wall_ms;
         let is_settled = {
