@@ -3,6 +3,7 @@
 //! It has no clock and never sleeps: a caller passes the time, and waits for as long as the result says.
 
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// What [`RateLimit::take`] allows at once after an idle period, as time at the full rate.
@@ -11,7 +12,7 @@ pub const BURST: Duration = Duration::from_millis(100);
 /// A shared limit that serves callers in arrival order.
 #[derive(Debug)]
 pub struct RateLimit {
-    bytes_per_second: u64,
+    bytes_per_second: AtomicU64,
     /// When everything taken so far is paid for.
     paid_at: Mutex<Duration>,
 }
@@ -19,16 +20,26 @@ pub struct RateLimit {
 impl RateLimit {
     /// A rate of 0 means unlimited.
     pub const fn new(bytes_per_second: u64) -> RateLimit {
-        RateLimit { bytes_per_second, paid_at: Mutex::new(Duration::ZERO) }
+        RateLimit {
+            bytes_per_second: AtomicU64::new(bytes_per_second),
+            paid_at: Mutex::new(Duration::ZERO),
+        }
     }
 
     pub fn bytes_per_second(&self) -> u64 {
-        self.bytes_per_second
+        self.bytes_per_second.load(Ordering::Relaxed)
+    }
+
+    /// Changes the rate. Earlier reservations are forgotten, or a rate that was far too low would outlast its repair.
+    pub fn set(&self, bytes_per_second: u64) {
+        if self.bytes_per_second.swap(bytes_per_second, Ordering::Relaxed) != bytes_per_second {
+            *self.paid_at.lock().expect("no holder panics") = Duration::ZERO;
+        }
     }
 
     /// Returns the time that `bytes` take at this rate, to the nearest nanosecond.
     pub fn time_for(&self, bytes: u64) -> Duration {
-        match self.bytes_per_second {
+        match self.bytes_per_second() {
             0 => Duration::ZERO,
             rate => Duration::from_secs_f64(bytes as f64 / rate as f64),
         }
@@ -36,11 +47,12 @@ impl RateLimit {
 
     /// Reserves `bytes` unconditionally, and returns how long the caller must wait before using them.
     pub fn take(&self, now: Duration, bytes: u64) -> Duration {
-        if self.bytes_per_second == 0 {
+        let rate = self.bytes_per_second();
+        if rate == 0 {
             return Duration::ZERO;
         }
         // Rounded down, unlike `time_for`. The simulator's seeds depend on these times.
-        let nanoseconds = u128::from(bytes) * 1_000_000_000 / u128::from(self.bytes_per_second);
+        let nanoseconds = u128::from(bytes) * 1_000_000_000 / u128::from(rate);
         let time = Duration::from_nanos(u64::try_from(nanoseconds).unwrap_or(u64::MAX));
         self.reserve(now, time).saturating_add(time).saturating_sub(BURST)
     }
@@ -105,6 +117,16 @@ mod tests {
         }
         // And it does not hold back more than it must: one millisecond of rounding for each wait.
         assert!(taken + 1_000 * 200 >= 1_000 * waited_ms, "{taken} bytes in {waited_ms} ms");
+    }
+
+    #[test]
+    fn only_another_rate_forgets_the_reservations() {
+        let limit = RateLimit::new(1);
+        limit.take(SECOND, 1_000);
+        limit.set(1);
+        assert_eq!(limit.take_on_credit(SECOND, 0), 1_000 * SECOND);
+        limit.set(1_000);
+        assert_eq!(limit.take(SECOND, 1_100), SECOND);
     }
 
     #[test]

@@ -76,6 +76,7 @@ impl Background {
                     self.purge_log(effects)?;
                     self.measurements.tick(&self.environment, effects)?;
                 }
+                BackgroundTask::Reconfigure(config) => self.environment.config = config,
                 BackgroundTask::KeepSnapshot(id) => self.collection.note_request(id),
                 BackgroundTask::InstallSnapshot { .. } | BackgroundTask::CleanRange { .. } => {
                     self.ordered.push_back(task);

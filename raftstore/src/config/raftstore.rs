@@ -115,6 +115,29 @@ skerry_base::section! {
     }
 }
 
+macro_rules! online {
+    ($($field:ident)+) => {
+        impl RaftConfig {
+            /// The fields that can change while a store runs. Leases and routing depend on none of them.
+            pub const ONLINE: &[&str] = &[$(stringify!($field)),+];
+
+            /// Returns a copy that has these fields from `new`.
+            pub(crate) fn with_online(&self, new: &RaftConfig) -> RaftConfig {
+                RaftConfig { $($field: new.$field,)+ ..self.clone() }
+            }
+        }
+    };
+}
+
+online! {
+    log_waiting_size_max apply_waiting_size_max catch_up_size_max entry_cache_size entry_caches_size_max
+    log_gc_ticks log_purge_ticks log_gc_threshold log_gc_count_max log_gc_size_max
+    split_check_size measure_bytes_per_second split_size region_size_max split_keys region_keys_max
+    read_wait_ticks unknown_after_ticks stale_peer_ticks report_ticks hibernate_after_ticks
+    snapshot_generating_max snapshot_sending_max snapshot_receiving_max snapshot_applying_max
+    snapshot_bytes_per_second snapshot_collect_ticks snapshot_keep_ticks
+}
+
 impl RaftConfig {
     /// The minimum election timeout in milliseconds. Other stores' leases rely on it.
     pub fn election_ms(&self) -> u64 {

@@ -22,22 +22,26 @@ const TASK_BYTES: usize = 256;
 const ENTRY_BYTES: usize = 64;
 
 /// One raft worker's limits and their current usage.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Credits {
     log: Arc<Account>,
-    log_max: usize,
     apply: Arc<Account>,
-    apply_max: usize,
     catch_up: Arc<Account>,
-    catch_up_max: usize,
 }
 
-/// The usage of one limit.
+/// One limit and its usage.
 #[derive(Debug, Default)]
 struct Account {
     bytes: AtomicUsize,
+    bytes_max: AtomicUsize,
     /// How many credits have been released.
     returns: AtomicU64,
+}
+
+impl Account {
+    fn has_room(&self) -> bool {
+        self.bytes.load(Ordering::Relaxed) < self.bytes_max.load(Ordering::Relaxed)
+    }
 }
 
 /// The bytes charged for one task, released on drop. The default is zero, for tasks without entries.
@@ -49,25 +53,25 @@ pub struct Credit {
 
 impl Credits {
     pub fn new(config: &RaftConfig) -> Credits {
-        Credits {
-            log: Arc::default(),
-            log_max: config.log_waiting_size_max.length(),
-            apply: Arc::default(),
-            apply_max: config.apply_waiting_size_max.length(),
-            catch_up: Arc::default(),
-            catch_up_max: config.catch_up_size_max.length(),
-        }
+        let credits = Credits::default();
+        credits.set_limits(config);
+        credits
+    }
+
+    pub(crate) fn set_limits(&self, config: &RaftConfig) {
+        self.log.bytes_max.store(config.log_waiting_size_max.length(), Ordering::Relaxed);
+        self.apply.bytes_max.store(config.apply_waiting_size_max.length(), Ordering::Relaxed);
+        self.catch_up.bytes_max.store(config.catch_up_size_max.length(), Ordering::Relaxed);
     }
 
     /// Whether a Ready with entries may be taken from raft. That Ready may overshoot the limits.
     pub fn suffice(&self) -> bool {
-        self.log.bytes.load(Ordering::Relaxed) < self.log_max
-            && self.apply.bytes.load(Ordering::Relaxed) < self.apply_max
+        self.log.has_room() && self.apply.has_room()
     }
 
     /// Whether more may be read from the log for followers. That read may overshoot the limit.
     pub fn may_catch_up(&self) -> bool {
-        self.catch_up.bytes.load(Ordering::Relaxed) < self.catch_up_max
+        self.catch_up.has_room()
     }
 
     /// Charges for a log task.

@@ -27,6 +27,7 @@ use skerry_proto::{mergepb, metapb, repairpb};
 pub use self::context::RequestContext;
 use self::credits::Credit;
 use self::reply::{Refusal, Reply};
+use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
 use crate::region::size::{Estimate, FlowTally, RegionSize};
@@ -47,6 +48,8 @@ pub struct PeerSerial(pub u64);
 pub enum WorkerMessage {
     /// One tick has passed, for every replica of the worker.
     Tick,
+    /// Settings have changed.
+    Reconfigure(Arc<RaftConfig>),
     /// Makes the worker's leaders report to the scheduler now.
     Report {
         /// Include sleeping leaders: the scheduler may be new and know no regions.
@@ -461,6 +464,8 @@ pub enum BackgroundTask {
         /// The current size estimate.
         size: Estimate,
     },
+    /// Use these settings from now on.
+    Reconfigure(Arc<RaftConfig>),
     /// Find out how large a region is, when there is time.
     Measure(Arc<metapb::Region>),
     /// Truncate the log, once the entries' effects are durable in the data engine.

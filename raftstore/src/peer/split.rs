@@ -16,6 +16,7 @@ use skerry_proto::types::RegionId;
 use slog::info;
 
 use super::{Peer, epoch_not_match};
+use crate::config::RaftConfig;
 use crate::message::effects::{Effects, SplitAsk};
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, BackgroundTask, NewPeer, Origin, Waiters, WorkerMessage};
@@ -115,6 +116,12 @@ impl Peer {
         if self.is_leader() && self.size.region_size.is_large(&self.environment.config) {
             self.request_split_check(effects);
         }
+    }
+
+    /// Takes new settings, under which the region may be too large.
+    pub fn reconfigure(&mut self, config: Arc<RaftConfig>, effects: &mut Effects) {
+        self.environment.config = config;
+        self.check_split_if_large(effects);
     }
 
     fn request_split_check(&mut self, effects: &mut Effects) {

@@ -30,6 +30,7 @@ pub struct Environment {
     pub incarnation: u64,
     /// The only source of randomness.
     pub seed: u64,
+    /// Only raft workers, their replicas and the background worker see changes of [`RaftConfig::ONLINE`].
     pub config: Arc<RaftConfig>,
     /// Data and states of regions.
     pub engine: Arc<dyn Engine>,

@@ -45,6 +45,13 @@ impl RateLimits {
         }
     }
 
+    pub(crate) fn set(&self, bytes_per_second: u64) {
+        for limit in [&self.building, &self.sending, &self.receiving] {
+            limit.set(bytes_per_second);
+        }
+        self.slowed.set(bytes_per_second.div_ceil(SLOWDOWN.into()));
+    }
+
     /// Installs the test for whether clients wait for the store.
     pub fn watch_load(&self, is_overloaded: impl Fn() -> bool + Send + Sync + 'static) {
         assert!(self.is_overloaded.set(Box::new(is_overloaded)).is_ok(), "a store has one server");

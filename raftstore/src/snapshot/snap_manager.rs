@@ -114,7 +114,7 @@ pub enum Busy {
 #[derive(Debug)]
 pub struct SnapManager {
     directory: PathBuf,
-    limits: Limits,
+    limits: Mutex<Limits>,
     /// No I/O or callback runs under this lock.
     registry: Mutex<Registry>,
 }
@@ -133,8 +133,13 @@ impl SnapManager {
     pub fn open(directory: &Path, limits: Limits) -> Result<Arc<SnapManager>> {
         let created = files::create_directory(directory);
         created.map_err(|error| crate::Error::directory(directory, error))?;
-        let registry = Mutex::default();
+        let (limits, registry) = (Mutex::new(limits), Mutex::default());
         Ok(Arc::new(SnapManager { directory: directory.to_path_buf(), limits, registry }))
+    }
+
+    /// Activities beyond a lowered limit run to their end.
+    pub(crate) fn set_limits(&self, limits: Limits) {
+        *self.limits.lock().expect("no holder panics") = limits;
     }
 
     pub fn directory(&self) -> &Path {
@@ -161,7 +166,7 @@ impl SnapManager {
             return Err(Busy::Region(*other, *what));
         }
         let count = registry.count(activity);
-        if count >= self.limits.of(activity) {
+        if count >= self.limits.lock().expect("no holder panics").of(activity) {
             return Err(Busy::Limit(count, activity));
         }
         registry.last_ticket += 1;

@@ -11,6 +11,7 @@ use skerry_proto::types::{PeerId, RegionId, Term};
 use super::inbox::Urgency;
 use super::router::{Router, bytes_waiting};
 use super::{Offer, offered, raft_worker};
+use crate::config::RaftConfig;
 use crate::message::outside::ReadGuard;
 use crate::message::reply::Refusal;
 use crate::message::{BackgroundTask, Command, CommandKind, WorkerMessage};
@@ -120,6 +121,17 @@ impl StoreHandle {
     pub fn report(&self, sleepers: bool) {
         let report = || WorkerMessage::Report { sleepers };
         self.router.workers.iter().for_each(|worker| worker.push([report()]));
+    }
+
+    /// Takes the fields [`RaftConfig::ONLINE`] from `new`, which must be valid.
+    pub fn reconfigure(&self, new: &RaftConfig) {
+        let Router { environment, workers, background, .. } = &*self.router;
+        let config = Arc::new(environment.config.with_online(new));
+        environment.snapshots.set_limits(super::snapshot_limits(&config));
+        environment.snapshot_rates.set(config.snapshot_bytes_per_second.bytes());
+        // First, so that it has the new sizes when replicas ask for split checks.
+        background.push([BackgroundTask::Reconfigure(config.clone())]);
+        workers.iter().for_each(|worker| worker.push([WorkerMessage::Reconfigure(config.clone())]));
     }
 
     pub fn snapshots(&self) -> Arc<snapshot::SnapManager> {

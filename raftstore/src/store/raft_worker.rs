@@ -30,6 +30,7 @@ use slog::{info, warn};
 use super::deferred_results::{DeferredResult, DeferredResults};
 use super::neighbours::{Neighbours, liveness_of};
 use crate::Result;
+use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
 use crate::message::credits::Credits;
 use crate::message::effects::Effects;
@@ -161,6 +162,7 @@ impl RaftWorker {
                     peer.replace(*order, effects)?;
                 }
             }
+            WorkerMessage::Reconfigure(config) => self.reconfigure(config, effects),
             WorkerMessage::Report { sleepers } => {
                 let reporting =
                     self.peers.values_mut().filter(|peer| sleepers || !peer.is_asleep());
@@ -169,6 +171,19 @@ impl RaftWorker {
             other => self.handle_event(other, effects),
         }
         Ok(())
+    }
+
+    fn reconfigure(&mut self, config: Arc<RaftConfig>, effects: &mut Effects) {
+        self.environment.credits.set_limits(&config);
+        self.peers.values_mut().for_each(|peer| peer.reconfigure(config.clone(), effects));
+        // It counts in parts of the old report interval.
+        self.visits_due = 0;
+        if config.hibernate_after_ticks == 0 {
+            for region_id in Vec::from_iter(self.peers.keys().copied()) {
+                self.rouse(region_id, effects);
+            }
+        }
+        self.environment.config = config;
     }
 
     fn handle_event(&mut self, message: WorkerMessage, effects: &mut Effects) {
@@ -493,6 +508,7 @@ fn replaced_region(order: &Replacement) -> RegionId {
 pub(super) fn region_of(message: &WorkerMessage) -> Option<RegionId> {
     match message {
         WorkerMessage::Tick
+        | WorkerMessage::Reconfigure(_)
         | WorkerMessage::Report { .. }
         | WorkerMessage::Alive { .. }
         | WorkerMessage::Persisted(_)

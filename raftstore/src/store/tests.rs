@@ -420,6 +420,8 @@ fn open(
     open_with(config(), store_id, engine, log, directory, clock)
 }
 
+/// Opens a store with other values for [`RaftConfig::ONLINE`], and changes them once its replicas exist. So each test
+/// of such a setting also shows that a change takes effect.
 fn open_with(
     config: RaftConfig,
     store_id: u64,
@@ -434,11 +436,17 @@ fn open_with(
         log: log.clone(),
         snapshots: directory.path().to_path_buf(),
         clock: Arc::new(clock.clone()),
-        config,
+        config: config.with_online(&RaftConfig {
+            read_wait_ticks: 1,
+            unknown_after_ticks: 1,
+            ..RaftConfig::default()
+        }),
         seed: store_id,
         logger: Logger::root(slog::Discard, slog::o!()),
     };
-    Store::open(parts).expect("the store opens")
+    let store = Store::open(parts).expect("the store opens");
+    store.handle().reconfigure(&config);
+    store
 }
 
 /// Counts a turn of a store, if it may take one.

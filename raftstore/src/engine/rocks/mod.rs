@@ -151,6 +151,21 @@ impl RocksEngine {
         Ok(())
     }
 
+    /// Takes the sizes of the block cache and the write buffers, and the limits that stall writers. Blocks on the disk.
+    pub fn reconfigure(&self, config: &RocksConfig) -> Result<()> {
+        let directory = self.database.path();
+        let disk = Disk::of(directory).map_err(|error| Error::directory(directory, error))?;
+        let config = config.clone().fitting(disk.capacity);
+        self.shared.block_cache.clone().set_capacity(config.block_cache_size.length());
+        self.shared.write_buffers.set_buffer_size(config.write_buffers_total_size.length());
+        ColumnFamily::ALL.into_iter().try_for_each(|family| {
+            let options = options::online(&config, family);
+            let options = options.each_ref().map(|(name, value)| (*name, value.as_str()));
+            let changed = self.database.set_options_cf(handle(&self.database, family), &options);
+            changed.map_err(|error| self.failed("changing options", error))
+        })
+    }
+
     /// Numbers for `/metrics`.
     pub fn statistics(&self) -> Result<Statistics> {
         statistics::collect(&self.database, &self.shared, self.open_views.count())

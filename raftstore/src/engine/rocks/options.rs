@@ -20,7 +20,7 @@ const MANIFEST_BYTES_MAX: usize = 16 << 20;
 
 /// A memtable's allocation unit. Small because five memtables are mostly idle, and at most an eighth of the memtable
 /// because fullness is measured by allocated memory.
-const ARENA_BLOCK_BYTES_MAX: usize = 256 << 10;
+const ARENA_BLOCK_BYTES_MAX: u64 = 256 << 10;
 
 /// Files of family `raw` are compacted at least this often, to drop expired pairs even in ranges without writes.
 const RAW_REWRITE_SECONDS: u64 = 7 * 24 * 3600;
@@ -77,17 +77,8 @@ pub(super) fn database(config: &RocksConfig, shared: &Shared, create: bool) -> O
     options
 }
 
-/// Options of one column family; `shared` is left out for table files that are written outside the
-/// tree.
-pub(super) fn family(
-    config: &RocksConfig,
-    family: ColumnFamily,
-    shared: Option<&Shared>,
-    raw_expiry: Option<&RawExpiry>,
-) -> Options {
-    let mut options = Options::default()
-        .get_options_from_string(RANGE_TOMBSTONES_MAX)
-        .expect("RocksDB has this option");
+/// The options of a column family that can change while it is open, by RocksDB's names.
+pub(super) fn online(config: &RocksConfig, family: ColumnFamily) -> [(&'static str, String); 7] {
     let write_buffer = match family {
         // Locks are short-lived: a put and its delete cancel out in the memtable or the next flush. Both are inserts,
         // which are faster in a memtable that nearly fits in the CPU cache.
@@ -97,25 +88,36 @@ pub(super) fn family(
         ColumnFamily::Raft => ByteSize(config.write_buffer_size.bytes() / 32),
         _ => config.write_buffer_size,
     };
-    options.set_write_buffer_size(write_buffer.length());
-    let buffers = i32::try_from(config.write_buffers_max).unwrap_or(i32::MAX);
-    options.set_max_write_buffer_number(buffers);
-    options.set_arena_block_size(ARENA_BLOCK_BYTES_MAX.min(write_buffer.length() / 8));
+    [
+        ("write_buffer_size", write_buffer.bytes()),
+        ("arena_block_size", ARENA_BLOCK_BYTES_MAX.min(write_buffer.bytes() / 8)),
+        ("max_write_buffer_number", config.write_buffers_max.into()),
+        ("level0_slowdown_writes_trigger", config.level0_slowdown_files.into()),
+        ("level0_stop_writes_trigger", config.level0_stop_files.into()),
+        ("soft_pending_compaction_bytes_limit", config.pending_compaction_slowdown_size.bytes()),
+        ("hard_pending_compaction_bytes_limit", config.pending_compaction_stop_size.bytes()),
+    ]
+    .map(|(name, value)| (name, value.to_string()))
+}
+
+/// Options of one column family; `shared` is left out for table files that are written outside the
+/// tree.
+pub(super) fn family(
+    config: &RocksConfig,
+    family: ColumnFamily,
+    shared: Option<&Shared>,
+    raw_expiry: Option<&RawExpiry>,
+) -> Options {
+    let online = online(config, family).map(|(name, value)| format!("{name}={value};")).concat();
+    let mut options = Options::default()
+        .get_options_from_string(online + RANGE_TOMBSTONES_MAX)
+        .expect("RocksDB has these options");
     options.set_level_compaction_dynamic_level_bytes(true);
     options.set_target_file_size_base(config.target_file_size.bytes());
     options.set_max_bytes_for_level_base(config.level_base_size.bytes());
     if let Some(size) = config.merge_size_max {
         options.set_max_compaction_bytes(size.bytes());
     }
-    options.set_level_zero_slowdown_writes_trigger(
-        i32::try_from(config.level0_slowdown_files).unwrap_or(i32::MAX),
-    );
-    options.set_level_zero_stop_writes_trigger(
-        i32::try_from(config.level0_stop_files).unwrap_or(i32::MAX),
-    );
-    options
-        .set_soft_pending_compaction_bytes_limit(config.pending_compaction_slowdown_size.length());
-    options.set_hard_pending_compaction_bytes_limit(config.pending_compaction_stop_size.length());
     options.set_compression_per_level(&config.compression_per_level.map(compression));
     options.set_bottommost_compression_type(compression(config.bottommost_compression));
     options.set_block_based_table_factory(&table(config, family, shared));

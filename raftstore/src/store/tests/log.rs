@@ -109,8 +109,10 @@ fn entries_that_cannot_be_written_are_an_error() {
 fn files_of_the_log_are_freed_again_and_again_and_regions_that_hold_them_are_asked_to_cut() {
     let (environment, log) = on_slow_log();
     let mut background = Background::new(&environment);
-    let rounds = 10 * environment.config.log_purge_ticks / background::TICKS;
+    let config = Arc::new(RaftConfig { log_purge_ticks: 200, ..config() });
+    let rounds = 10 * config.log_purge_ticks / background::TICKS;
     let mut effects = Effects::default();
+    background.round(vec![BackgroundTask::Reconfigure(config)], &mut effects).unwrap();
     for _ in 0..rounds {
         let tick = vec![BackgroundTask::Tick];
         background.round(tick, &mut effects).expect("memory does not fail");
