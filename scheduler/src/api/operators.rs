@@ -208,6 +208,15 @@ impl OperatorRequest {
 
     fn transfer_region(&self) -> Result<AdminRequest, Refusal> {
         let voters: Vec<StoreId> = self.to_store_ids.iter().copied().map(StoreId::new).collect();
+        let mut seen = std::collections::BTreeSet::new();
+        if let Some(store) = voters.iter().find(|store| !seen.insert(**store)) {
+            return Err(refused(format!(
+                "{store} is named twice; a store has one replica of a region"
+            )));
+        }
+        if self.peer_roles.iter().filter(|role| **role == Role::Leader).count() > 1 {
+            return Err(refused("peer_roles has more than one leader"));
+        }
         if ![0, voters.len()].contains(&self.peer_roles.len()) {
             return Err(refused("peer_roles must have one role for each of to_store_ids"));
         }
@@ -223,7 +232,8 @@ impl OperatorRequest {
     }
 
     fn split(&self) -> Result<AdminRequest, Refusal> {
-        let policy = match self.policy.as_deref().unwrap_or("scan").to_lowercase().as_str() {
+        let usual = if self.keys.is_empty() { "scan" } else { "usekey" };
+        let policy = match self.policy.as_deref().unwrap_or(usual).to_lowercase().as_str() {
             "scan" => CheckPolicy::Scan,
             "approximate" => CheckPolicy::Approximate,
             "usekey" => CheckPolicy::Usekey,
@@ -232,6 +242,9 @@ impl OperatorRequest {
                 return Err(refused(reason));
             }
         };
+        if policy != CheckPolicy::Usekey && !self.keys.is_empty() {
+            return Err(refused("only the policy usekey takes keys"));
+        }
         Ok(AdminRequest::Split { policy, keys: keys(&self.keys)? })
     }
 }

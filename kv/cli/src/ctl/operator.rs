@@ -82,10 +82,10 @@ pub(super) enum NewOperator {
     SplitRegion {
         /// The region
         region: u64,
-        /// How to find the split key
-        #[arg(long, value_enum, default_value = "approximate")]
-        policy: Policy,
-        /// A split key, for `--policy usekey`
+        /// How to find the split key; default: usekey with --key, otherwise approximate
+        #[arg(long, value_enum)]
+        policy: Option<Policy>,
+        /// A key to split at; may be repeated
         #[arg(long, value_name = "KEY")]
         key: Vec<String>,
     },
@@ -144,7 +144,8 @@ impl NewOperator {
                 request
             }
             NewOperator::SplitRegion { region, policy, key } => {
-                let policy = match policy {
+                let usual = if key.is_empty() { Policy::Approximate } else { Policy::Usekey };
+                let policy = match policy.unwrap_or(usual) {
                     Policy::Scan => "scan",
                     Policy::Approximate => "approximate",
                     Policy::Usekey => "usekey",
