@@ -38,7 +38,7 @@ const LINGER: Duration = Duration::from_secs(1);
 /// The pause after a failure to accept, which means that the process is out of files or memory.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
-const NEEDS_TLS: &str = "this port needs TLS with a client certificate (skerry ctl: --certs)";
+pub const NEEDS_TLS: &str = "this port needs TLS with a client certificate (skerry ctl: --certs)";
 
 impl Security {
     /// Returns the connections of `listener` that are let in. Dropping the stream closes the port.

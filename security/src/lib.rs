@@ -64,6 +64,7 @@ use std::sync::Arc;
 
 use slog::{Discard, Logger, o};
 
+pub use self::acceptor::NEEDS_TLS;
 pub use self::admission_layer::Admitting;
 pub use self::config::{LimitedClient, Mode, SecurityConfig};
 pub use self::connection::Connection;

@@ -46,6 +46,14 @@ use skerry_kv::metrics;
 
 use crate::error::Result;
 
+/// Replaces the standard macro in this crate, which panics when stderr is a closed pipe.
+macro_rules! eprintln {
+    ($($argument:tt)*) => {{
+        let line = format!($($argument)*) + "\n";
+        let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+    }};
+}
+
 mod backup;
 mod bench;
 mod cert;
@@ -148,7 +156,7 @@ fn with_advice(mut error: clap::Error) -> clap::Error {
         return error;
     };
     let meant = match word.as_str() {
-        "member" => "ctl store list".to_string(),
+        "member" | "members" => "ctl scheduler members".to_string(),
         "expire" | "setex" => "ctl raw put --ttl".to_string(),
         verb if PAIR_VERBS.contains(&verb) => format!("ctl raw {verb}"),
         _ => return error,

@@ -1,5 +1,6 @@
 //! Turns the status of a failed gRPC call into an error or a text. Used by `message` and `grpc`.
 
+use skerry_security::NEEDS_TLS;
 use tonic::{Code, Status};
 
 use crate::error::Error;
@@ -24,6 +25,10 @@ pub(crate) fn status_error(status: &Status) -> Error {
 
 /// Describes a status with its causes: *transport error* alone says nothing.
 pub fn describe(status: &Status) -> String {
+    // A port that needs TLS says so in a GOAWAY frame, which four layers wrap in words of their own.
+    if causes(status).any(|cause| cause.to_string().contains(NEEDS_TLS)) {
+        return NEEDS_TLS.to_string();
+    }
     let reasons = causes(status).map(ToString::to_string);
     reasons.fold(status.message().to_string(), |text, reason| match text.contains(&reason) {
         true => text,

@@ -1,6 +1,7 @@
 //! Commands that users of etcd or Redis type out of habit either work or suggest the right one.
 
-use skerry_tests::process::{Ground, Launch, ctl};
+use skerry_tests::process::{Ground, Launch, binary, ctl};
+use skerry_tests::wait::until;
 
 #[test]
 fn habits_from_elsewhere_work_or_are_pointed_the_way() {
@@ -18,8 +19,38 @@ fn habits_from_elsewhere_work_or_are_pointed_the_way() {
     assert!(ctl(address, "raw ttl hb").stderr.contains("never expires"));
     assert!(ctl(address, "raw put k v --ttl soon").stderr.contains("such as 10m"));
     assert!(ctl(address, "raw expire hb 5").stderr.contains("put --ttl"));
-    assert!(ctl(address, "member list").stderr.contains("store list"));
+    assert!(ctl(address, "member list").stderr.contains("scheduler members"));
+    ctl(address, "txn put t 1 --ttl 1m").assert_failed(&["only raw keys can expire"]);
+    ctl(address, "txn put alice 70").assert_clean();
+    for (words, hint) in [("raw get alice", "use `txn get`"), ("txn get i", "use `raw get`")] {
+        until(hint, || ctl(address, words).stderr.contains(hint).then_some(()));
+    }
+    assert_eq!(ctl(address, "raw get t").complaints(), ["skerry: not found"]);
     let as_etcdctl = Launch::of("ctl").with("--endpoints", address.to_string()).argument("tso");
     as_etcdctl.run_to_end().assert_clean();
     process.stop().assert_clean();
+}
+
+#[test]
+fn a_closed_pipe_does_not_change_the_exit_code() {
+    let (_, closed) = std::io::pipe().expect("a pipe");
+    let mut health = std::process::Command::new(binary());
+    health.args(["ctl", "--scheduler-addr", "127.0.0.1:1", "health"]).stderr(closed);
+    assert_eq!(health.status().expect("it runs").code(), Some(1));
+}
+
+#[test]
+fn an_operator_ignores_none_of_its_arguments() {
+    let ground = Ground::new();
+    let process = ground.playground().start();
+    let regions = || ctl(process.addresses().scheduler, "region list").stdout;
+    let id =
+        regions().lines().nth(1).and_then(|it| it.split(' ').next()).expect("a region").to_string();
+    let add = |name, rest| {
+        ctl(process.addresses().scheduler, &format!("operator add {name} {id} {rest}"))
+    };
+    add("transfer-region", "1 1 1").assert_failed(&["store 1 is named twice"]);
+    add("split-region", "--policy scan --key mango").assert_failed(&["usekey"]);
+    add("split-region", "--key mango").assert_clean();
+    until("it is split there", || regions().contains("mango").then_some(()));
 }

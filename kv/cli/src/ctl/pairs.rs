@@ -135,6 +135,17 @@ pub(super) fn not_found() -> Error {
     Error("not found".to_string())
 }
 
+/// Adds `hint` if `others` finds a key of the other kind. A hint is not worth a long wait for a lock.
+pub(super) async fn not_found_but(
+    others: impl Future<Output = skerry_client::Result<BTreeMap<Vec<u8>, Vec<u8>>>>,
+    hint: &str,
+) -> Error {
+    match tokio::time::timeout(std::time::Duration::from_secs(1), others).await {
+        Ok(Ok(found)) if !found.is_empty() => Error(format!("{}; {hint}", not_found())),
+        _ => not_found(),
+    }
+}
+
 pub(super) fn done() -> Answer {
     Answer { text: "ok\n".to_string(), json: json!({ "ok": true }) }
 }

@@ -11,7 +11,7 @@ use skerry_client::{Client, Scan, Swapped};
 use skerry_scheduler::config::durations::parse_duration;
 
 use super::answer::Answer;
-use super::pairs::{ScanArguments, done, listed, not_found, unescaped, values};
+use super::pairs::{ScanArguments, done, listed, not_found, not_found_but, unescaped, values};
 use crate::error::{Error, Result};
 use crate::text::{escape, unescape};
 
@@ -98,7 +98,15 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
         Command::Get { keys, bytes: true, .. } => print_bytes(
             &client.get(unescape(only(&keys, "--bytes")?)).await?.ok_or_else(not_found)?,
         ),
-        Command::Get { keys, .. } => values(&keys, &client.get_many(unescaped(&keys)).await?),
+        Command::Get { keys, .. } => {
+            let found = client.get_many(unescaped(&keys)).await?;
+            if found.is_empty() {
+                let others = async { client.begin().await?.get_many(unescaped(&keys)).await };
+                let hint = "a transactional key of that name exists: use `txn get`";
+                return Err(not_found_but(others, hint).await);
+            }
+            values(&keys, &found)
+        }
         Command::Put { key, value, file, ttl } => {
             let value = match file {
                 Some(file) => content(&file)?,

@@ -4,7 +4,7 @@ use clap::Subcommand;
 use skerry_client::Client;
 
 use super::answer::Answer;
-use super::pairs::{ScanArguments, done, unescaped, values};
+use super::pairs::{ScanArguments, done, not_found_but, unescaped, values};
 use crate::error::{Error, Result};
 
 #[derive(Debug, Subcommand)]
@@ -21,6 +21,9 @@ pub(super) enum Command {
         /// One or more keys, each followed by its value. \xNN is a byte
         #[arg(allow_negative_numbers = true, required = true, num_args = 2.., value_names = ["KEY", "VALUE"])]
         pairs: Vec<String>,
+        /// Refused: only raw keys can expire
+        #[arg(long, hide = true)]
+        ttl: Option<String>,
     },
     /// Delete each KEY, all or none; a key need not exist
     #[command(visible_alias = "del")]
@@ -36,9 +39,17 @@ pub(super) enum Command {
 pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
     match command {
         Command::Get { keys } => {
-            values(&keys, &client.begin().await?.get_many(unescaped(&keys)).await?)
+            let found = client.begin().await?.get_many(unescaped(&keys)).await?;
+            if found.is_empty() {
+                let hint = "a raw key of that name exists: use `raw get`";
+                return Err(not_found_but(client.get_many(unescaped(&keys)), hint).await);
+            }
+            values(&keys, &found)
         }
-        Command::Put { pairs } => {
+        Command::Put { ttl: Some(_), .. } => {
+            Err(Error("only raw keys can expire; use `raw put` with --ttl".to_string()))
+        }
+        Command::Put { pairs, ttl: None } => {
             let words = unescaped(&pairs);
             let (pairs, []) = words.as_chunks() else {
                 return Err(Error("the last KEY has no VALUE".to_string()));

@@ -50,7 +50,11 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
     shell(&format!("{program} bench put get --operations 100 --keys 100"));
     shell(&format!("{program} cert create --days 3 --dir {certs}"));
     assert!(shell(&format!("{program} ctl health")).starts_with("healthy; the certificate of"));
-    skerry_tests::process::ctl(scheduler, "store list").assert_failed(&["needs TLS", "--certs"]);
+    for words in ["store list", "health", "tso", "raw get k"] {
+        let plain = skerry_tests::process::ctl(scheduler, words);
+        plain.assert_failed(&["needs TLS", "--certs"]);
+        assert!(!plain.stderr.contains("error"), "{plain:?}");
+    }
     let db = Db::connect_with(
         &scheduler.to_string(),
         Dialer::with_folder(folder.path()).expect("a folder"),
