@@ -1,6 +1,7 @@
 //! The errors of the client, grouped by what the caller should do next.
 
 use skerry_proto::kvrpcpb::KeyError;
+use skerry_proto::redaction::Redacted;
 
 /// The result of every operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -70,7 +71,7 @@ impl Error {
 impl From<KeyError> for Error {
     fn from(error: KeyError) -> Error {
         if let Some(deadlock) = error.deadlock {
-            let key = deadlock.lock_key.escape_ascii();
+            let key = Redacted(&deadlock.lock_key);
             return Error::Conflict(format!("deadlock while waiting for key \"{key}\""));
         }
         // The protocol has only words for some errors (docs/reference/error_words.md).

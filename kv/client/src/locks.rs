@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::kvrpcpb::*;
+use skerry_proto::redaction::Redacted;
 use skerry_proto::types::Ts;
 
 use crate::backoff::Backoff;
@@ -274,7 +275,7 @@ pub(crate) fn locks_in(errors: impl IntoIterator<Item = KeyError>) -> Result<Vec
 
 /// Describes a lock for an error message.
 pub(crate) fn locked(lock: &LockInfo) -> String {
-    let (key, start_ts) = (lock.key.escape_ascii(), lock.lock_version);
+    let (key, start_ts) = (Redacted(&lock.key), lock.lock_version);
     format!("key \"{key}\" is locked by the transaction that began at {start_ts}")
 }
 
