@@ -2,17 +2,31 @@
 //!
 //! User keys and values are logged only if the operator changes `log.redact`: call sites wrap them in
 //! [`Redacted`], which prints a question mark. Lines go through a bounded queue to one writer thread. If the terminal
-//! is too slow, lines are dropped and counted, so a request never waits for logging.
+//! is too slow, lines are dropped and counted, so a request never waits for logging. The latest lines also stay
+//! in memory, for `skerry ctl diagnose`.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::io::Write;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 pub use skerry_proto::redaction::Redacted;
 use skerry_proto::redaction::Redaction;
 use slog::{Drain, KV, Key, Level, Logger, Never, OwnedKVList, Record};
 
 /// How many lines may wait for the writer thread; above that they are dropped and counted.
 const LINES_WAITING_MAX: usize = 4_096;
+/// How many lines of each level stay in memory, so that debug lines cannot displace warnings.
+const RECENT_LINES_MAX: usize = 500;
+/// The length to which their texts are cut.
+const RECENT_TEXT_CHARS_MAX: usize = 512;
+
+/// Those lines as JSON, by level.
+static RECENT: Mutex<BTreeMap<Level, VecDeque<String>>> = Mutex::new(BTreeMap::new());
+/// The level that replaces the configured one, as [`Level::as_usize`]; 0 for none.
+static OVERRIDE: AtomicUsize = AtomicUsize::new(0);
 
 /// The lowest severity that is logged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -107,13 +121,61 @@ fn asynchronous<D>(drain: D, level: LogLevel) -> Logging
 where
     D: Drain<Ok = (), Err = Never> + Send + 'static,
 {
-    let (queue, writer) = slog_async::Async::new(drain)
+    let (queue, writer) = slog_async::Async::new(slog::Duplicate(Recent, drain).ignore_res())
         .chan_size(LINES_WAITING_MAX)
         .overflow_strategy(slog_async::OverflowStrategy::DropAndReport)
         .thread_name("logging".to_string())
         .build_with_guard();
-    let filtered = slog::LevelFilter::new(queue, level.level()).ignore_res();
-    Logging { logger: Logger::root(filtered, slog::o!()), _writer: writer }
+    let filtered = queue.filter(move |record| {
+        let overridden = Level::from_usize(OVERRIDE.load(Ordering::Relaxed));
+        record.level().is_at_least(overridden.unwrap_or(level.level()))
+    });
+    Logging { logger: Logger::root(filtered.ignore_res(), slog::o!()), _writer: writer }
+}
+
+/// Sets or removes the override of `log.level` for a store or, with `None`, a scheduler. A process has one level: the
+/// most detailed among the overrides of its stores, or else that of its scheduler.
+pub(crate) fn override_level(store_id: Option<u64>, level: Option<LogLevel>) {
+    static LEVELS: Mutex<BTreeMap<Option<u64>, Option<usize>>> = Mutex::new(BTreeMap::new());
+    let mut levels = LEVELS.lock().expect("no holder panics");
+    levels.insert(store_id, level.map(|it| it.level().as_usize()));
+    let first = levels.iter().filter_map(|(store, level)| Some((store.is_some(), (*level)?))).max();
+    OVERRIDE.store(first.map_or(0, |(_, level)| level), Ordering::Relaxed);
+}
+
+/// Returns the lines that are still in memory, oldest first.
+pub(crate) fn recent() -> Vec<Value> {
+    let lines = RECENT.lock().expect("no holder panics").clone().into_values().flatten();
+    let mut lines: Vec<Value> = lines.filter_map(|line| line.parse().ok()).collect();
+    lines.sort_by_key(|line| line["time_ms"].as_u64());
+    lines
+}
+
+/// Fills [`RECENT`].
+struct Recent;
+
+impl Drain for Recent {
+    type Ok = ();
+    type Err = Never;
+
+    fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
+        let mut line = fields(record, values);
+        line.insert("line".to_string(), record.line().into());
+        for value in line.values_mut() {
+            if let Value::String(text) = value
+                && let Some((end, _)) = text.char_indices().nth(RECENT_TEXT_CHARS_MAX)
+            {
+                text.truncate(end);
+            }
+        }
+        let mut recent = RECENT.lock().expect("no holder panics");
+        let lines = recent.entry(record.level()).or_default();
+        if lines.len() == RECENT_LINES_MAX {
+            lines.pop_front();
+        }
+        lines.push_back(Value::Object(line).to_string());
+        Ok(())
+    }
 }
 
 /// Displays bytes safely on a terminal: printable ASCII unchanged, backslashes doubled, everything else
@@ -135,12 +197,12 @@ impl std::fmt::Display for Escaped<'_> {
 
 /// Writes each record as one JSON object on a line. Numbers and booleans keep their JSON type.
 struct JsonLines<W: Write> {
-    output: std::sync::Mutex<W>,
+    output: Mutex<W>,
 }
 
 impl<W: Write> JsonLines<W> {
     fn new(output: W) -> JsonLines<W> {
-        JsonLines { output: std::sync::Mutex::new(output) }
+        JsonLines { output: Mutex::new(output) }
     }
 }
 
@@ -150,16 +212,7 @@ impl<W: Write> Drain for JsonLines<W> {
 
     /// Ignores write errors: there is nowhere to report them.
     fn log(&self, record: &Record<'_>, values: &OwnedKVList) -> Result<(), Never> {
-        let mut fields = JsonFields(serde_json::Map::new());
-        // The record's pairs go first, so they win over the logger's pairs of the same name.
-        let _ = record.kv().serialize(record, &mut fields);
-        let _ = values.serialize(record, &mut fields);
-        let mut line = fields.0;
-        line.insert("level".to_string(), record.level().as_str().into());
-        line.insert("message".to_string(), record.msg().to_string().into());
-        line.insert("module".to_string(), record.module().into());
-        line.insert("time_ms".to_string(), wall_ms().into());
-        let mut text = serde_json::Value::Object(line).to_string();
+        let mut text = Value::Object(fields(record, values)).to_string();
         text.push('\n');
         if let Ok(mut output) = self.output.lock() {
             let _ = output.write_all(text.as_bytes());
@@ -168,16 +221,29 @@ impl<W: Write> Drain for JsonLines<W> {
     }
 }
 
+fn fields(record: &Record<'_>, values: &OwnedKVList) -> serde_json::Map<String, Value> {
+    let mut fields = JsonFields(serde_json::Map::new());
+    // The record's pairs go first, so they win over the logger's pairs of the same name.
+    let _ = record.kv().serialize(record, &mut fields);
+    let _ = values.serialize(record, &mut fields);
+    let mut line = fields.0;
+    line.insert("level".to_string(), record.level().as_str().into());
+    line.insert("message".to_string(), record.msg().to_string().into());
+    line.insert("module".to_string(), record.module().into());
+    line.insert("time_ms".to_string(), wall_ms().into());
+    line
+}
+
 fn wall_ms() -> u64 {
     use skerry_base::time::{Clock, SystemClock};
     SystemClock.wall_ms()
 }
 
 /// Collects the pairs of a record.
-struct JsonFields(serde_json::Map<String, serde_json::Value>);
+struct JsonFields(serde_json::Map<String, Value>);
 
 impl JsonFields {
-    fn set(&mut self, key: Key, value: serde_json::Value) -> slog::Result {
+    fn set(&mut self, key: Key, value: Value) -> slog::Result {
         self.0.entry(key.to_string()).or_insert(value);
         Ok(())
     }
@@ -233,7 +299,7 @@ mod tests {
             1,
             "a line break in a message stays inside the line"
         );
-        let line: serde_json::Value = serde_json::from_str(&text).unwrap();
+        let line: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(line["level"], "WARNING");
         assert_eq!(line["message"], "two\nlines");
         assert_eq!(line["key"], r"a\x00");

@@ -25,6 +25,11 @@ impl Redaction {
         CURRENT.store(self as u8, Ordering::SeqCst);
     }
 
+    pub fn current() -> Redaction {
+        let all = [Redaction::Shown, Redaction::Marked, Redaction::Hidden];
+        all[usize::from(CURRENT.load(Ordering::Relaxed))]
+    }
+
     fn write(self, bytes: &[u8], output: &mut impl fmt::Write) -> fmt::Result {
         match self {
             Redaction::Shown => write!(output, "{}", bytes.escape_ascii()),
@@ -39,8 +44,7 @@ pub struct Redacted<'a>(pub &'a [u8]);
 
 impl fmt::Display for Redacted<'_> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all = [Redaction::Shown, Redaction::Marked, Redaction::Hidden];
-        all[usize::from(CURRENT.load(Ordering::Relaxed))].write(self.0, formatter)
+        Redaction::current().write(self.0, formatter)
     }
 }
 

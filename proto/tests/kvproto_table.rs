@@ -77,6 +77,8 @@ field pdpb.StoreHeartbeatResponse 101 now_ms optional uint64
 field pdpb.StoreHeartbeatResponse 102 watermark nodepb.Watermark
 field pdpb.StoreStats 108 usage nodepb.Usage
 field pdpb.StoreHeartbeatResponse 103 quotas nodepb.Quotas
+field pdpb.StoreStats 110 settings nodepb.Settings
+field pdpb.StoreHeartbeatResponse 110 overrides nodepb.Overrides
 field raft_serverpb.RaftMessage 102 is_low_priority bool
 field metapb.Store 101 generation uint64
 field pdpb.RegionHeartbeatRequest 100 is_size_bound bool

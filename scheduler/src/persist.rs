@@ -190,6 +190,12 @@ impl Layout {
         })
     }
 
+    /// Reads only the value of one etcd key.
+    pub fn etcd_value(self, engine: &dyn Engine, key: &str) -> Result<Option<Bytes>> {
+        let value = engine.get(self.family(), &self.key(&etcd_row(key.as_bytes())))?;
+        Ok(value.and_then(|value| message::<KeyValue>(&value)).map(|pair| pair.value))
+    }
+
     pub fn batch(self, changes: &[Change]) -> WriteBatch {
         let mut batch = WriteBatch::new();
         for change in changes {

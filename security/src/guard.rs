@@ -21,10 +21,11 @@ use crate::{Security, locked};
 /// How much of a request's body is logged.
 const AUDITED_BYTES_MAX: usize = 512;
 /// The paths whose bodies cannot hold keys of users, and so are logged. A final slash stands for all paths below.
-const KEYLESS: [&str; 6] = [
+const KEYLESS: [&str; 7] = [
     "/pd/api/v1/config",
     "/pd/api/v1/config/schedule",
     "/pd/api/v1/config/replicate",
+    "/pd/api/v1/config/stores",
     "/pd/api/v1/store/",
     "/pd/api/v1/stores/",
     "/pd/api/v1/members/",

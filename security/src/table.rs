@@ -91,6 +91,8 @@ const PAGES: &[(&str, Access, &[&str])] = &[
         "regions", "replication_mode", "scheduler-config", "schedulers", "service-middleware", "stats", "store",
         "stores", "trend", "tso", "upgrade", "alarms", "verdict", "quotas", "prometheus", "events",
     ]),
+    // It has the log.
+    ("/", Admin, &["diagnostics"]),
     ("/pd/api/v2/", Any, &["keyspaces"]),
     ("/pd/api/v2/", Metrics, &["affinity-groups", "ms", "tso"]),
     // pd-ctl doubles the slash.

@@ -30,6 +30,7 @@ mod backup;
 mod balancer;
 mod behind;
 mod checkpoint;
+mod diagnose;
 mod events;
 mod gauge;
 mod gc;
@@ -44,6 +45,7 @@ mod raw;
 mod ready;
 mod recover;
 mod selection;
+mod settings;
 mod store;
 mod top;
 mod transfer;
@@ -83,9 +85,8 @@ enum Command {
     /// List and manage the scheduler's members and balancers
     #[command(subcommand)]
     Scheduler(balancer::Command),
-    /// Show and change placement settings
-    #[command(subcommand)]
-    Config(balancer::Settings),
+    /// Show and change settings while the cluster runs
+    Config(settings::Arguments),
     /// Inspect and control garbage collection of old transaction versions
     #[command(subcommand)]
     Gc(gc::Command),
@@ -107,6 +108,8 @@ enum Command {
     /// Report whether the cluster is healthy, also in the exit code
     #[command(visible_alias = "status")]
     Health,
+    /// Write an archive for a bug report, without keys, values or secrets
+    Diagnose(diagnose::Arguments),
     /// Show and disarm the alarms, which say that something was lost
     #[command(subcommand)]
     Alarm(health::Alarm),
@@ -158,7 +161,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             }
             Command::Operator(command) => operator::run(command, &http).await,
             Command::Scheduler(command) => balancer::run(command, &http).await,
-            Command::Config(command) => balancer::settings(command, &http).await,
+            Command::Config(arguments) => settings::run(arguments, &http).await,
             Command::Gc(command) => gc::run(command, &http).await,
             Command::Quota(command) => quota::run(command, &http).await,
             Command::Backup(command) => backup::run(command, &addresses, is_json).await,
@@ -172,6 +175,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
                 page::run(page, &addresses, arguments.certs.as_deref(), is_json).await
             }
             Command::Events => events::run(&http).await,
+            Command::Diagnose(arguments) => diagnose::run(arguments, &addresses, &http).await,
             Command::Alarm(command) => health::alarm(command, &http).await,
             Command::Health => {
                 let answer;

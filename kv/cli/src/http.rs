@@ -27,12 +27,27 @@ const NEXT_AFTER: Duration = Duration::from_secs(1);
 
 /// The body of a store's status page.
 pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
+    Ok(response(address, path).await?.1)
+}
+
+/// Like [`page`], but an error's body is an error.
+pub(crate) async fn good_page(address: &str, path: &str) -> Result<String> {
+    let (head, body) = response(address, path).await?;
+    match head.split(' ').nth(1) {
+        Some("200") => Ok(body),
+        Some(status) => Err(Error(format!("HTTP {status}: {}", body.trim()))),
+        None => Err(Error("the response is not HTTP".to_string())),
+    }
+}
+
+/// Returns the head and the body.
+async fn response(address: &str, path: &str) -> std::io::Result<(String, String)> {
     let mut connection = dialer().http(address).await?;
     connection.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes()).await?;
     let mut answer = String::new();
     connection.read_to_string(&mut answer).await?;
-    let body = answer.split_once("\r\n\r\n").map(|(_, body)| body.to_string());
-    Ok(body.unwrap_or_default())
+    let (head, body) = answer.split_once("\r\n\r\n").unwrap_or_default();
+    Ok((head.to_string(), body.to_string()))
 }
 
 /// A response together with its JSON, so that `--json` also prints the fields that this release does not know.

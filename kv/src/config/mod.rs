@@ -5,9 +5,8 @@
 //! 1. [`load`] reads the file and reports, all at once, unknown keys (with file, line and the closest known key) and
 //!    values of the wrong type;
 //! 2. command-line flags override the file, and `sizing` fits the remaining keys to the machine;
-//! 3. [`Config::problems`] validates all values and the constraints between them, once, before anything is opened or
-//!    bound; they are never checked again;
-//! 4. each component receives its part of the struct, which never changes afterwards.
+//! 3. [`Config::problems`] validates all values and the constraints between them, before anything is opened or bound;
+//! 4. each component receives its part of the struct. Only the keys in [`online`] change afterwards.
 //!
 //! Each section is declared with [`skerry_base::section!`], which takes a setting's text from its doc comment.
 //! `reference` prints these as `docs/reference/configuration.md`.
@@ -25,6 +24,7 @@ use crate::logging::LogConfig;
 
 pub mod address;
 pub mod load;
+pub mod online;
 pub mod reference;
 pub(crate) mod sections;
 mod sizing;

@@ -9,6 +9,7 @@ use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::config::names::{PAIRS, Pair, live_name};
 
 use super::Config;
+use super::online::is_online;
 use super::suggest::suggestion;
 
 /// Renders `docs/reference/configuration.md`.
@@ -17,10 +18,17 @@ pub fn markdown() -> String {
     for section in Config::sections() {
         let Section { name, about, settings } = section;
         push(&mut text, format_args!("\n## `[{name}]`\n\n{about}\n\n"));
-        push(&mut text, format_args!("| key | default | what it does |\n| --- | --- | --- |\n"));
+        push(
+            &mut text,
+            format_args!("| key | default | change | what it does |\n| --- | --- | --- | --- |\n"),
+        );
         for setting in settings {
+            let change = if online_name(&setting).is_some() { "online" } else { "restart" };
             let (key, default) = (setting.name, setting.default);
-            push(&mut text, format_args!("| `{key}` | `{default}` | {} |\n", setting.description));
+            push(
+                &mut text,
+                format_args!("| `{key}` | `{default}` | {change} | {} |\n", setting.description),
+            );
         }
     }
     text.push_str(LIVE);
@@ -55,16 +63,23 @@ pub fn explained(keys: &[String]) -> Result<String, String> {
     Ok(text)
 }
 
+/// Returns the name by which `skerry ctl config set` changes a setting, if it can.
+fn online_name(Setting { section, name, .. }: &Setting) -> Option<String> {
+    match *section {
+        SchedulerConfig::SECTION => live_name(name).map(str::to_string),
+        _ => Some(format!("{section}.{name}")).filter(|key| is_online(key)),
+    }
+}
+
 fn explain(text: &mut String, setting: &Setting) {
     let Setting { section, name, default, description } = setting;
     push(text, format_args!("{section}.{name} = {default}\n"));
-    let live = (*section == "scheduler").then(|| live_name(name)).flatten();
     // On its own line, because a wrapped command cannot be copied.
-    let change = live.map(|live| {
-        let other = if live == name { "" } else { " (its other name)" };
+    let change = online_name(setting).map_or("A change needs a restart.".to_string(), |live| {
+        let other = if live.ends_with(name) { "" } else { " (its other name)" };
         format!("`skerry ctl config set {live} VALUE`{other} changes it while the cluster runs.")
     });
-    for line in wrapped(description).into_iter().chain(change) {
+    for line in wrapped(description).into_iter().chain([change]) {
         push(text, format_args!("    {line}\n"));
     }
 }
@@ -131,6 +146,9 @@ A file is given with `--config FILE`; without one the defaults hold. Flags win o
 does not exist is refused by name, and so is a value that contradicts another. Sizes are written with a
 unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`; 0 needs none. Addresses may begin with `http://`.
 
+A key marked *online* can be [changed while the cluster runs](#changed-while-the-cluster-runs).
+The others need a restart.
+
 A name begins with its subject, and its unit follows: `-ms`, `-seconds`, `-ticks`, `-percent`, `-mib` or
 `-bytes-per-second`; a `-size` has the unit in its value. A limit then ends in `-max` or `-min`. Settings that are taken
 over from TiKV, PD or RocksDB keep their names and units, such as `memory-usage-limit` and `max-snapshot-count`.
@@ -139,8 +157,9 @@ over from TiKV, PD or RocksDB keep their names and units, such as `memory-usage-
 const LIVE: &str = "
 ## Changed while the cluster runs
 
-`skerry ctl config set NAME VALUE` changes a part of `[scheduler]` while the cluster runs; `config explain NAME` says
-of each key whether it can. **What was set wins over the file, also after a restart**, until
+`skerry ctl config set NAME VALUE` changes a key that is marked *online*; one of stores
+[for all or for one](../operate/running.md#changing-settings-online).
+**What was set wins over the file, also after a restart**, until
 `skerry ctl config unset NAME` takes the setting back to what the file says. At start the log names every setting for
 which the file says something else, and `skerry ctl config show` does in its last column. `replicas-max` is recorded
 when the cluster is founded: a later change of the file counts after `skerry ctl config unset replicas-max`.

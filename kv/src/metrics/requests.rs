@@ -12,6 +12,7 @@
 //! What it does not do: it sees only the first key of a request, and not the time before the request was decoded.
 
 use std::cmp::Reverse;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -53,8 +54,15 @@ pub struct Subject {
 
 /// Where slow requests are logged, and from which duration on.
 pub struct SlowLog {
-    pub threshold: Duration,
+    /// 0 turns the log off.
+    pub threshold_ms: AtomicU32,
     pub logger: Logger,
+}
+
+impl SlowLog {
+    fn is_slow(&self, time: Duration) -> bool {
+        (1..=time.as_millis()).contains(&self.threshold_ms.load(Ordering::Relaxed).into())
+    }
 }
 
 pub struct RequestLog {
@@ -111,13 +119,19 @@ impl RequestLog {
         if splitmix64(began.as_nanos() as u64).is_multiple_of(SAMPLE) && !key.is_empty() {
             self.interval().hot_keys.count(subject.region_id, key, subject.access);
         }
-        if let Some(slow_log) = self.slow_log.as_ref().filter(|log| total >= log.threshold) {
+        if let Some(slow_log) = self.slow_log.as_ref().filter(|log| log.is_slow(total)) {
             log_slow(&slow_log.logger, subject, key, times);
             let slowest = &mut self.interval().slowest;
             slowest.push(slow_request(subject, key, times));
             slowest.sort_by_key(|request| Reverse(request.total_us));
             slowest.truncate(REPORTED_MAX);
         }
+    }
+
+    pub fn set_slow_ms(&self, threshold_ms: u32) {
+        self.slow_log
+            .iter()
+            .for_each(|log| log.threshold_ms.store(threshold_ms, Ordering::Relaxed));
     }
 
     /// Returns the activity since the last call.
@@ -210,7 +224,7 @@ mod tests {
 
     fn log() -> RequestLog {
         let logger = Logger::root(slog::Discard, slog::o!());
-        let slow_log = SlowLog { threshold: Duration::from_millis(300), logger };
+        let slow_log = SlowLog { threshold_ms: 300.into(), logger };
         RequestLog::new(&Registry::new(), Some(slow_log))
     }
 

@@ -29,9 +29,10 @@ use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use slog::{Logger, error, info, warn};
+use tokio::sync::watch;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-use crate::config::StorageConfig;
+use crate::config::{Config, StorageConfig};
 use crate::storage::DiskSpace;
 
 /// The check interval for a disk that could fill up soon.
@@ -220,25 +221,28 @@ impl DiskMonitor {
     pub(super) async fn run_store(
         self,
         space: Arc<DiskSpace>,
+        config: watch::Receiver<Config>,
         clearable: Clearable,
         stop: impl Future<Output = ()>,
     ) {
         let (clearable, stop, logger) = (Arc::new(clearable), stop.shared(), self.logger.clone());
         tokio::join!(
             clearable.compact(&space, stop.clone(), &logger),
-            self.watch(space.clone(), clearable.clone(), stop)
+            self.watch(space.clone(), config, clearable.clone(), stop)
         );
     }
 
     async fn watch(
         mut self,
         space: Arc<DiskSpace>,
+        config: watch::Receiver<Config>,
         clearable: Arc<Clearable>,
         stop: impl Future<Output = ()>,
     ) {
         let mut stop = pin!(stop);
         let (mut step, mut pace): (Option<JoinHandle<bool>>, _) = (None, Pace::default());
         loop {
+            self.limits = Limits::of_store(&config.borrow().storage);
             let pause = self.check().await;
             space.set_own(self.state);
             if let Some(ended) = step.take_if(|step| step.is_finished()) {

@@ -76,6 +76,7 @@ pub mod opened;
 mod replicas;
 mod report;
 pub mod scheduler;
+mod settings;
 mod stats;
 pub mod together;
 mod usage;
@@ -238,7 +239,7 @@ impl Node {
 
     /// Steps 3 to 5.
     async fn serve(
-        mut config: Config,
+        config: Config,
         wanted: Option<ApiVersion>,
         opened: Opened,
         link: Link,
@@ -263,15 +264,14 @@ impl Node {
             &logger,
         )?;
         let (engine, log, directory) = (opened.engine, opened.log, Arc::new(opened.directory));
-        config.storage.api_version = identity.api_version.number();
         let (version, limits) = (identity.api_version, config.storage.raw_limits());
         let clock = replicas.sources.clock.clone();
         let raw = Arc::new(RawStore::new(replicas.storage.clone(), version, clock, limits));
         let monitor =
             DiskMonitor::new(directory.path(), Limits::of_store(&config.storage), logger.clone());
         let clearable = Clearable { engine: Arc::clone(&engine), log };
-        let keeping =
-            monitor.run_store(replicas.space.clone(), clearable, shutdown_signal(&stopping));
+        let (space, settings) = (replicas.space.clone(), replicas.settings.watch());
+        let keeping = monitor.run_store(space, settings, clearable, shutdown_signal(&stopping));
         let timestamps = PatientTimestamps::new(Arc::clone(&scheduler), logger.clone());
         let txn = transactions(&replicas, &identity, &config, Arc::clone(&timestamps), &raw);
         let txn = Arc::new(link.watch_deadlocks(txn, &scheduler, &logger));
@@ -296,9 +296,9 @@ impl Node {
             logger,
             _directory: directory,
         };
-        node.start_tasks(&config, &link, &txn);
+        node.start_tasks(&link, &txn);
         if let Link::Ports(listeners) = link {
-            node.start_background(&config, listeners.security.scopes());
+            node.start_background(listeners.security.scopes());
             node.start_servers(&config, listeners, &stats_source);
             node.tasks.push(tokio::spawn(node.replicas.sources.generation.clone().run()));
         }
@@ -332,7 +332,7 @@ impl Node {
 
     /// Starts the tasks that collect garbage, advance resolved timestamps, poll the scheduler's time, and clean up
     /// after backups.
-    fn start_tasks(&mut self, config: &Config, link: &Link, txn: &Arc<TxnStore>) {
+    fn start_tasks(&mut self, link: &Link, txn: &Arc<TxnStore>) {
         let StoreIdentity { cluster_id, store_id, api_version } = self.identity;
         let scheduler = self.scheduler();
         let stores = Arc::new(Grpc::new(Arc::clone(&scheduler), GrpcOptions::CALLS));
@@ -359,7 +359,7 @@ impl Node {
             txn: Arc::clone(txn),
             stores,
             scheduler: Arc::clone(&scheduler),
-            interval: milliseconds(config.storage.resolved_ts_interval_ms),
+            config: self.replicas.settings.watch(),
             logger: self.logger.clone(),
         };
         let collector = Collector::new(CollectorParts {
@@ -369,7 +369,7 @@ impl Node {
             storage: self.replicas.storage.clone(),
             leads: leads(&self.replicas),
             client,
-            config: config.gc.clone(),
+            config: self.replicas.settings.watch(),
             dropped: self.metrics.gc_dropped.clone(),
             logger: self.logger.clone(),
         });
@@ -382,7 +382,7 @@ impl Node {
     }
 
     /// Starts checking replicas and measuring tenants, and has background work give way to clients.
-    fn start_background(&mut self, config: &Config, scopes: Scopes) {
+    fn start_background(&mut self, scopes: Scopes) {
         let (permits, reads) = (self.raw.permits().clone(), Arc::downgrade(self.raw.read_pool()));
         self.replicas.handle().snapshot_rates().watch_load(move || {
             permits.has_waiters() || reads.upgrade().is_some_and(|it| it.has_waiting_clients())
@@ -393,7 +393,7 @@ impl Node {
             inconsistent: self.replicas.sources.inconsistent.clone(),
             store: self.replicas.handle(),
             scheduler: self.scheduler(),
-            interval: Duration::from_secs(config.storage.scrub_interval_seconds.into()),
+            config: self.replicas.settings.watch(),
             logger: self.logger.clone(),
         };
         let meter = usage::Meter::new(self.engine.clone(), self.identity.api_version, scopes);
@@ -668,16 +668,15 @@ fn pages(
     status::Pages {
         metrics: Arc::clone(metrics),
         security: security.clone(),
+        config: stats_source.settings.watch(),
         status: Arc::new(move || stats_source.status()),
-        config: Arc::new(status::config_page(config)),
         address: config.server.advertised_status(),
         allowed_hosts: config.scheduler.allowed_hosts.clone(),
     }
 }
 
 fn slow_log(config: &ServerConfig, logger: &Logger) -> Option<SlowLog> {
-    let threshold = milliseconds(config.slow_request_ms);
-    (!threshold.is_zero()).then(|| SlowLog { threshold, logger: logger.clone() })
+    Some(SlowLog { threshold_ms: config.slow_request_ms.into(), logger: logger.clone() })
 }
 
 /// Counts the client's calls in `metrics`.

@@ -21,6 +21,7 @@ use tokio::sync::{mpsc, watch};
 use super::identity::StoreIdentity;
 use super::opened::Opened;
 use super::report::ReportSources;
+use super::settings::Settings;
 use crate::config::Config;
 use crate::error::Result;
 use crate::metrics::Reading;
@@ -40,6 +41,7 @@ pub(super) struct Replicas {
     pub(super) receiver: RaftReceiver,
     pub(super) transport: Arc<RaftTransport>,
     pub(super) sources: ReportSources,
+    pub(super) settings: Arc<Settings>,
     /// The log engine closes when dropped.
     _log: Arc<dyn LogEngine>,
 }
@@ -97,6 +99,7 @@ impl Replicas {
         reporter.serve(&handle);
         let permits = config.storage.write_permits();
         let storage = ReplicatedStorage::new(store_id, handle.clone(), permits, space.clone());
+        let settings = Settings::new(config, identity, logger);
         let (known, logger) = (space.clone(), logger.clone());
         let receiver =
             RaftReceiver::new(cluster_id, store_id, handle, resolver, known, stopping, logger);
@@ -108,6 +111,7 @@ impl Replicas {
             receiver,
             transport,
             sources: opened.sources.clone(),
+            settings,
             _log: log,
         };
         Ok((replicas, heartbeats))

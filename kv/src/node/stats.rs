@@ -20,6 +20,7 @@ use super::PROTOCOL_VERSION;
 use super::identity::StoreIdentity;
 use super::replicas::Replicas;
 use super::report::ReportSources;
+use super::settings::Settings;
 use crate::config::{Config, ServerConfig};
 use crate::logging::{Escaped, Redacted};
 use crate::metrics::slow_score::slow_score;
@@ -46,8 +47,7 @@ pub(super) struct StoreStatsSource {
     directory: PathBuf,
     /// Holds the manifest. Weak, because a late heartbeat must not keep the directory locked.
     opened: Weak<DataDirectory>,
-    /// The bytes and keys that the parts of a split get.
-    split_sizes: (u64, u64),
+    pub(super) settings: Arc<Settings>,
     entry_size_max: u64,
 }
 
@@ -71,7 +71,7 @@ impl StoreStatsSource {
             config: config.server.clone(),
             directory: directory.path().to_path_buf(),
             opened: Arc::downgrade(directory),
-            split_sizes: (config.raftstore.split_size.bytes(), config.raftstore.split_keys),
+            settings: replicas.settings.clone(),
             entry_size_max: config.storage.entry_size_max.bytes(),
         })
     }
@@ -229,6 +229,7 @@ impl StoreStatsSource {
             statistics.families.iter().map(bytes).sum()
         });
         let snapshots = self.store().map(|store| store.snapshots().counts()).unwrap_or_default();
+        let raft = self.settings.watch().borrow().raftstore.clone();
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         pdpb::StoreStats {
             store_id: self.identity.store_id.get(),
@@ -244,8 +245,8 @@ impl StoreStatsSource {
             applying_snap_count: count(snapshots.applying),
             slow_score: u64::from(slow_score(self.storage.as_ref(), self.store().as_ref())),
             format: self.format(),
-            split_size: self.split_sizes.0,
-            split_keys: self.split_sizes.1,
+            split_size: raft.split_size.bytes(),
+            split_keys: raft.split_keys,
             key_size_max: self.txn.keys().key_bytes_max as u64,
             entry_size_max: self.entry_size_max,
             ..Default::default()
@@ -263,6 +264,7 @@ impl StatsSource for StoreStatsSource {
             activity,
             report,
             usage,
+            settings: Some(self.settings.report()),
             ..self.stats()
         })
     }
@@ -288,11 +290,22 @@ impl StatsSource for StoreStatsSource {
 
     fn accepted(&self, response: pdpb::StoreHeartbeatResponse, delay: Duration) {
         self.sources.hear(&response, delay);
+        if let Some(config) =
+            response.overrides.and_then(|it| self.settings.update(it.values, &self.engine))
+        {
+            self.metrics.requests.set_slow_ms(config.server.slow_request_ms);
+            self.txn.set_lock_wait(config.storage.txn_limits().lock_wait);
+            self.store().into_iter().for_each(|store| store.reconfigure(&config.raftstore));
+        }
         let format = response.format;
         if let Some(directory) = self.opened.upgrade().filter(|_| format > self.format()) {
             // If this fails, the next heartbeat tries again. Until then the scheduler keeps the new format away.
             let _ = tokio::task::block_in_place(|| directory.raise_format(format));
         }
+    }
+
+    fn take_news(&self) -> bool {
+        self.settings.take_news()
     }
 
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse) {

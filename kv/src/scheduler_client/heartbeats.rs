@@ -44,6 +44,10 @@ pub(crate) trait StatsSource: Send + Sync {
     fn save_schedulers(&self, _addresses: String) {}
     /// Takes note of the response to a store heartbeat, which took `delay`.
     fn accepted(&self, _response: pdpb::StoreHeartbeatResponse, _delay: Duration) {}
+    /// Whether the next heartbeat should follow at once, because an operator waits for it.
+    fn take_news(&self) -> bool {
+        false
+    }
 
     /// Handles the scheduler's response to a region heartbeat.
     fn instructed(&self, answer: pdpb::RegionHeartbeatResponse);
@@ -124,6 +128,8 @@ impl Heartbeats {
                     self.note(result);
                     if self.standing == BeatResult::Unreachable {
                         ticks.reset_after(RETRY_PAUSE.min(self.intervals.store));
+                    } else if self.stats_source.take_news() {
+                        ticks.reset_immediately();
                     }
                 }
                 Some(report) = self.reports.recv() => self.forward(report),

@@ -38,6 +38,7 @@ use crate::transport::resolver::Resolver;
 mod attempts;
 mod connections;
 pub(crate) mod deadlocks;
+pub mod diagnostics;
 mod dispatch;
 mod encoding;
 mod forwarding;

@@ -1,5 +1,5 @@
 //! A store's HTTP status pages: `/metrics` for Prometheus, `/status` for operators and probes, and `/config`, from
-//! which clients and the scheduler read the region split settings.
+//! which clients and the scheduler read the region split settings. `/diagnostics` is for bug reports.
 //!
 //! The pages are read-only. Only GET is served; everything else is 404 or 405 in JSON.
 
@@ -14,12 +14,15 @@ use axum::routing::get;
 use axum::{Json, Router};
 use futures_util::FutureExt;
 use serde_json::{Value, json};
+use skerry_scheduler::api::paths;
 use skerry_scheduler::server::refusing_foreign_sites;
 use skerry_security::Security;
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tonic::service::Routes;
 use tonic::transport::Server;
 
+use super::diagnostics::Diagnostics;
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::metrics::Metrics;
@@ -38,8 +41,8 @@ pub(crate) struct Pages {
     pub security: Security,
     /// Builds `/status` on demand.
     pub status: Arc<dyn Fn() -> Value + Send + Sync>,
-    /// `/config`: the effective configuration ([`config_page`]), which never changes.
-    pub config: Arc<Value>,
+    /// `/config`: the effective configuration.
+    pub config: watch::Receiver<Config>,
     /// The advertised address of the pages.
     pub address: String,
     /// Further host names under which browsers may read them.
@@ -93,6 +96,7 @@ fn router(pages: Pages) -> Router {
         .route("/metrics", get(metrics))
         .route("/status", get(status))
         .route("/config", get(config))
+        .route(paths::DIAGNOSTICS, get(diagnostics))
         .fallback(nothing)
         .with_state(pages.clone());
     refusing_foreign_sites(router, &pages.address, &pages.allowed_hosts)
@@ -108,7 +112,12 @@ async fn status(State(pages): State<Pages>) -> Json<Value> {
 }
 
 async fn config(State(pages): State<Pages>) -> Json<Value> {
-    Json((*pages.config).clone())
+    Json(config_page(&pages.config.borrow()))
+}
+
+async fn diagnostics(State(pages): State<Pages>) -> Json<Diagnostics> {
+    let config = config_page(&pages.config.borrow());
+    Json(Diagnostics::with(config))
 }
 
 async fn nothing() -> Response {

@@ -20,9 +20,10 @@ use skerry_client::locks::TxnStatusClient;
 use skerry_proto::gcpb::{ReportRequest, ReportResponse};
 use skerry_proto::types::{RegionId, StoreId};
 use slog::{Logger, debug, info};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
-use crate::gc::GcConfig;
+use super::changed;
+use crate::config::Config;
 use crate::gc::worker::{GcDeps, GcWorker};
 use crate::scheduler_client::{Outcome, SchedulerClient};
 use crate::storage::Storage;
@@ -40,7 +41,7 @@ pub(crate) type Leads = Box<dyn Fn(RegionId) -> bool + Send + Sync>;
 pub(crate) struct Collector {
     scheduler: Arc<SchedulerClient>,
     part: GcWorker,
-    poll_interval: Duration,
+    config: watch::Receiver<Config>,
     rate: RateLimit,
     /// Notified when there is progress to report.
     news: Arc<Notify>,
@@ -59,7 +60,7 @@ pub(crate) struct CollectorParts {
     pub leads: Leads,
     /// Looks up the status of transactions at their primary keys.
     pub client: Arc<dyn TxnStatusClient>,
-    pub config: GcConfig,
+    pub config: watch::Receiver<Config>,
     /// Counts the collected records.
     pub dropped: IntCounter,
     pub logger: Logger,
@@ -95,8 +96,8 @@ impl Collector {
         Collector {
             scheduler,
             part: GcWorker::new(means),
-            poll_interval: Duration::from_millis(config.poll_interval_ms),
-            rate: RateLimit::new(config.io_bytes_per_second.0),
+            config,
+            rate: RateLimit::new(0),
             news,
             orders: Notify::new(),
             dropped,
@@ -113,8 +114,11 @@ impl Collector {
         loop {
             let request = ReportRequest { header: self.scheduler.header(), ..self.part.report() };
             let asked_at = SystemClock.monotonic();
+            let poll_ms = self.config.borrow().gc.poll_interval_ms;
             let pause = match self.exchange(&request, asked_at).await {
-                Ok(()) if self.part.enforced() == request.enforced => self.poll_interval,
+                Ok(()) if self.part.enforced() == request.enforced => {
+                    Duration::from_millis(poll_ms)
+                }
                 Ok(()) => SOON,
                 Err(failure) => {
                     debug!(self.logger, "could not poll the scheduler for GC work"; "reason" => %failure);
@@ -124,6 +128,7 @@ impl Collector {
             };
             tokio::select! {
                 () = tokio::time::sleep(pause) => {}
+                () = changed(&self.config, |it| it.gc.poll_interval_ms, poll_ms) => {}
                 () = self.news.notified() => tokio::time::sleep(SOON.min(pause)).await,
             }
         }
@@ -147,11 +152,14 @@ impl Collector {
     async fn work(&self) {
         loop {
             let pace = |bytes| {
+                let rate = self.config.borrow().gc.io_bytes_per_second;
+                self.rate.set(rate.bytes());
                 let pause = self.rate.take(SystemClock.monotonic(), bytes);
                 // Even a sleep of no time lasts until the timer's next millisecond.
                 async move {
                     if !pause.is_zero() {
-                        tokio::time::sleep(pause).await;
+                        let changed = changed(&self.config, |it| it.gc.io_bytes_per_second, rate);
+                        let _ = tokio::time::timeout(pause, changed).await;
                     }
                 }
             };

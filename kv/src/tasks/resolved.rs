@@ -13,9 +13,11 @@ use skerry_proto::kvrpcpb::CheckLeaderRequest;
 use skerry_proto::types::StoreId;
 use slog::{Logger, debug, warn};
 
+use crate::config::Config;
 use crate::scheduler_client::SchedulerClient;
 use crate::txn::resolved::ResolvedTs;
 use crate::txn::{Result, TxnStore};
+use tokio::sync::watch;
 
 /// The first rounds come quickly: a store that has just started has no resolved timestamp at all.
 const FIRST_INTERVAL: Duration = Duration::from_millis(50);
@@ -34,22 +36,27 @@ pub(crate) struct Advancer {
     /// The client for other stores.
     pub stores: Arc<Grpc>,
     pub scheduler: Arc<SchedulerClient>,
-    /// The minimum pause between rounds; 0 disables them.
-    pub interval: Duration,
+    pub config: watch::Receiver<Config>,
     pub logger: Logger,
 }
 
 impl Advancer {
     /// Runs until the future is dropped.
     pub(crate) async fn run(self) {
-        let Some(resolved) = self.txn.resolved().filter(|_| !self.interval.is_zero()) else {
+        let interval =
+            |it: &Config| Duration::from_millis(it.storage.resolved_ts_interval_ms.into());
+        super::with_interval(&self.config, interval, |interval| self.advance(interval)).await;
+    }
+
+    async fn advance(&self, usual: Duration) {
+        let Some(resolved) = self.txn.resolved() else {
             return;
         };
         let mut worked = [Duration::ZERO; 2];
-        let mut interval = FIRST_INTERVAL.min(self.interval);
+        let mut interval = FIRST_INTERVAL.min(usual);
         loop {
             tokio::time::sleep(pause(interval, worked)).await;
-            interval = (2 * interval).min(self.interval);
+            interval = (2 * interval).min(usual);
             match self.round(resolved).await {
                 Ok(took) => worked = [worked[1], took],
                 Err(error) => {

@@ -27,7 +27,9 @@ use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
 use self::hash::{Piece, ROUNDS};
+use crate::config::Config;
 use crate::scheduler_client::SchedulerClient;
+use tokio::sync::watch;
 
 pub(crate) mod hash;
 
@@ -54,8 +56,7 @@ pub struct Scrubber {
     pub clock: Arc<dyn Clock>,
     pub inconsistent: Inconsistent,
     pub scheduler: Arc<SchedulerClient>,
-    /// The pause between passes; 0 disables them.
-    pub interval: Duration,
+    pub config: watch::Receiver<Config>,
     pub logger: Logger,
 }
 
@@ -73,9 +74,14 @@ struct Pass {
 impl Scrubber {
     /// Runs until the future is dropped.
     pub async fn run(self) {
-        let mut pause = self.interval.min(FIRST_PAUSE_MAX);
-        while !pause.is_zero() {
-            sleep(std::mem::replace(&mut pause, self.interval)).await;
+        let interval = |it: &Config| Duration::from_secs(it.storage.scrub_interval_seconds.into());
+        super::with_interval(&self.config, interval, |interval| self.scrub(interval)).await;
+    }
+
+    async fn scrub(&self, interval: Duration) {
+        let mut pause = interval.min(FIRST_PAUSE_MAX);
+        loop {
+            sleep(std::mem::replace(&mut pause, interval)).await;
             let mut pass = Pass::default();
             // Without the cluster's time, pairs that other stores have dropped would be compared.
             for region in self.store.regions().into_iter().filter(|_| self.clock.wall_ms() > 0) {

@@ -45,6 +45,7 @@
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
 
 use std::borrow::Cow;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -90,7 +91,7 @@ pub struct TxnStore {
     storage: Arc<dyn Storage>,
     keys: TxnKeys,
     reply_bytes_max: usize,
-    lock_wait: Duration,
+    lock_wait_ms: AtomicU64,
     latches: Arc<Latches>,
     /// Held by range deletions, from before they get their timestamp until they are applied.
     deletions: Arc<Latches>,
@@ -146,7 +147,7 @@ impl TxnStore {
             storage,
             keys: TxnKeys { version, key_bytes_max: limits.key_bytes_max },
             reply_bytes_max: limits.reply_bytes_max,
-            lock_wait: limits.lock_wait,
+            lock_wait_ms: AtomicU64::new(limits.lock_wait.as_millis() as u64),
             latches: Latches::new(),
             deletions: Latches::new(),
             deletion_log: None,
@@ -213,7 +214,11 @@ impl TxnStore {
 
     /// The longest time a lock request may wait.
     pub fn lock_wait(&self) -> Duration {
-        self.lock_wait
+        Duration::from_millis(self.lock_wait_ms.load(Ordering::Relaxed))
+    }
+
+    pub fn set_lock_wait(&self, time: Duration) {
+        self.lock_wait_ms.store(time.as_millis() as u64, Ordering::Relaxed);
     }
 
     /// The permits that limit writes in flight.

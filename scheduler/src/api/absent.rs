@@ -21,10 +21,7 @@ const PATHS: Reasons = &[
         "regions have no labels here",
     ),
     (&["/config/pd-server"], "the process is set up by the scheduler's configuration file alone"),
-    (
-        &["/admin/log"],
-        "the level is read at start: log.level in the scheduler's configuration file",
-    ),
+    (&["/admin/log"], "use `skerry ctl config set log.level info`"),
     (&["/admin/unsafe/remove-failed-stores"], "`skerry ctl recover --lost STORE,...` does that"),
     (&["/admin/unsafe/remove-failed-stores/abort"], "nothing is under way"),
     (

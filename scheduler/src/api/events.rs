@@ -11,6 +11,7 @@ use super::handler::{Api, Json};
 use super::nodes::Node;
 use super::settings::overridden;
 use crate::cluster::etcd::{EVENTS_KEY, save_events};
+use crate::cluster::overrides::Overrides;
 use crate::health::{Facts, Finding, Level};
 use crate::leader_state::{LeaderState, blocking};
 use crate::state::events::{Event, EventLog, Observation, Observations, Severity};
@@ -75,11 +76,19 @@ impl Api {
                 info(&leader, cluster.began().wall_ms, text, String::new()),
             );
         }
-        for setting in overridden(&cluster, &self.leader_state.config) {
-            let name = format!("Setting {}", setting.name);
+        let Overrides { all: mut settings, stores } = cluster.overrides();
+        for (id, own) in stores {
+            settings.extend(
+                own.into_iter().map(|(key, value)| (format!("{key} of store {id}"), value)),
+            );
+        }
+        let placement = overridden(&cluster, &self.leader_state.config);
+        settings.extend(placement.into_iter().map(|it| (it.name, it.value.to_string())));
+        for (name, value) in settings {
+            let name = format!("Setting {name}");
             let (text, ending) =
-                (format!("{name} was changed to {}", setting.value), format!("{name} was reset"));
-            seen.insert(name, info(setting.value, now_ms, text, ending));
+                (format!("{name} was changed to {value}"), format!("{name} was reset"));
+            seen.insert(name, info(value, now_ms, text, ending));
         }
         for store in facts.stores.iter().filter(|it| it.liveness == Liveness::Offline) {
             let name = format!("Store {}", store.record.title());

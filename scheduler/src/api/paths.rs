@@ -36,6 +36,7 @@ pub const BALANCERS: &str = "/schedulers";
 pub const BALANCER: &str = "/schedulers/{name}";
 pub const DIAGNOSES: &str = "/schedulers/diagnostic";
 pub const CONFIG: &str = "/config";
+pub const OVERRIDES: &str = "/config/stores";
 pub const RULES: &str = "/config/rules";
 pub const QUOTAS: &str = "/quotas";
 pub const GC_STATUS: &str = "/gc/status";
@@ -52,6 +53,8 @@ pub const KEYSPACE_CONFIG: &str = "/keyspaces/{name}/config";
 pub const KEYSPACE_STATE: &str = "/keyspaces/{name}/state";
 
 // Without a prefix.
+/// Each scheduler serves its own, and so does the status port of a store.
+pub const DIAGNOSTICS: &str = "/diagnostics";
 pub const FORMAT: &str = "/pd/format";
 pub const PAGE_OVERVIEW: &str = "/page/overview";
 pub const PAGE_ACTIVITY: &str = "/page/activity";

@@ -8,6 +8,7 @@
 //!   shows the file's values of overridden settings.
 //! * `?ttlSecond=300` makes a change temporary (see [`crate::config::effective`]); 0 ends it. Such changes appear only
 //!   under `temporary`, so that a tool that reads a group and writes it back does not make them durable.
+//! * `/config/stores` is Skerry's own: the [overrides](crate::cluster::overrides) of the stores' settings.
 
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use super::handler::{Answer, Api, Json, Refusal, sorted};
 use super::input::{Parameters, parsed, refused};
 use super::paths;
 use super::shapes::ConfigShape;
+use crate::cluster::overrides::{OverridesChange, OverridesStatus};
 use crate::cluster::{Cluster, Decision};
 use crate::config::SchedulerConfig;
 use crate::config::durations::exact_duration;
@@ -45,10 +47,21 @@ const TIMES: [&str; 2] = ["max-store-down-time", "split-merge-interval"];
 pub(super) fn router() -> Router<Api> {
     Router::new()
         .route(paths::CONFIG, get(whole).post(change))
+        .route(paths::OVERRIDES, get(overrides).post(change_overrides))
         .route("/config/default", get(defaults))
         .route("/config/schedule", get(schedule).post(change))
         .route("/config/replicate", get(replication).post(change))
         .route("/config/cluster-version", get(cluster_version))
+}
+
+async fn overrides(State(api): State<Api>) -> Json<OverridesStatus> {
+    let now = api.leader_state.now();
+    Json(api.leader_state.cluster().overrides_status(now))
+}
+
+async fn change_overrides(State(api): State<Api>, body: Bytes) -> Answer<()> {
+    let change: OverridesChange = parsed(&body)?;
+    Ok(Json(api.leader_state.decide(move |cluster, _| cluster.change_overrides(&change)).await?))
 }
 
 /// Both groups as PD writes them.

@@ -77,6 +77,7 @@ pub(crate) mod explain;
 pub(crate) mod failover;
 pub(crate) mod keyspaces;
 pub(crate) mod old_copy;
+pub mod overrides;
 mod patrol;
 pub mod quotas;
 pub(crate) mod range_deletions;

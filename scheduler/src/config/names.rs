@@ -189,7 +189,7 @@ fn live_names() -> Vec<String> {
 pub fn unknown(name: &str) -> String {
     if SchedulerConfig::reference().settings.iter().any(|setting| setting.name == name) {
         return format!(
-            "{name} cannot be changed while the scheduler runs: it is read from the configuration file at start"
+            "{name} needs a restart: change it in the configuration file of each scheduler"
         );
     }
     let live = live_names();

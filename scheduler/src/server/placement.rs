@@ -236,6 +236,7 @@ impl Pd for Placement {
             .filter(|_| !self.leader_state.is_time_disputed())
             .or(Some(0));
         let quotas = self.leader_state.cluster().quotas_for_stores(now);
+        let values = self.leader_state.cluster().overrides().of_store(stats.store_id);
         let watermark = Some(self.leader_state.cluster().watermark());
         reply(&self.leader_state, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {
@@ -246,6 +247,7 @@ impl Pd for Placement {
                 now_ms,
                 watermark,
                 quotas,
+                overrides: Some(skerry_proto::nodepb::Overrides { values }),
             },
             None => StoreHeartbeatResponse { header, ..StoreHeartbeatResponse::default() },
         })

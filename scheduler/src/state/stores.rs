@@ -37,6 +37,8 @@ pub struct StoreRecord {
     pub report: StoreReport,
     /// From the last heartbeat that had it.
     pub usage: Option<Arc<Usage>>,
+    /// From the last heartbeat. An older release sends none.
+    pub settings: Option<Arc<skerry_proto::nodepb::Settings>>,
     /// Regions that it last reported as their leader but does not lead, and since when. Stepping down is not reported.
     unled: BTreeMap<RegionId, Moment>,
     /// Its open streams of region heartbeats, and whether the last has ended since its last heartbeat.
@@ -298,6 +300,7 @@ impl Stores {
                     store,
                     heartbeat: None,
                     usage: None,
+                    settings: None,
                     known_since: now,
                     silent_since_ms: None,
                     tuning,
@@ -367,6 +370,7 @@ impl Stores {
         record.has_hung_up = false;
         // Not left in the statistics, which any client can read.
         record.usage = stats.usage.take().map(Arc::new).or(record.usage.take());
+        record.settings = stats.settings.take().map(Arc::new);
         record.heartbeat = Some(Heartbeat { stats, at });
         (record.paused, record.intake.arrived_mib) = (Duration::ZERO, 0);
         Ok(record)

@@ -2,6 +2,7 @@
 
 mod changes;
 mod clients;
+mod diagnose;
 #[cfg(target_os = "linux")]
 mod floods;
 mod forwarding;

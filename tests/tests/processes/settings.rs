@@ -1,5 +1,7 @@
 //! Settings and addresses, by each of the names and in each of the forms that people try.
 
+mod online;
+
 use std::net::SocketAddr;
 
 use skerry_tests::process::{Addresses, Ended, Ground, Launch, Process, ctl};

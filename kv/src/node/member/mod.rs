@@ -13,6 +13,7 @@
 //! `an_empty_process_shows_no_cluster_id`.
 
 mod discovery;
+mod local;
 pub mod recover;
 mod replica;
 
@@ -173,6 +174,7 @@ impl Opened {
             let raft =
                 TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
             let routes = Routes::new(MembersServer::from_arc(member.clone())).add_service(raft);
+            let routes = member.clone().with_diagnostics(routes);
             let shutdown = async {
                 if stop.await {
                     member.hand_over().await;
@@ -190,7 +192,7 @@ impl Opened {
                 member.has_served.send_replace(true);
                 Ok(served?)
             };
-            let result = tokio::try_join!(member.run(stage), serving);
+            let result = tokio::try_join!(member.run(stage), serving, member.follow_log_level());
             block_in_place(|| {
                 member.replica.get().into_iter().for_each(Replica::stop);
                 member.engine.close(VIEWS_TIMEOUT)

@@ -40,7 +40,7 @@ async fn collector(scheduler: &StandIn) -> (Collector, Arc<SafePoints>) {
             Arc::new(Grpc::new(unreachable_scheduler(), GrpcOptions::CALLS)),
             None,
         )),
-        config: GcConfig::default(),
+        config: watch::channel(Config::default()).1,
         logger: silence(),
     };
     (Collector::new(parts), safe_points)

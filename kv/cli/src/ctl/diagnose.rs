@@ -1,0 +1,229 @@
+//! `skerry ctl diagnose`: one archive for a bug report.
+//!
+//! 1. The given schedulers name all processes, each from its own rows, so that no leader is needed.
+//! 2. Each process is asked for its version, configuration, log and metrics, and the leader for the cluster's state.
+//! 3. Everything but the metrics, whose labels hold no data of users, goes through [`redact`].
+//! 4. A part that cannot be had is listed in `missing.txt`, with the reason.
+//!
+//! **Invariant.** The archive has no key, value or secret, whatever `log.redact` is. Checked by
+//! `an_archive_for_a_bug_report_has_no_canary`.
+//!
+//! What it does not do: it reads no files, so it has nothing of a process that has ended.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::{Duration, UNIX_EPOCH};
+
+use clap::Args;
+use flate2::write::GzEncoder;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use skerry_base::time::{Clock, SystemClock};
+use skerry_kv::config::address::plain;
+use skerry_kv::server::diagnostics::{Diagnostics, version};
+use skerry_scheduler::api::paths::{self, PREFIX};
+
+use self::redact::{Texts, redact};
+use super::answer::Answer;
+use crate::error::{Error, Result};
+use crate::http::{Http, address, decoded, good_page};
+use skerry_scheduler::api::shapes::StoresShape;
+
+mod redact;
+
+/// How long each request may take. They run side by side.
+const TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The files of the folder `cluster`, and their paths.
+const OF_CLUSTER: [(&str, &str, &str); 15] = [
+    ("health", PREFIX, paths::VERDICT),
+    ("events", PREFIX, paths::EVENTS),
+    ("status", PREFIX, paths::STATUS),
+    ("upgrade", PREFIX, paths::UPGRADE),
+    ("schedulers", PREFIX, paths::HEALTH),
+    ("leader", PREFIX, paths::LEADER),
+    ("stores", PREFIX, paths::STORES),
+    ("regions", PREFIX, paths::REGIONS),
+    ("settings", PREFIX, paths::CONFIG),
+    ("store-settings", PREFIX, paths::OVERRIDES),
+    ("rules", PREFIX, paths::RULES),
+    ("quotas", PREFIX, paths::QUOTAS),
+    ("gc", PREFIX, paths::GC_STATUS),
+    ("overview", "", paths::PAGE_OVERVIEW),
+    ("activity", "", paths::PAGE_ACTIVITY),
+];
+/// Those that have sentences, which may quote keys.
+const WITH_TEXTS: [&str; 4] = ["health", "gc", "overview", "events"];
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// The archive, which must not exist; default: skerry-diagnose-TIME.tar.gz
+    file: Option<PathBuf>,
+    /// The status ports of stores, for when no scheduler can name them
+    #[arg(long, value_delimiter = ',', value_name = "HOST:PORT,...")]
+    status_addr: Vec<String>,
+}
+
+pub(super) async fn run(arguments: Arguments, given: &[String], http: &Http) -> Result<Answer> {
+    let now = Duration::from_millis(SystemClock.wall_ms());
+    let time = humantime::format_rfc3339_seconds(UNIX_EPOCH + now).to_string();
+    let name = format!("skerry-diagnose-{}", time.replace([':', '-'], ""));
+    let path = arguments.file.unwrap_or_else(|| format!("{name}.tar.gz").into());
+
+    let cluster = OF_CLUSTER.map(async |(name, prefix, path)| {
+        (name, in_time(http.of_page::<Value>(&format!("{prefix}{path}"))).await)
+    });
+    let (cluster, processes) =
+        tokio::join!(join_all(cluster), processes(given, &arguments.status_addr, http));
+    let cluster = BTreeMap::from_iter(cluster);
+    let texts = texts(&cluster, &processes);
+    let mut archive = Archive::default();
+    processes.into_iter().for_each(|process| archive.add_process(process, texts));
+    for (name, json) in cluster {
+        let texts = if WITH_TEXTS.contains(&name) { texts } else { Texts::Harmless };
+        archive.add_json(format!("cluster/{name}.json"), json, texts);
+    }
+    let missing = archive.missing();
+    if archive.files.is_empty() {
+        let first = missing.first().map_or("", String::as_str);
+        return Err(Error(format!(
+            "no process responds ({first}); name stores with --status-addr"
+        )));
+    }
+    archive.add_json("ctl-version.json".into(), Ok(version()), Texts::Harmless);
+    archive.add("missing.txt".into(), Ok(missing.iter().map(|it| format!("{it}\n")).collect()));
+    let written = File::create_new(&path).and_then(|file| archive.write(file, &name, now));
+    written.map_err(|error| Error(format!("cannot write {}: {error}", path.display())))?;
+
+    let (file, count) = (path.display().to_string(), archive.files.len());
+    let mut text = format!("wrote {file}: {count} files, without keys, values or secrets\n");
+    text.extend(missing.iter().map(|line| format!("missing: {line}\n")));
+    if texts == Texts::Unredacted {
+        text += "Messages are left out: a process has log.redact = false, or the leader could not be asked.\n";
+    }
+    Ok(Answer { text, json: json!({ "file": file, "files": count, "missing": missing }) })
+}
+
+/// Decides for the whole archive, because the errors of one process appear in the texts of others.
+fn texts(cluster: &BTreeMap<&str, Result<Value>>, processes: &[Process]) -> Texts {
+    // The scheduler also knows of stores that cannot be asked.
+    let mut stores =
+        cluster["store-settings"].iter().filter_map(|it| it["stores"].as_array()).flatten();
+    if stores.any(|store| store["file"]["log.redact"] == "false") {
+        return Texts::Unredacted;
+    }
+    let leader = &cluster["leader"];
+    let known =
+        || processes.iter().filter_map(|it| Some((&it.address, it.diagnostics.as_ref().ok()?)));
+    let urls =
+        leader.as_ref().ok().and_then(|it| decoded::<Vec<String>>(it["client_urls"].clone()).ok());
+    let knows_leader = urls.is_none_or(|urls| known().any(|(at, _)| *at == address(&urls)));
+    if knows_leader && known().all(|(_, it)| it.redacts) {
+        Texts::Redacted
+    } else {
+        Texts::Unredacted
+    }
+}
+
+async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+    let late = |_| Error(format!("no response in {} s", TIMEOUT.as_secs()));
+    tokio::time::timeout(TIMEOUT, request).await.map_err(late)?
+}
+
+struct Process {
+    address: String,
+    diagnostics: Result<Diagnostics>,
+    metrics: Result<String>,
+    /// `None` for a scheduler.
+    status: Option<Result<Value>>,
+}
+
+impl Process {
+    async fn ask(address: String, is_store: bool) -> Process {
+        let text = async |path| in_time(good_page(&address, path)).await;
+        let json = async |path| Result::<Value>::Ok(text(path).await?.parse()?);
+        let status = async { if is_store { Some(json("/status").await) } else { None } };
+        let (diagnostics, metrics, status) =
+            tokio::join!(json(paths::DIAGNOSTICS), text("/metrics"), status);
+        Process { address, diagnostics: diagnostics.and_then(decoded), metrics, status }
+    }
+}
+
+async fn processes(schedulers: &[String], stores: &[String], http: &Http) -> Vec<Process> {
+    let asked = join_all(schedulers.iter().map(|it| Process::ask(plain(it), false)));
+    // For a scheduler that refuses `/diagnostics` to this certificate, or is too old to have it.
+    let listed = in_time(http.get::<StoresShape>(paths::STORES));
+    let (mut all, listed) = tokio::join!(asked, listed);
+    let mut others = BTreeSet::from_iter(stores.iter().map(|it| (plain(it), true)));
+    others.extend(
+        listed.unwrap_or_default().stores.into_iter().map(|it| (it.store.status_address, true)),
+    );
+    for found in all.iter().flat_map(|it| &it.diagnostics) {
+        others.extend(found.schedulers.iter().map(|it| (it.clone(), false)));
+        others.extend(found.stores.iter().map(|it| (it.clone(), true)));
+    }
+    others.retain(|(address, _)| all.iter().all(|it| it.address != *address));
+    all.extend(join_all(others.into_iter().map(|(at, is_store)| Process::ask(at, is_store))).await);
+    all
+}
+
+#[derive(Default)]
+struct Archive {
+    files: BTreeMap<String, String>,
+    /// The names of missing files, by their folder and the reason.
+    missing: BTreeMap<(String, String), Vec<String>>,
+}
+
+impl Archive {
+    fn add(&mut self, path: String, content: Result<String>) {
+        match content {
+            Ok(content) => drop(self.files.insert(path, content)),
+            Err(Error(reason)) => {
+                let (folder, name) = path.split_once('/').unwrap_or(("", &path));
+                self.missing.entry((folder.into(), reason)).or_default().push(name.into());
+            }
+        }
+    }
+
+    fn add_json(&mut self, path: String, json: Result<Value>, texts: Texts) {
+        self.add(path, json.map(|json| format!("{:#}\n", redact(json, texts))));
+    }
+
+    fn add_process(&mut self, process: Process, texts: Texts) {
+        let Process { address, diagnostics, metrics, status } = process;
+        let kind = if status.is_some() { "store" } else { "scheduler" };
+        let address = address.replace(|it: char| !it.is_ascii_alphanumeric() && it != '.', "-");
+        let path = |name| format!("{kind}-{address}/{name}");
+        self.add(path("metrics.txt"), metrics);
+        status.into_iter().for_each(|it| self.add_json(path("status.json"), it, Texts::Harmless));
+        let log = diagnostics.map(|Diagnostics { version, config, log, .. }| {
+            self.add_json(path("version.json"), Ok(version), Texts::Harmless);
+            self.add_json(path("config.json"), Ok(config), Texts::Harmless);
+            log.into_iter().map(|line| format!("{}\n", redact(line, texts))).collect()
+        });
+        self.add(path("log.jsonl"), log);
+    }
+
+    fn missing(&self) -> Vec<String> {
+        let lines = self.missing.iter().map(|((folder, reason), names)| {
+            match self.files.keys().any(|path| path.starts_with(&format!("{folder}/"))) {
+                true => format!("{folder} ({}): {reason}", names.join(", ")),
+                false => format!("{folder}: {reason}"),
+            }
+        });
+        lines.collect()
+    }
+
+    fn write(&self, file: File, folder: &str, time: Duration) -> std::io::Result<()> {
+        let mut archive = tar::Builder::new(GzEncoder::new(file, flate2::Compression::default()));
+        for (path, content) in &self.files {
+            let mut header = tar::Header::new_gnu();
+            header.set_size(content.len() as u64);
+            header.set_mode(0o644);
+            header.set_mtime(time.as_secs());
+            archive.append_data(&mut header, format!("{folder}/{path}"), content.as_bytes())?;
+        }
+        archive.into_inner()?.finish().map(drop)
+    }
+}

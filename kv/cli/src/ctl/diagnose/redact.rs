@@ -1,0 +1,56 @@
+//! Removes keys, values and secrets from the JSON that goes into a bug report. A question mark takes their place.
+
+use serde_json::Value;
+
+/// Fields with keys, and the parts of requests that the audit log and refusals quote.
+const HIDDEN: [&str; 6] =
+    ["start_key", "end_key", "first_unresolved_key", "request", "body", "detail"];
+/// Fields whose values are constants of the program. With its line, a module identifies a log message.
+const CONSTANT: [&str; 8] =
+    ["level", "module", "method", "check", "kind", "desc", "phase", "state"];
+
+/// What the other strings of a document may hold.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Texts {
+    /// Only names, addresses and settings.
+    Harmless,
+    /// Keys only between the markers of `log.redact`, unless [`is_unredacted`].
+    Redacted,
+    /// Anything.
+    Unredacted,
+}
+
+pub(super) fn redact(json: Value, texts: Texts) -> Value {
+    match json {
+        Value::String(text) if texts == Texts::Unredacted && !text.is_empty() => "?".into(),
+        Value::String(text) => {
+            // The end of a long text may have been cut off, with its marker.
+            let mut parts = text.split('‹');
+            let first = parts.next().unwrap_or_default().to_string();
+            parts
+                .fold(first, |text, part| text + "?" + part.split_once('›').map_or("", |it| it.1))
+                .into()
+        }
+        Value::Array(items) => items.into_iter().map(|item| redact(item, texts)).collect(),
+        Value::Object(fields) => {
+            let is_unsafe = texts == Texts::Redacted
+                && fields.values().filter_map(Value::as_str).any(is_unredacted);
+            let fields = fields.into_iter().map(|(name, value)| {
+                let texts = match name.as_str() {
+                    name if CONSTANT.contains(&name) && value.is_string() => Texts::Harmless,
+                    name if HIDDEN.contains(&name) || is_unsafe => Texts::Unredacted,
+                    _ => texts,
+                };
+                (name, redact(value, texts))
+            });
+            fields.collect()
+        }
+        other => other,
+    }
+}
+
+/// Whether a string marks a log line, finding or event as one that `log.redact` does not reach. Those about backups
+/// quote URLs and the responses of object stores; the modules of the raft library quote messages with their entries.
+fn is_unredacted(text: &str) -> bool {
+    text.to_lowercase().contains("backup") || text.starts_with("raft::")
+}

@@ -1,0 +1,149 @@
+//! `skerry ctl config`: the scheduler's placement settings, and the settings of [`stores`].
+
+use clap::{Args, Subcommand};
+use serde_json::{Map, Value};
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::shapes::ConfigShape;
+use skerry_scheduler::config::names::{self, Pair};
+
+use super::answer::{Answer, passed_through, shown, titled};
+use super::named::StoreName;
+use crate::error::{Error, Result};
+use crate::http::{Http, WithJson};
+use crate::text::table;
+
+mod stores;
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// Only this store, by its id or its address; its own value wins over the one for all stores
+    #[arg(long, global = true)]
+    store: Option<StoreName>,
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Print the settings that can be changed while the cluster runs
+    Show,
+    /// Print one setting
+    Get {
+        /// The setting, named as in `show` or in the configuration file
+        key: String,
+    },
+    /// Change a setting durably; the new value overrides the configuration file
+    Set {
+        /// The setting, named as in `show` or in the configuration file
+        key: String,
+        /// Its new value
+        #[arg(allow_negative_numbers = true)]
+        value: String,
+    },
+    /// Reset settings to their values in the configuration file, or to their defaults
+    Unset {
+        /// The settings, named as in `show` or in the configuration file
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+}
+
+pub(super) async fn run(Arguments { store, command }: Arguments, http: &Http) -> Result<Answer> {
+    let store = match store {
+        Some(store) => Some(store.id(http).await?),
+        None => None,
+    };
+    let of_stores = |name: &str| match stores::key(name)? {
+        None if store.is_some() => {
+            Err(Error(format!("{name} is not a setting of stores; leave out --store")))
+        }
+        key => Ok(key),
+    };
+    match command {
+        Command::Show => show(store, http).await,
+        Command::Get { key } => match of_stores(&key)? {
+            Some(key) => stores::get(&key, store, http).await,
+            None => Ok(passed_through(setting(&http.get(paths::CONFIG).await?, &key)?)),
+        },
+        Command::Set { key, value } => match of_stores(&key)? {
+            Some(key) => stores::change([(key, Some(value))].into(), store, http).await,
+            None => {
+                let value = serde_json::from_str(&value).unwrap_or(Value::String(value));
+                Ok(passed_through(http.post(paths::CONFIG, &Map::from_iter([(key, value)])).await?))
+            }
+        },
+        Command::Unset { keys } => {
+            let found = keys.iter().filter_map(|key| of_stores(key).transpose());
+            match found.collect::<Result<Vec<_>>>()? {
+                found if found.is_empty() => unset(keys, http).await,
+                found if found.len() == keys.len() => {
+                    stores::change(found.into_iter().map(|key| (key, None)).collect(), store, http)
+                        .await
+                }
+                _ => Err(Error(
+                    "unset the settings of stores and of the scheduler separately".into(),
+                )),
+            }
+        }
+    }
+}
+
+async fn show(store: Option<u64>, http: &Http) -> Result<Answer> {
+    let mut rows = vec![titled(&["group", "key", "value", "the file says"])];
+    let WithJson::<ConfigShape> { shape: found, mut json } = match store {
+        None => http.get(paths::CONFIG).await?,
+        Some(_) => WithJson::default(),
+    };
+    for (group, settings) in [("replication", &found.replication), ("schedule", &found.schedule)] {
+        for (key, value) in settings {
+            let file = found.file.get(key).map(shown_or_nothing).unwrap_or_default();
+            rows.push(vec![group.to_string(), key.clone(), shown(value), file]);
+        }
+    }
+    let notes = match stores::show(&mut rows, store, http).await {
+        Ok(notes) => {
+            json["stores"] = notes.json;
+            notes.text
+        }
+        // The scheduler may be of an older release.
+        Err(error) if store.is_none() => format!("The settings of stores are missing: {error}\n"),
+        Err(error) => return Err(error),
+    };
+    Ok(Answer { text: table(&rows) + &notes, json })
+}
+
+async fn unset(keys: Vec<String>, http: &Http) -> Result<Answer> {
+    let back: Map<_, _> = keys.iter().map(|key| (key.clone(), Value::Null)).collect();
+    http.post(paths::CONFIG, &back).await?;
+    let found: ConfigShape = http.get(paths::CONFIG).await?;
+    let (mut text, mut json) = (String::new(), Map::new());
+    for key in keys {
+        let value = setting(&found, &key)?;
+        text +=
+            &format!("{key} is {} again, as the configuration says\n", shown_or_nothing(&value));
+        json.insert(key, value);
+    }
+    Ok(Answer { text, json: json.into() })
+}
+
+/// Formats a value, spelling an empty one as "nothing" so that it does not look absent.
+fn shown_or_nothing(value: &Value) -> String {
+    match shown(value) {
+        empty if empty.is_empty() => "nothing".to_string(),
+        value => value,
+    }
+}
+
+/// Looks up a setting in the scheduler's response by its live name or its file name, in the unit of that name.
+fn setting(found: &ConfigShape, key: &str) -> Result<Value> {
+    let refused = |reason: String| Error(reason);
+    let short = key.rsplit_once('.').map_or(key, |(_, short)| short);
+    let pair = Pair::of_file(short);
+    let name = pair.map_or(short, |pair| pair.live);
+    let value = found.replication.get(name).or_else(|| found.schedule.get(name));
+    let value = value.ok_or_else(|| refused(names::unknown(short)))?;
+    match pair {
+        None => Ok(value.clone()),
+        Some(pair) => pair.to_file(value).map_err(|error| refused(error.to_string())),
+    }
+}

@@ -1,0 +1,239 @@
+//! The part of `skerry ctl config` for stores ([`skerry_kv::config::online`]). It talks only to the scheduler, and
+//! shows what the stores have last reported to it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use skerry_base::config::spelling::edits;
+use skerry_kv::config::Config;
+use skerry_kv::config::online::{LOG_LEVEL, is_online};
+use skerry_scheduler::api::paths;
+use skerry_scheduler::cluster::overrides::{
+    Overrides, OverridesChange, OverridesStatus, StoreSettings,
+};
+
+use crate::ctl::answer::Answer;
+use crate::error::{Error, Result};
+use crate::http::Http;
+
+/// How long to wait for stores that respond. By default they count as responding for 20 s after a heartbeat.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(25);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// No setting of the scheduler is this close to one of stores.
+const TYPO_EDITS_MAX: usize = 2;
+
+/// Returns `section.key` for a setting of stores, whose section may be left out.
+pub(super) fn key(name: &str) -> Result<Option<String>> {
+    let sections = Config::sections().into_iter().filter(|it| it.name != "scheduler");
+    let keys = sections.flat_map(|it| it.settings).map(|it| {
+        let key = format!("{}.{}", it.section, it.name);
+        (edits(name, &key).min(edits(name, &it.name)), key)
+    });
+    match keys.min_by_key(|(edits, _)| *edits) {
+        Some((0, key)) => Ok(Some(key)),
+        Some((..=TYPO_EDITS_MAX, key)) => {
+            Err(Error(format!("no setting is called {name:?}; did you mean {key}?")))
+        }
+        _ => Ok(None),
+    }
+}
+
+async fn status(store: Option<u64>, http: &Http) -> Result<OverridesStatus> {
+    let mut status: OverridesStatus = http.get(paths::OVERRIDES).await?;
+    status.stores.retain(|it| store.is_none_or(|id| id == it.id));
+    match store {
+        Some(id) if status.stores.is_empty() => Err(Error(format!("there is no store {id}"))),
+        _ => Ok(status),
+    }
+}
+
+fn in_effect<'a>(store: &'a StoreSettings, key: &str) -> Option<&'a String> {
+    store.overrides.get(key).filter(|_| !store.refused.contains_key(key)).or(store.file.get(key))
+}
+
+fn is_current(store: &StoreSettings, overrides: &Overrides) -> bool {
+    !store.file.is_empty() && store.overrides == overrides.of_store(store.id)
+}
+
+/// Explains why a store may not be running with its overrides.
+fn obstacle(store: &StoreSettings, overrides: &Overrides) -> Option<String> {
+    let reason = if !store.is_responding {
+        "is not responding; it takes changes when it is back".to_string()
+    } else if store.is_too_old {
+        "runs an older release; it takes changes when it is upgraded".to_string()
+    } else if !is_current(store, overrides) {
+        "has not confirmed its settings yet".to_string()
+    } else if !store.refused.is_empty() {
+        let refused = store.refused.iter().map(|(key, reason)| format!("{key} ({reason})"));
+        format!("refuses {}", Vec::from_iter(refused).join(", "))
+    } else {
+        return None;
+    };
+    Some(format!("store {} {reason}", store.id))
+}
+
+/// Returns a line for each obstacle. The JSON also has each store's values of `keys`.
+fn notes(status: &OverridesStatus, keys: &[String]) -> Answer {
+    let obstacle = |store| obstacle(store, &status.overrides);
+    let json = status.stores.iter().map(|store| {
+        let values = BTreeMap::from_iter(keys.iter().map(|key| (key, in_effect(store, key))));
+        json!({ "id": store.id, "values": values, "problem": obstacle(store) })
+    });
+    let lines = status.stores.iter().filter_map(obstacle).map(|line| line + "\n");
+    Answer { text: lines.collect(), json: json.collect::<Value>() }
+}
+
+/// Groups stores by a value, and names each group, such as `stores 1, 4`.
+fn grouped<'a, T: Ord>(
+    stores: &'a [StoreSettings],
+    value: impl Fn(&'a StoreSettings) -> Option<T>,
+) -> Vec<(T, String)> {
+    let mut groups = BTreeMap::<T, Vec<String>>::new();
+    for (value, id) in stores.iter().filter_map(|store| Some((value(store)?, store.id))) {
+        groups.entry(value).or_default().push(id.to_string());
+    }
+    let name = |ids: Vec<String>| match &ids[..] {
+        [id] => format!("store {id}"),
+        _ if ids.len() == stores.len() => "all stores".to_string(),
+        _ => format!("stores {}", ids.join(", ")),
+    };
+    groups.into_iter().map(|(value, ids)| (value, name(ids))).collect()
+}
+
+/// Adds to the table of `config show`, and returns the notes below it.
+pub(super) async fn show(
+    rows: &mut Vec<Vec<String>>,
+    store: Option<u64>,
+    http: &Http,
+) -> Result<Answer> {
+    let status = status(store, http).await?;
+    let keys = Vec::from_iter(Config::default().values().into_keys().filter(|key| is_online(key)));
+    for key in &keys {
+        let groups = grouped(&status.stores, |it| {
+            Some((in_effect(it, key)?, it.overrides.get(key).and(it.file.get(key))))
+        });
+        for ((value, file), stores) in groups {
+            rows.push(vec![stores, key.clone(), value.clone(), file.cloned().unwrap_or_default()]);
+        }
+    }
+    Ok(notes(&status, &keys))
+}
+
+pub(super) async fn get(key: &str, store: Option<u64>, http: &Http) -> Result<Answer> {
+    let status = status(store, http).await?;
+    let notes = notes(&status, &[key.to_string()]);
+    let text = match &grouped(&status.stores, |it| in_effect(it, key))[..] {
+        [] => {
+            return Err(Error(format!(
+                "no store has reported {key}; see /config on its status port"
+            )));
+        }
+        [(value, _)] => format!("{value}\n"),
+        groups => groups.iter().map(|(value, stores)| format!("{value} on {stores}\n")).collect(),
+    };
+    notes.text.lines().for_each(|line| eprintln!("skerry: {line}"));
+    Ok(Answer { text, ..notes })
+}
+
+/// Sets or removes overrides, and waits until the stores that respond have taken them.
+pub(super) async fn change(
+    mut values: BTreeMap<String, Option<String>>,
+    store: Option<u64>,
+    http: &Http,
+) -> Result<Answer> {
+    for (key, value) in &mut values {
+        let Some(text) = value.take() else { continue };
+        if !is_online(key) {
+            return Err(Error(format!(
+                "{key} needs a restart: change it in the configuration file"
+            )));
+        }
+        let parsed = Config::default().with_values(&[(key.clone(), text)].into());
+        *value = parsed.map_err(|reason| Error(format!("{key}: {reason}")))?.values().remove(key);
+    }
+    let (keys, change) =
+        (Vec::from_iter(values.keys().cloned()), OverridesChange { store, values });
+    // A new leader of the schedulers does not know the stores' files at once.
+    let before = status_once(|it, _| !it.file.is_empty(), store, http).await?;
+    let warnings = check(&change, before)?;
+    http.post(paths::OVERRIDES, &change).await?;
+    let status = status_once(is_current, store, http).await;
+    let status = status.map_err(|error| Error(format!("the change is saved, but {error}")))?;
+
+    let mut text = String::new();
+    for key in &keys {
+        let groups = grouped(&status.stores, |it| {
+            let own = status.overrides.stores.get(&it.id).and_then(|own| own.get(key));
+            let value = in_effect(it, key).filter(|_| is_current(it, &status.overrides))?;
+            Some((
+                if own.is_some() && store.is_none() { ", as set with --store" } else { "" },
+                value,
+            ))
+        });
+        for ((why, value), stores) in groups {
+            text += &format!("{key} is {value} on {stores}{why}\n");
+        }
+        if key == LOG_LEVEL && store.is_none() {
+            text += "The schedulers take the change too.\n";
+        }
+    }
+    if let Some(Some(_)) = change.values.values().next() {
+        text += "Saved: it overrides the configuration file, also after a restart.\n";
+    }
+    warnings.iter().for_each(|warning| eprintln!("skerry: {warning}"));
+    let notes = notes(&status, &keys);
+    Ok(Answer { text: text + &notes.text, ..notes })
+}
+
+/// Returns the status once `holds` is true of every store that can report, or after [`CONFIRM_TIMEOUT`].
+async fn status_once(
+    holds: fn(&StoreSettings, &Overrides) -> bool,
+    store: Option<u64>,
+    http: &Http,
+) -> Result<OverridesStatus> {
+    let mut late = std::pin::pin!(tokio::time::sleep(CONFIRM_TIMEOUT));
+    loop {
+        let status = status(store, http).await?;
+        let mut awaited = status.stores.iter().filter(|it| it.is_responding && !it.is_too_old);
+        if awaited.all(|it| holds(it, &status.overrides))
+            || tokio::time::timeout(POLL_INTERVAL, &mut late).await.is_ok()
+        {
+            return Ok(status);
+        }
+    }
+}
+
+/// Fails if a store would refuse the change, or refuse another override because of it. Returns warnings.
+fn check(change: &OverridesChange, status: OverridesStatus) -> Result<BTreeSet<String>> {
+    let OverridesStatus { mut overrides, mut stores } = status;
+    overrides.apply(change);
+    stores.retain(|it| !it.file.is_empty());
+    if stores.is_empty() {
+        // The defaults stand in for the files.
+        stores.push(StoreSettings { id: change.store.unwrap_or(0), ..Default::default() });
+    }
+    let mut warnings = BTreeSet::new();
+    for store in stores {
+        let file = Config::default().with_values(&store.file).map_err(Error)?;
+        let (Config { rocksdb, storage, .. }, refused) =
+            file.overridden(&overrides.of_store(store.id));
+        let is_new = |key| change.values.contains_key(key) || !store.refused.contains_key(key);
+        if let Some((_, reason)) = refused.iter().find(|(key, _)| is_online(key) && is_new(*key)) {
+            let place =
+                if store.id > 0 { format!("on store {}, ", store.id) } else { String::new() };
+            return Err(Error(format!("nothing was changed: {place}{reason}")));
+        }
+        let (limit, used) = (
+            storage.memory_usage_limit,
+            rocksdb.block_cache_size.0 + rocksdb.write_buffers_total_size.0,
+        );
+        if (1..used).contains(&limit.bytes()) {
+            warnings.insert(format!(
+                "the block cache and the write buffers exceed storage.memory-usage-limit, {limit}; stores may run out \
+                 of memory"
+            ));
+        }
+    }
+    Ok(warnings)
+}

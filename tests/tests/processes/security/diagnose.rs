@@ -1,0 +1,144 @@
+//! `skerry ctl diagnose`: what its archive has, also of a broken cluster, and what it must not have.
+
+use std::process::Command;
+
+use skerry_tests::client::{http, http_with_body};
+use skerry_tests::members::Members;
+use skerry_tests::process::ctl;
+use skerry_tests::wait::until;
+
+use super::*;
+
+/// `canary` in lower case: plain, hexadecimal, as numbers, and in base64 at each of the three offsets.
+const FORMS: [&str; 7] =
+    ["canar", "63616e61", "99, 97, 110", "99,97,110", "y2fuyxj5", "nhbmfye", "jyw5hcn"];
+
+fn canaries(text: &str) -> Vec<String> {
+    let lines = text.lines().map(str::to_lowercase);
+    lines.filter(|line| FORMS.iter().any(|form| line.contains(form))).collect()
+}
+
+/// Returns the names and contents of the files in an archive, as the system's `tar` reads it.
+fn unpacked(file: &str) -> String {
+    let read = |mode| {
+        let output = Command::new("tar").args([mode, file]).output().expect("tar runs");
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).expect("text")
+    };
+    ["-tzf", "-xzOf"].map(read).concat()
+}
+
+#[track_caller]
+fn assert_has(text: &str, all: &[&str]) {
+    all.iter().for_each(|words| assert!(text.contains(words), "no {words} in {text:.2000}"));
+}
+
+fn plant(certs: &Certs, at: SocketAddr, ground: &Ground) {
+    let place = ground.path("canary-place");
+    let schedule = format!("backup every 1s {}", place.display());
+    for words in ["raw put canary-key canary-value", "txn put canary-key canary-value", &schedule] {
+        certs.ctl(at, words).assert_clean();
+    }
+    let rule = r#"{"group_id": "g", "id": "planted", "role": "voter", "count": 1,
+        "start_key": "63616e6172790000fd", "end_key": "63616e6172797a00fe"}"#;
+    assert_eq!(http_with_body(at, "POST", "/pd/api/v1/config/rule", rule).0, 200);
+    until("the rule has split regions", || {
+        certs.ctl(at, "region list").stdout.contains("canaryz").then_some(())
+    });
+    // The audit log quotes the path of this one, and the body of the next.
+    certs.ctl(at, "scheduler remove canary");
+    certs.ctl(at, "config set password canary");
+    until("a backup has failed", || {
+        let _ = std::fs::remove_dir_all(&place).and_then(|()| std::fs::write(&place, ""));
+        http(at, "GET", "/pd/api/v1/events").1.contains("backup").then_some(())
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_archive_for_a_bug_report_has_no_canary() {
+    for redact in ["true", "'marker'", "false"] {
+        let ground = Ground::new();
+        let certs = Certs::create(&ground, "certs");
+        let config = format!(
+            "log = {{ level = 'debug', redact = {redact} }}\nserver.slow-request-ms = 1\n\
+             [security]\nmode = 'prefer'\nlimited-clients = [{{ name = 'a', start = 'canary' }}]\n"
+        );
+        let launch = certs.secure(ground.playground(), &config);
+        let process = launch.environment([("AWS_SECRET_ACCESS_KEY", "canary")]).start();
+        let (at, file) =
+            (process.addresses().scheduler, ground.path("report.tgz").display().to_string());
+        plant(&certs, at, &ground);
+        certs.ctl(at, "config set block-cache-size 77MiB").assert_clean();
+        for (port, path) in [
+            (at, "/diagnostics/canary"),
+            (at, "/diagnostics"),
+            (process.addresses().status, "/diagnostics"),
+        ] {
+            let refused = ask(&certs.dialer("metrics"), port, &format!("GET {path}")).await;
+            assert_eq!(refused.expect("a response").0, 403);
+        }
+        for path in
+            ["/diagnostics", "/pd/api/v1/regions", "/pd/api/v1/config/rules", "/pd/api/v1/verdict"]
+        {
+            until(path, || canaries(&http(at, "GET", path).1).pop());
+        }
+
+        let ended = certs.ctl(at, &format!("diagnose {file}"));
+        assert!(ended.status.success() && !ended.stdout.contains("missing"), "{ended:?}");
+        let all = unpacked(&file);
+        assert_eq!(canaries(&all), [""; 0], "with {redact}");
+        let key = std::fs::read_to_string(certs.folder.key("admin")).expect("a key");
+        assert!(key.lines().all(|line| !all.contains(line)));
+        assert_has(
+            &all,
+            &[
+                "events.json",
+                "skerry_raft_leaders",
+                "\"planted\"",
+                "77MiB",
+                "\"backups\"",
+                "time_ms",
+            ],
+        );
+        assert_eq!(all.contains("store serves"), redact != "false");
+        certs.ctl(at, &format!("diagnose {file}")).assert_failed(&["exists"]);
+    }
+}
+
+#[test]
+fn an_archive_has_what_is_left_of_a_cluster() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    members.add(&Members::schedulers(&ground, 3));
+    let at = members.address(0);
+    let [store, dead] = ["a", "b"].map(|name| ground.member(at, name).start());
+    let (status, dead_status) = (store.addresses().status, dead.addresses().status);
+    until("the member has the row", || {
+        http(at, "GET", "/diagnostics").1.contains(&dead_status.to_string()).then_some(())
+    });
+    for process in [dead, members.take(1), members.take(2)] {
+        process.kill();
+    }
+    let folder = |kind, address: SocketAddr| format!("{kind}-127.0.0.1-{}", address.port());
+    let [first, second] = ["1.tgz", "2.tgz"].map(|name| ground.path(name).display().to_string());
+    let said = ctl(at, &format!("diagnose {first}")).stdout;
+    assert_has(&said, &[&folder("store", dead_status), &folder("scheduler", members.address(2))]);
+    assert_has(&unpacked(&first), &["store serves", "scheduler serves", "Connection refused"]);
+
+    members.take(0).kill();
+    ctl(at, &format!("diagnose {second}")).assert_failed(&["--status-addr"]);
+    ctl(at, &format!("diagnose {second} --status-addr {status}")).assert_clean();
+    assert_has(&unpacked(&second), &["store serves", "skerry_raft_leaders"]);
+}
+
+#[test]
+fn a_dead_store_that_showed_keys_may_have_left_them_in_the_texts_of_others() {
+    let ground = Ground::new();
+    let scheduler = ground.scheduler().start();
+    let (at, file) = (scheduler.addresses().scheduler, ground.path("1.tgz").display().to_string());
+    let store =
+        ground.server(at).with("--config", ground.file("store.toml", "log.redact = false")).start();
+    until("it has reported", || (ctl(at, "config get log.redact").stdout == "false").then_some(()));
+    store.kill();
+    assert_has(&ctl(at, &format!("diagnose {file}")).stdout, &["Messages are left out"]);
+    assert!(!unpacked(&file).contains("scheduler serves"));
+}

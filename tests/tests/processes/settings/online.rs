@@ -1,0 +1,283 @@
+//! Settings that change while stores run. The raftstore's own tests show the effect of the rest of `[raftstore]`.
+
+use skerry_proto::kvrpcpb::{ApiVersion, Mutation, Op, PessimisticLockRequest};
+use skerry_tests::client::{Leader, RawClient, http, http_with_body};
+use skerry_tests::members::Members;
+use skerry_tests::small_disk::SmallDisk;
+use skerry_tests::wait::{until, until_async};
+
+use super::*;
+
+const QUICK: &str = "server.store-heartbeat-interval-ms = 100\n";
+
+fn configured(ground: &Ground, launch: Launch, more: &str) -> Launch {
+    let name = format!("{}.toml", launch.addresses().store.port());
+    launch.with("--config", ground.file(&name, &format!("{QUICK}{more}")))
+}
+
+#[track_caller]
+fn set(process: &Process, words: &str) -> String {
+    told(process.addresses().scheduler, &format!("config set {words}"))
+}
+
+fn metric(process: &Process, name: &str) -> u64 {
+    let page = http(process.addresses().status, "GET", "/metrics").1;
+    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok()).expect(name)
+}
+
+fn until_metric(process: &Process, name: &str, holds: impl Fn(u64) -> bool) {
+    until(name, || holds(metric(process, name)).then_some(()));
+}
+
+fn until_logged(process: &Process, words: &str) {
+    until(words, || process.stderr().contains(words).then_some(()));
+}
+
+fn api(process: &Process, path: &str) -> serde_json::Value {
+    http(process.addresses().scheduler, "GET", &format!("/pd/api/v1/{path}"))
+        .1
+        .parse()
+        .expect("JSON")
+}
+
+#[test]
+fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
+    let ground = Ground::new();
+    let launch = configured(&ground, ground.scheduler(), "scheduler.store-disconnected-ms = 6000");
+    let (scheduler, at) = (launch.start(), launch.addresses().scheduler);
+    let first =
+        configured(&ground, ground.member(at, "a"), "storage.memory-usage-limit = '4GiB'").start();
+    let file = "storage.memory-usage-limit = '2GiB'\nraftstore.region-size-max = '100MiB'";
+    let second_launch = configured(&ground, ground.member(at, "b"), file);
+    let second = second_launch.start();
+    let id = metric(&second, "skerry_store_id");
+    assert!(set(&first, "block-cache-size 1024MiB").contains("is 1GiB on all stores"));
+    set(&first, &format!("block-cache-size 64MiB --store {}", second.addresses().store));
+    assert_eq!(
+        told(at, "config get block-cache-size"),
+        format!("1GiB on store 1\n64MiB on store {id}")
+    );
+    let large = ctl(at, "config set block-cache-size 5GiB");
+    assert!(
+        large.stdout.contains("as set with --store") && large.stderr.contains("4GiB"),
+        "{large:?}"
+    );
+    assert!(told(at, "config unset block-cache-size").contains("1440MiB on store 1"));
+    let shown = told(at, "config show");
+    assert!(shown.lines().any(|it| it.contains(" 64MiB") && it.ends_with("672MiB")), "{shown}");
+
+    for (words, reason) in [
+        ("split-size 120MiB", &format!("on store {id}, raftstore.region-size-max is 100MiB")[..]),
+        ("block-cache-size 1KiB", "from 1MiB"),
+        ("block-cache-size 1GB", "not a size"),
+        ("log.level loud", "debug"),
+        ("lock-wait-ms -1", "storage.lock-wait-ms"),
+        ("log-level debug", "did you mean log.level?"),
+        ("tick-ms 50", "needs a restart"),
+        ("security.mode accept", "needs a restart"),
+        ("id-batch 5", "needs a restart"),
+        ("store-limit 5 --store 1", "leave out --store"),
+        ("log.level debug --store 999", "no store 999"),
+    ] {
+        ctl(at, &format!("config set {words}")).assert_failed(&[reason]);
+    }
+    set(&first, "region-size-max 1GiB");
+    second.kill();
+    assert!(set(&first, "split-size 500MiB").contains(&format!("store {id} is not responding")));
+    ctl(at, "config unset region-size-max").assert_failed(&["nothing was changed", "split-size"]);
+
+    until("it is an event", || {
+        told(at, "events").contains(&format!("of store {id} was changed to 64MiB")).then_some(())
+    });
+    scheduler.kill();
+    let (_scheduler, second) = (launch.start(), second_launch.start());
+    until("the store has its overrides again", || {
+        let page = http(second.addresses().status, "GET", "/config").1;
+        [r#""region-split-size":"500MiB""#, r#""block-cache-size":"64MiB""#]
+            .iter()
+            .all(|it| page.contains(it))
+            .then_some(())
+    });
+}
+
+#[test]
+fn a_store_refuses_overrides_that_ctl_has_not_checked() {
+    let ground = Ground::new();
+    let process = configured(&ground, ground.playground(), "").start();
+    let at = process.addresses().scheduler;
+    let post = |body: &str| http_with_body(at, "POST", "/pd/api/v1/config/stores", body).0;
+    assert_eq!(post(r#"{"store": 99, "values": {}}"#), 400);
+    assert_eq!(post(&format!(r#"{{"values": {{"a": "{}"}}}}"#, "a".repeat(9_000))), 400);
+    let body = r#"{"values": {"raftstore.split-size": "0", "storage.data-dir": "/x", "log.level": "[]",
+        "storage.lock-wait-ms": "7"}}"#;
+    assert_eq!(post(body), 200);
+    until("it has refused", || {
+        told(at, "config show").contains("store 1 refuses log.level").then_some(())
+    });
+    let config: serde_json::Value =
+        http(process.addresses().status, "GET", "/config").1.parse().expect("JSON");
+    assert_eq!(config["raftstore"]["split-size"], "96MiB");
+    assert_ne!(config["storage"]["data-dir"], "/x");
+    assert_eq!(config["storage"]["lock-wait-ms"], 7);
+    assert!(!told(at, "config unset split-size data-dir log.level").contains("refuses"));
+}
+
+#[test]
+fn every_scheduler_follows_the_log_level() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    let launches = Members::schedulers(&ground, 3).into_iter();
+    members.add(&Vec::from_iter(launches.map(|it| it.with("--log-level", "error"))));
+    let follower = (members.leader() + 1) % 3;
+    members.take(follower).kill();
+    members.ctl("config set log.level debug").assert_clean();
+    members.revive(follower);
+    (0..3).for_each(|number| {
+        until_logged(members.process(number), "INFO the cluster's log.level is now debug")
+    });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_log_and_the_wait_for_locks_change() {
+    let ground = Ground::new();
+    let file = "server.slow-request-ms = 0\nstorage.lock-wait-ms = 1";
+    let process = configured(&ground, ground.playground(), file).start();
+    let at = process.addresses().scheduler;
+    for words in
+        ["log.level error", "log.level info --store 1", "lock-wait-ms 400", "slow-request-ms 350"]
+    {
+        set(&process, words);
+    }
+    let mut leader = Leader::of(at, b"k", ApiVersion::V1).await.expect("a leader");
+    for _ in 0..2 {
+        let now =
+            told(at, "tso").lines().next().and_then(|it| it.parse().ok()).expect("a timestamp");
+        let lock = PessimisticLockRequest {
+            context: Some(leader.context.clone()),
+            mutations: vec![Mutation {
+                op: Op::PessimisticLock.into(),
+                key: "k".into(),
+                ..Default::default()
+            }],
+            primary_lock: "k".into(),
+            start_version: now,
+            for_update_ts: now,
+            lock_ttl: 600_000,
+            ..Default::default()
+        };
+        leader.store.kv_pessimistic_lock(lock).await.expect("an answer");
+    }
+    until_logged(&process, "slow request");
+    told(at, "config unset log.level --store 1");
+    assert!(!process.stop().stderr.contains("store has stopped"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_engine_and_the_regions_take_new_sizes() {
+    const CACHE: &str = "skerry_engine_block_cache_bytes";
+    let ground = Ground::new();
+    let process =
+        configured(&ground, ground.playground(), "raftstore.report-ticks = 100000").start();
+    let options = [
+        ("write-buffer-size 1MiB", "write_buffer_size=1048576"),
+        ("write-buffers-max 7", "max_write_buffer_number=7"),
+        ("level0-stop-files 77", "level0_stop_writes_trigger=77"),
+        ("level0-slowdown-files 55", "level0_slowdown_writes_trigger=55"),
+        ("pending-compaction-slowdown-size 1GiB", "soft_pending_compaction_bytes_limit=1073741824"),
+        ("pending-compaction-stop-size 2GiB", "hard_pending_compaction_bytes_limit=2147483648"),
+    ];
+    for (words, option) in options {
+        set(&process, words);
+        let files =
+            std::fs::read_dir(ground.path("data/store-1/data")).expect("the engine").flatten();
+        let newest =
+            files.map(|it| it.path()).filter(|it| it.to_string_lossy().contains("OPTIONS-")).max();
+        let written = std::fs::read_to_string(newest.expect("RocksDB writes one")).expect("text");
+        assert!(written.lines().filter(|line| line.trim() == option).count() >= 3, "{option}");
+    }
+
+    // Neither family fills its buffer, so only the total can cause a flush.
+    set(&process, "write-buffer-size 8MiB");
+    set(&process, "write-buffers-total-size 8MiB");
+    let client = RawClient::connect_when_led(process.addresses().scheduler).await;
+    for key in 0..30 {
+        told(process.addresses().scheduler, &format!("txn put t{key} {}", "v".repeat(100_000)));
+    }
+    for key in 0..60 {
+        client.put(key.to_string(), vec![key; 100_000]).await.expect("a put");
+    }
+    until_async("tables are read", async || {
+        told(process.addresses().scheduler, "txn scan --limit 0");
+        told(process.addresses().scheduler, "raw scan --limit 0");
+        (metric(&process, CACHE) > 2 << 20).then_some(())
+    })
+    .await;
+    set(&process, "block-cache-size 1MiB");
+    until_metric(&process, CACHE, |bytes| bytes <= 1 << 20);
+
+    set(&process, "split-size 1MiB");
+    assert_eq!(metric(&process, "skerry_raft_replicas"), 2);
+    set(&process, "region-size-max 2MiB");
+    until_metric(&process, "skerry_raft_replicas", |count| count > 4);
+}
+
+#[test]
+fn background_work_starts_and_changes_its_pace() {
+    let ground = Ground::new();
+    let file = "log.level = 'info'\nstorage = { scrub-interval-seconds = 0, resolved-ts-interval-ms = 0 }\n\
+        raftstore = { measure-bytes-per-second = 0, report-ticks = 5 }\n\
+        gc = { io-bytes-per-second = '1B', poll-interval-ms = 15000 }\n\
+        scheduler = { gc-life-time-ms = 1000, gc-interval-ms = 500 }";
+    let process = configured(&ground, ground.playground(), file).start();
+    let at = process.addresses().scheduler;
+    (0..2).for_each(|_| drop(told(at, &format!("txn put {} v", "k".repeat(4_000)))));
+    until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 2);
+    set(&process, "hibernate-after-ticks 0");
+    until_metric(&process, "skerry_raft_sleeping_replicas", |count| count == 0);
+    set(&process, "scrub-interval-seconds 1");
+    until_logged(&process, "the background check has found no corruption");
+    told(at, "config unset scrub-interval-seconds");
+    set(&process, "disk-reserve-size 1MiB");
+    until_metric(&process, "skerry_disk_reserve_bytes", |bytes| bytes == 1 << 20);
+
+    let resolved =
+        || api(&process, "min-resolved-ts")["min_resolved_ts"].as_u64().filter(|ts| *ts > 0);
+    assert_eq!(resolved(), None);
+    set(&process, "resolved-ts-interval-ms 200");
+    until("a timestamp is resolved", resolved);
+
+    let keys = || api(&process, "regions")["regions"][0]["approximate_keys"].as_u64();
+    (0..9).for_each(|_| drop(told(at, "raw put k v")));
+    until("each write counts", || keys().filter(|keys| *keys >= 9));
+    set(&process, "measure-bytes-per-second 1MiB");
+    until("the region is measured", || keys().filter(|keys| *keys < 9));
+
+    // With the old values, these reports would take minutes, and a pass over the long key hours.
+    set(&process, "poll-interval-ms 50");
+    let gc = |name: &str| api(&process, "gc/status")["stores"][0][name].as_u64();
+    until("a pass has begun", || gc("regions_left").filter(|count| *count > 0));
+    let reports = r#"skerry_scheduler_requests_total{kind="gc_report",result="ok"}"#;
+    let before = metric(&process, reports);
+    until_metric(&process, reports, |count| count > before + 20);
+    assert_eq!(metric(&process, "skerry_gc_dropped_records_total"), 0);
+    set(&process, "io-bytes-per-second 0");
+    until_metric(&process, "skerry_gc_dropped_records_total", |count| count > 0);
+}
+
+#[test]
+fn a_disk_counts_as_full_by_the_new_limit() {
+    if !skerry_tests::root::goes_on_as_root() {
+        return;
+    }
+    let ground = Ground::new();
+    let Some(disk) = SmallDisk::mount(ground.path("disk"), "128m") else {
+        return skerry_tests::not_tested("disk-free-min", "no tmpfs can be mounted");
+    };
+    let launch = ground.playground().with("--data-dir", disk.path().join("data"));
+    let process = configured(&ground, launch, "storage.disk-free-min = 0").start();
+    let filler = metric(&process, "skerry_disk_free_bytes") - (15 << 20);
+    std::fs::write(disk.path().join("filler"), vec![0; filler as usize]).expect("it fits");
+    for (size, state) in [("20MiB", 2), ("1MiB", 0)] {
+        set(&process, &format!("disk-free-min {size}"));
+        until_metric(&process, "skerry_disk_space_state", |it| it == state);
+    }
+}
