@@ -133,29 +133,41 @@ impl Lifecycle {
         config: &Config,
         signals: &mut StopSignals,
     ) -> Result<()> {
-        let mut schedulers = config.server.schedulers();
-        let is_watched = self.flags.probe_addr.is_some() || self.flags.safe_stop_timeout.is_some();
-        tokio::select! {
-            () = self.become_ready(&node, &schedulers), if is_watched => signals.next().await,
-            () = signals.next() => {}
-        }
-        if let Some(own) = &self.member {
-            // Not its own scheduler, which still answers when the cluster is uninstalled and all other names are gone.
-            schedulers = config.scheduler.join.iter().filter(|it| *it != own).cloned().collect();
-        }
-        let stopping = async {
-            if let Some(limit) = self.flags.safe_stop_timeout.filter(|_| !schedulers.is_empty()) {
-                let waited = timeout(limit, self.take_restart_lock(&node, &schedulers)).await;
-                if let Err(Error(reason)) =
-                    waited.unwrap_or_else(|_| Err(Error("--safe-stop-timeout has passed".into())))
-                {
-                    warn!(self.logger, "stopping, although the cluster may need this store"; "reason" => reason);
-                }
+        let Lifecycle { flags, .. } = self;
+        // Goes on after a signal, or two stores that get one while they start would wait for each other.
+        let readiness = async {
+            if flags.probe_addr.is_some() || flags.safe_stop_timeout.is_some() {
+                self.become_ready(&node, &config.server.schedulers()).await;
             }
-            self.is_ready.send_replace(false);
-            node.stop().await
+            std::future::pending::<()>().await;
         };
-        Ok(signals.or_force_exit(stopping).await?)
+        let turn = async {
+            signals.next().await;
+            if let Err(Error(reason)) =
+                signals.or_force_exit(self.wait_to_stop(&node, config)).await
+            {
+                warn!(self.logger, "stopping, although the cluster may need this store"; "reason" => reason);
+            }
+        };
+        tokio::select! {
+            () = readiness => {}
+            () = turn => {}
+        }
+        self.is_ready.send_replace(false);
+        Ok(signals.or_force_exit(node.stop()).await?)
+    }
+
+    async fn wait_to_stop(&self, node: &Node, config: &Config) -> Result<()> {
+        let schedulers: Vec<String> = match &self.member {
+            // Not its own scheduler, which still answers when the cluster is uninstalled and all other names are gone.
+            Some(own) => config.scheduler.join.iter().filter(|it| *it != own).cloned().collect(),
+            None => config.server.schedulers(),
+        };
+        let Some(limit) = self.flags.safe_stop_timeout.filter(|_| !schedulers.is_empty()) else {
+            return Ok(());
+        };
+        let waited = timeout(limit, self.take_restart_lock(node, &schedulers)).await;
+        waited.map_err(|_| Error("--safe-stop-timeout has passed".into()))?
     }
 
     async fn become_ready(&self, node: &Node, schedulers: &[String]) {

@@ -1,19 +1,22 @@
 //! Rolling restarts by a supervisor that knows nothing of regions, such as Kubernetes: stores stop one at a time.
 //!
 //! 1. A store that was told to stop asks for the *restart lock* ([`Cluster::prepare_stop`]). It gets the lock once no
-//!    other store has it, and the other voters of all its regions are healthy.
+//!    other store has it or is still starting, and the other voters of all its regions are healthy.
 //! 2. After its start, it asks whether a region still waits for it ([`Cluster::finish_start`]). If none does, the store
 //!    is ready, and the lock is released.
 //!
 //! The lock is an etcd key, so it outlives the leader. It names an address, because a store may return with a new disk
-//! and id. It expires when its holder would count as down.
+//! and id. It expires when its holder would count as down. A store that has crashed has no lock, so step 2 also
+//! records its start time: a store that has registered with another one is still starting.
 //!
 //! **Invariant.** Of two stores with replicas that ask at once, only one may stop. Checked by `restart_lock`.
 //!
 //! What it does not do: it cannot keep a store from stopping, and knows nothing of the scheduler's members.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
-use skerry_proto::metapb::Peer;
+use skerry_proto::metapb::{Peer, Store};
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::{Cluster, Decision};
@@ -23,6 +26,8 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 
 const LOCK_KEY: &str = "/skerry/restart-lock";
+/// For each address, the `start_timestamp` of the last process that became ready there.
+const READY_KEY: &str = "/skerry/ready-stores";
 /// The fewest voters of which one may stop.
 const VOTERS_MIN: usize = 3;
 
@@ -47,10 +52,8 @@ impl Cluster {
             return Ok(unchanged(None));
         }
         let address = self.store(id)?.store.address.clone();
-        if let Some(lock) = self.restart_lock().filter(|lock| lock.address != address)
-            && u128::from(now.wall_ms.abs_diff(lock.since_ms)) < self.patience().down.as_millis()
-        {
-            return Ok(unchanged(Some(format!("the store at {} is restarting", lock.address))));
+        if let Some(other) = self.restarting(now).find(|other| *other != address) {
+            return Ok(unchanged(Some(format!("the store at {other} is restarting"))));
         }
         let mut regions = self.regions.on(id).replicas.iter().filter_map(|it| self.regions.get(it));
         if let Some(reason) = regions.find_map(|record| self.delays_stop(record, id, now)) {
@@ -62,7 +65,7 @@ impl Cluster {
 
     /// Step 2. Ignores the health of other stores, so that the loss of one does not keep the rest unready.
     pub fn finish_start(&self, id: StoreId, now: Moment) -> Result<Decision<Wait>> {
-        let address = &self.stores.registered(id)?.store.address;
+        let Store { address, start_timestamp, .. } = &self.stores.registered(id)?.store;
         if !self.is_responding(id, now) {
             return Ok(unchanged(Some("the scheduler has no heartbeat of this store".into())));
         }
@@ -78,8 +81,30 @@ impl Cluster {
             return Ok(unchanged(Some(reason)));
         }
         let held = self.restart_lock().filter(|lock| lock.address == *address);
-        let changes = Vec::from_iter(held.map(|_| Change::EtcdKeyGone(LOCK_KEY.into())));
+        let mut ready = self.ready_stores();
+        ready.retain(|address, _| self.stores.iter().any(|it| it.store.address == *address));
+        ready.insert(address.clone(), *start_timestamp);
+        let mut changes = self.etcd_put_json(READY_KEY.into(), &ready).changes;
+        changes.extend(held.map(|_| Change::EtcdKeyGone(LOCK_KEY.into())));
         Ok(Decision { answer: None, changes })
+    }
+
+    /// Returns the addresses of the lock's holder, and of the stores that are still starting.
+    fn restarting(&self, now: Moment) -> impl Iterator<Item = String> {
+        let (ready, expiry_ms) = (self.ready_stores(), self.patience().down.as_millis());
+        let running = self
+            .stores
+            .iter()
+            .filter(move |it| !it.is_tombstone() && self.is_responding(it.id(), now));
+        let starting = running.filter_map(move |record| {
+            let Store { address, start_timestamp, .. } = &record.store;
+            let since_ms = start_timestamp.unsigned_abs().saturating_mul(1_000);
+            (ready.get(address)? != start_timestamp)
+                .then(|| Lock { address: address.clone(), since_ms })
+        });
+        let all = self.restart_lock().into_iter().chain(starting);
+        all.filter(move |it| u128::from(now.wall_ms.abs_diff(it.since_ms)) < expiry_ms)
+            .map(|it| it.address)
     }
 
     fn delays_stop(&self, record: &RegionRecord, id: StoreId, now: Moment) -> Wait {
@@ -108,6 +133,12 @@ impl Cluster {
     /// Whether `count` replicas are fewer than the region should have, and too few to lose one.
     fn is_too_few(&self, record: &RegionRecord, count: usize) -> bool {
         count < VOTERS_MIN && count < self.rules.replicas_at(&record.region.start_key)
+    }
+
+    fn ready_stores(&self) -> BTreeMap<String, i64> {
+        self.etcd_value(READY_KEY)
+            .and_then(|it| serde_json::from_slice(&it).ok())
+            .unwrap_or_default()
     }
 
     fn restart_lock(&self) -> Option<Lock> {

@@ -61,6 +61,10 @@ enum Command {
         #[arg(key)]
         label: Option<String>,
     },
+    /// A store registers again, as a process that has just started.
+    RestartStore {
+        id: u64,
+    },
     PrepareStop {
         id: u64,
         #[arg(key, optional)]
@@ -235,7 +239,7 @@ impl goldenscript::Runner for Runner {
 }
 
 impl Runner {
-    /// Decisions, in the order of the methods of the cluster; else [`Runner::report`].
+    /// Decisions, in the order of the methods of the cluster; else [`Runner::restart`].
     fn decide(&mut self, command: &Command, context: &Context) -> Outcome {
         match command {
             Command::Bootstrap { store, version, region } => {
@@ -263,14 +267,6 @@ impl Runner {
                 store.labels = label.iter().map(|label| parse_label(label)).collect();
                 let decision = self.cluster.put_store(Some(store), self.now());
                 self.carry_out(context, decision, |()| "registered".to_string())
-            }
-            Command::PrepareStop { id, member } => {
-                let decision = self.cluster.prepare_stop(StoreId::new(*id), *member, self.now());
-                self.carry_out(context, decision, |wait| wait.unwrap_or(format!("s{id} may stop")))
-            }
-            Command::FinishStart { id } => {
-                let decision = self.cluster.finish_start(StoreId::new(*id), self.now());
-                self.carry_out(context, decision, |wait| wait.unwrap_or(format!("s{id} is ready")))
             }
             Command::Bury { id } => {
                 let mut store = self.cluster.store(StoreId::new(*id))?.store.clone();
@@ -300,6 +296,27 @@ impl Runner {
                     }
                 }
                 Ok(told)
+            }
+            other => self.restart(other, context),
+        }
+    }
+
+    /// Restarts of stores; else [`Runner::report`].
+    fn restart(&mut self, command: &Command, context: &Context) -> Outcome {
+        match command {
+            Command::RestartStore { id } => {
+                let mut store = self.cluster.store(StoreId::new(*id))?.store.clone();
+                store.start_timestamp = i64::try_from(self.now().wall_ms / 1_000)?;
+                let decision = self.cluster.put_store(Some(store), self.now());
+                self.carry_out(context, decision, |()| "registered".to_string())
+            }
+            Command::PrepareStop { id, member } => {
+                let decision = self.cluster.prepare_stop(StoreId::new(*id), *member, self.now());
+                self.carry_out(context, decision, |wait| wait.unwrap_or(format!("s{id} may stop")))
+            }
+            Command::FinishStart { id } => {
+                let decision = self.cluster.finish_start(StoreId::new(*id), self.now());
+                self.carry_out(context, decision, |wait| wait.unwrap_or(format!("s{id} is ready")))
             }
             report => self.report(report),
         }
