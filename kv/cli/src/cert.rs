@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use skerry_kv::config::address::{host_of, of_scheduler, plain};
+use skerry_kv::config::address::{host_of, is_loopback, of_scheduler, plain};
 use skerry_security::authority::{ADMIN, Authority, CLIENT, Folder, METRICS, NODE, Subject};
 
 use crate::error::{Error, Result};
@@ -65,10 +65,9 @@ pub(super) fn run(Arguments { dir, days, command }: Arguments) -> Result<()> {
                 "For servers that must share a key, node.crt names {}.\n",
                 hosts.join(", ")
             ));
-            let host = hosts
-                .first()
-                .filter(|host| *host != "localhost")
-                .map_or("127.0.0.1".to_string(), |host| bare_host(host));
+            // The oldest machine is the likeliest to run a scheduler.
+            let host = hosts.iter().find(|host| !is_loopback(host) && !host.starts_with('*'));
+            let host = host.map_or("127.0.0.1", String::as_str).to_string();
             let host = if host.contains(':') { format!("[{host}]") } else { host };
             created(&folder, &shown, &of_scheduler(&host), days)
         }
@@ -137,7 +136,7 @@ fn issue_all(
 /// would be unreachable without them.
 fn merged(folder: &Folder, added: Vec<String>, removed: &[String]) -> Result<Vec<String>> {
     let mut seen = BTreeSet::from_iter(removed.iter().map(|host| bare_host(host)));
-    Ok(added.into_iter().chain(folder.hosts()?).filter(|host| seen.insert(host.clone())).collect())
+    Ok(folder.hosts()?.into_iter().chain(added).filter(|host| seen.insert(host.clone())).collect())
 }
 
 /// A host also names a folder, so it must not be a path.
@@ -149,8 +148,8 @@ fn checked_host(address: &str) -> Result<String> {
     let is_label = |label: &str| {
         !label.is_empty() && label.chars().all(|it| it.is_ascii_alphanumeric() || "-_".contains(it))
     };
-    let is_name = host.strip_prefix("*.").unwrap_or(&host).split('.').all(is_label);
-    is_name
+    let is_name = host.strip_prefix("*.").unwrap_or(&host).split_terminator('.').all(is_label);
+    (is_name && !host.is_empty())
         .then_some(host)
         .ok_or_else(|| Error(format!("{address:?} is not a host name or an IP address")))
 }

@@ -174,7 +174,7 @@ fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own(
         words.split(' ').fold(launch, Launch::argument).run_to_end().stdout
     };
     create("127.0.0.2 db1");
-    assert!(create("db4").contains("names db4, 127.0.0.2, db1, localhost"));
+    assert!(create("db4").contains("127.0.0.2, db1, db4."));
     let launch = ground.scheduler();
     let address = format!("127.0.0.2:{}", launch.addresses().scheduler.port());
     let launch = certs.secure(launch, QUICK).with("--addr", &address);
@@ -190,4 +190,44 @@ fn earlier_hosts_stay_in_the_certificate_and_a_node_refuses_one_without_its_own(
     });
     scheduler.kill();
     assert!(launch.run_to_end().stderr.contains(reason));
+}
+
+#[test]
+fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
+    let ground = Ground::new();
+    let folder = Folder::at(&ground.path("certs"));
+    let cert = || Launch::of("cert").with("--dir", folder.path());
+    let create = |hosts: &str| {
+        hosts.split(' ').fold(cert().argument("create"), Launch::argument).run_to_end()
+    };
+    create("db1+10.0.0.1 db2 *.pods.example").assert_clean();
+    let (db1, db2) = (folder.machine("db1"), folder.machine("db2"));
+    let stolen = [db2.cert("node"), db2.key("node")]
+        .map(|path| (std::fs::read(&path).expect("a file"), path));
+    create("db3").assert_clean();
+    assert_eq!(db1.hosts().expect("a file"), ["db1", "10.0.0.1", "localhost", "127.0.0.1", "::1"]);
+    assert_eq!(folder.machines().len(), 3);
+    assert!(!create("--remove db2").stdout.contains("db2"));
+    cert().argument("revoke").argument(db2.cert("node")).run_to_end().assert_clean();
+
+    // A server checks its own certificate as it checks those of others.
+    let server = |certs: &Folder, host: &str| {
+        ground
+            .scheduler()
+            .with("--certs", certs.path())
+            .with("--advertise-addr", format!("{host}:1"))
+    };
+    server(&db2, "db2").run_to_end().assert_refused(&["revoked"]);
+    for (bytes, path) in stolen {
+        std::fs::write(path, bytes).expect("it is ours");
+    }
+    server(&db2, "db2").run_to_end().assert_refused(&["revoked"]);
+    server(&db1, "db3").run_to_end().assert_refused(&["does not name"]);
+    server(&db1, "10.0.0.1").start().kill();
+    server(&folder, "a.pods.example").start().kill();
+    create("db2").assert_clean();
+    server(&db2, "db2").start().kill();
+    for host in ["..", "a/b", "db1+"] {
+        create(host).assert_refused(&["is not a host name"]);
+    }
 }
