@@ -101,17 +101,14 @@ fn the_installed_configuration_is_right_and_services_have_time_to_stop() {
     let config = load::read(Some(&path)).expect("the installed file can be read").config;
     assert_eq!(config.problems(), Vec::<String>::new());
     let stop = Duration::from_millis(config.server.stop_timeout_ms.into()) + VIEWS_TIMEOUT;
-    for service in ["server", "scheduler"] {
-        let unit = text(&format!("packaging/deb/skerry-{service}.service"));
-        let value = |key: &str| {
-            let line = unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
-            line.unwrap_or_else(|| panic!("the unit of {service} has no {key}"))
-        };
-        let seconds = value("TimeoutStopSec").parse().expect("a number of seconds");
-        assert!(Duration::from_secs(seconds) > 2 * stop, "{service} is killed while it stops");
-        assert_eq!(value("ExecStart").split(' ').nth(1), Some(service));
-        assert_eq!(value("UMask"), "0077", "the program sets no modes itself");
-    }
+    let unit = text("packaging/deb/skerry-node.service");
+    let value = |key: &str| {
+        let line = unit.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix('='));
+        line.unwrap_or_else(|| panic!("the unit has no {key}"))
+    };
+    let seconds = value("TimeoutStopSec").parse().expect("a number of seconds");
+    assert!(Duration::from_secs(seconds) > 2 * stop, "a service is killed while it stops");
+    assert_eq!(value("UMask"), "0077", "the program sets no modes itself");
 }
 
 #[test]
