@@ -50,6 +50,7 @@ pub mod director;
 pub mod go;
 pub mod java;
 pub mod local_cluster;
+pub mod machine;
 pub mod members;
 pub mod network;
 pub mod power_loss;

@@ -16,6 +16,7 @@
 //! | one of three nodes is killed, frozen, cut off or wiped | nothing is lost, and nothing is done by hand |
 //! | the cause of each alert; half an hour of peace | Prometheus raises that alert; none |
 //! | the Helm chart is installed, scaled and upgraded | no failed write, and never two pods down |
+//! | a cluster that was set up by the production page loses a node | an alert fires; its backup can be restored |
 //! | rolling restarts, ten rounds | no failed write, 99.9 % under 200 ms, the longest 1 s |
 //!
 //! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
@@ -27,6 +28,7 @@ use skerry_tests::{assert_in_time, is_full_size};
 mod drills {
     mod alerts;
     mod containers;
+    mod deploy;
     mod disks;
     mod far_behind;
     mod full_disks;

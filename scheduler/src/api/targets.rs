@@ -3,7 +3,7 @@
 //! A member or a store is listed until it is removed, so a dead one shows as `up == 0`.
 //!
 //! Prometheus asks every scheduler, keeps the last list of one that is down, and merges equal targets. So all labels
-//! begin with `__meta_`, which it drops after relabeling: a store's new id would otherwise make two targets of one port.
+//! begin with `__meta_`, which it drops after relabeling: a store's new id would otherwise double its target.
 
 use std::collections::BTreeMap;
 

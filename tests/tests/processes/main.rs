@@ -22,6 +22,7 @@ mod faults;
 mod gc;
 mod habits;
 mod healing;
+mod hosts;
 mod keyspaces;
 mod languages;
 mod lifecycle;

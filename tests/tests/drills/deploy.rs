@@ -1,0 +1,163 @@
+//! Types `docs/operate/deploy.md` on the machines that it names, and checks what each section promises.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use skerry_tests::machine::Machines;
+use skerry_tests::prometheus::Pace;
+use skerry_tests::wait::{let_pass, poll};
+
+/// Longer than the alerts wait in production.
+const PATIENCE: Duration = Duration::from_secs(300);
+
+/// Prints the store's line if it has a replica, and otherwise asks for one.
+const MOVE_TO_DB4: &str = r#"
+    regions=$(cd certs; curl -s --cacert ca.crt --cert admin.crt --key admin.key https://db1:2379/pd/api/v1/regions)
+    first=$(grep -o '"id": *[0-9]*' <<< "$regions" | head -n 1 | tr -dc 0-9)
+    skerry ctl store list | awk '/db4/ && $6 > 0' | grep . || skerry ctl operator add transfer-peer $first db3 db4"#;
+
+struct Operator {
+    machines: Machines,
+    /// The sections that have blocks, and are not typed yet.
+    sections: VecDeque<String>,
+}
+
+impl Operator {
+    /// Types the next section, and returns what it prints.
+    fn follow(&mut self, title: &str) -> String {
+        let (section, mut printed) = (self.sections.pop_front().expect(title), String::new());
+        assert!(section.starts_with(title), "{title} is not next: {section}");
+        for block in section.split("```").skip(1).step_by(2) {
+            let block = block.strip_prefix("sh\n# On ").and_then(|it| it.split_once('\n'));
+            let (hosts, lines) = block.expect("a block names its machines");
+            printed.extend(hosts.split(", ").map(|host| self.machines.run(host, lines)));
+        }
+        println!("## {title}\n{printed}");
+        printed
+    }
+
+    /// Repeats a command on `admin` until it prints `words`, whatever its exit code.
+    #[track_caller]
+    fn until(&self, command: &str, words: &str) {
+        let mut last = String::new();
+        let found = poll(PATIENCE, || {
+            let_pass(Duration::from_millis(500));
+            last = self.machines.try_run("admin", command).unwrap_or_else(|output| output);
+            last.contains(words).then_some(())
+        });
+        assert!(found.is_some(), "{command} does not print {words:?}: {last}");
+        println!("{command}: {}", last.lines().find(|it| it.contains(words)).unwrap_or_default());
+    }
+
+    #[track_caller]
+    fn until_found(&self, query: &str) {
+        self.until(
+            &format!("curl -s admin:9090/api/v1/query --data-urlencode 'query={query}'"),
+            "\"value\"",
+        );
+    }
+
+    fn installs(&mut self) {
+        self.follow("1. Install");
+        let node = "skerry node --config /etc/skerry/skerry.toml";
+        assert!(
+            self.machines.try_run("db1", node).is_err_and(|it| it.contains("is not configured"))
+        );
+        let traces = "find /run /etc /var/lib/skerry -name 'skerry-*' -o -name unexpected -o -path '/var/lib/skerry/*'";
+        assert_eq!(self.machines.run("db1", traces), "", "something was enabled or started");
+        self.follow("2. Hand out keys");
+        self.follow("3. Start the nodes");
+        for host in ["db1", "db2", "db3"] {
+            self.until(
+                "skerry ctl scheduler members | grep -E 'leader|voter' | tr -s ' '",
+                &format!(" {host} {host}:2379 "),
+            );
+            self.until(
+                &format!("skerry ctl store list | grep {host}:20180"),
+                &format!("host={host},zone=a"),
+            );
+        }
+        self.until("skerry ctl health && echo passed", "passed");
+        self.until("skerry ctl config show | grep location-labels", "zone");
+        self.until("curl -s db1:20180/metrics", "needs TLS");
+    }
+
+    fn monitors(&mut self) {
+        self.follow("4. Metrics and alerts");
+        for file in ["prometheus.yml", "skerry-alerts.yml"] {
+            let text = Pace::of_tier()
+                .adapt(&self.machines.run("admin", &format!("cat /etc/prometheus/{file}")));
+            self.machines.run("admin", &format!("cat > /etc/prometheus/{file} <<'EOF'\n{text}EOF"));
+        }
+        self.machines.run("admin", "systemctl restart prometheus");
+        self.until_found("count(up) == 6 and sum(up) == 6 and count(skerry_disk_free_bytes) == 3");
+
+        // A Prometheus that remembers nothing must find the dead machine through the other schedulers.
+        self.machines.run("db1", "systemctl kill --signal=KILL skerry-node");
+        self.machines.run("admin", "systemctl kill --signal=KILL prometheus; rm -r /run/prometheus; systemctl start prometheus");
+        self.until_found(
+            r#"ALERTS{alertname="SkerrySchedulerDown",alertstate="firing",member="db1"}"#,
+        );
+        self.until_found(
+            r#"ALERTS{alertname="SkerryStoreDown",alertstate="firing",address="db1:20160"}"#,
+        );
+        self.until_found("count(up) == 6 and sum(up) == 4");
+        self.until("skerry ctl health", "on db1 is not responding");
+        self.until("skerry ctl txn get hello", "world");
+        self.machines.run("db1", "systemctl start skerry-node");
+        self.until("skerry ctl health && echo passed", "passed");
+    }
+
+    fn backs_up(&mut self) {
+        self.machines.run("admin", "mkdir -p /var/s3/my-bucket; systemctl start s3");
+        self.until("curl -s https://s3.example.com && echo answered", "answered");
+        self.follow("5. Backups");
+        self.until("skerry ctl backup status", ", taken ");
+        // Only the backup has the old value now.
+        self.machines.run("admin", "skerry ctl txn put hello again");
+        assert!(self.follow("6. Try a restore").ends_with("world\n"));
+    }
+
+    fn grows_and_shrinks(&mut self) {
+        self.follow("Add a machine");
+        let mistake = self.machines.try_run("db4", "skerry node --join db1,db2,db3");
+        assert!(mistake.is_err_and(|it| it.contains("To add only a store, run `skerry server`")));
+        self.until_found("count(up) == 7 and sum(up) == 7");
+        // There is too little data for the balancer, and an empty store would be too easy to remove.
+        self.until(MOVE_TO_DB4, "db4:20180");
+        self.machines.run("db4", "cp -r /etc/skerry/certs old");
+        self.follow("Renew the certificates");
+        self.until_found(r#"count(skerry_certificate_reloads_total{result="ok"} > 0) == 7"#);
+
+        let is_admitted = |machines: &Machines, certs: &str| {
+            let curl =
+                "curl -f --cacert ca.crt --cert node.crt --key node.key https://db2:20180/status";
+            machines.try_run("db4", &format!("(cd {certs}; {curl})")).is_ok()
+        };
+        let keys = ["old", "/etc/skerry/certs"];
+        assert_eq!(keys.map(|it| is_admitted(&self.machines, it)), [true; 2]);
+        self.follow("Revoke a machine");
+        self.until_found("count(up) == 6 and sum(up) == 6");
+        self.until("skerry ctl health && echo passed", "passed");
+        skerry_tests::wait::until("both keys are refused", || {
+            keys.iter().all(|it| !is_admitted(&self.machines, it)).then_some(())
+        });
+    }
+}
+
+#[test]
+fn the_production_page_works_as_written() {
+    if !skerry_tests::root::goes_on_as_root() {
+        return;
+    }
+    let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3", "db4"]) else { return };
+    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/deploy.md");
+    let page = std::fs::read_to_string(page).expect("the page is there");
+    let sections = page.split("\n## ").filter(|it| it.contains("```")).map(String::from).collect();
+    let mut operator = Operator { machines, sections };
+    operator.installs();
+    operator.monitors();
+    operator.backs_up();
+    operator.grows_and_shrinks();
+    assert!(operator.sections.is_empty(), "not typed: {:?}", operator.sections);
+}
