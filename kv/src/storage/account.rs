@@ -107,6 +107,11 @@ pub(crate) fn begin(tenant: Option<Tenant>, deadline: Duration) -> Duration {
     with_state(record).unwrap_or(deadline)
 }
 
+/// Lowers the limit of all charges, for a client that has no memory for more.
+pub(crate) fn limit(bytes_max: usize) {
+    with_state(|state| state.bytes_max = state.bytes_max.min(bytes_max));
+}
+
 /// Counts `bytes` that the request has just read or built.
 pub(crate) fn charge(bytes: usize) -> Result<()> {
     let add = |state: &mut State| {

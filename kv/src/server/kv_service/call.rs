@@ -109,6 +109,9 @@ impl<'a> Call<'a> {
         let timeline = Timeline::start(SystemClock);
         let end = timeline.began() + budget(from_client, wire.max_execution_duration_ms);
         let end = account::begin(tenant(T::METHOD, wire, limited.is_some()), end);
+        if wire.response_bytes_max != 0 {
+            account::limit(wire.response_bytes_max as usize);
+        }
         let key = request.first_key().cloned().unwrap_or_default();
         let subject =
             Subject { method: T::METHOD, access: T::ACCESS, region_id: wire.region_id, key };
