@@ -151,6 +151,9 @@ impl Client {
         mut request: Request,
         time: Duration,
     ) -> Result<Response, Failure> {
+        if request.returns_values() {
+            request.context().response_bytes_max = self.response_bytes_max;
+        }
         let context = request.context();
         let peer = match context.replica_read {
             true => route.rotated(self.shared.replica_reads.fetch_add(1, Ordering::Relaxed)).peer,

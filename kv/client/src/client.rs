@@ -19,6 +19,8 @@ pub struct Client {
     /// On the transport's clock.
     pub(crate) deadline: Duration,
     pub(crate) has_whole_batches: bool,
+    /// 0 for the limit of the stores.
+    pub(crate) response_bytes_max: u32,
     keyspace: Option<KeyspaceId>,
 }
 
@@ -88,6 +90,7 @@ impl Client {
             options: Options::default(),
             deadline: Duration::MAX,
             has_whole_batches: false,
+            response_bytes_max: 0,
             keyspace,
         }
     }
@@ -100,6 +103,12 @@ impl Client {
     /// Returns a clone whose operations and transactions all fail once `time` has passed from now.
     pub fn with_deadline(&self, time: Duration) -> Client {
         Client { deadline: self.transport().now().saturating_add(time), ..self.clone() }
+    }
+
+    /// Returns a clone for which a store refuses a get, a page of a scan or a swap that reads more than `bytes`.
+    #[doc(hidden)]
+    pub fn with_response_limit(&self, bytes: u32) -> Client {
+        Client { response_bytes_max: bytes, ..self.clone() }
     }
 
     /// Returns a clone that works in another keyspace, or with `None` in a cluster of API V1.

@@ -10,6 +10,7 @@ use skerry_proto::tikvpb::batch_commands_request::request::Cmd as StreamedReques
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as StreamedResponse;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::tikv_server::Tikv;
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::error::{Error, Result};
@@ -38,6 +39,17 @@ pub(crate) enum Effect {
 pub(crate) trait Call: Into<Request> + Send {
     type Response: TryFrom<Response, Error = Error> + Send;
     const EFFECT: Effect;
+}
+
+pub(crate) fn with_headers<T>(message: T, headers: &MetadataMap) -> tonic::Request<T> {
+    tonic::Request::from_parts(headers.clone(), Default::default(), message)
+}
+
+impl Request {
+    pub(crate) fn returns_values(&self) -> bool {
+        use Request::*;
+        matches!(self, RawGet(_) | RawBatchGet(_) | RawScan(_) | RawSwap(_) | BatchGet(_) | Scan(_))
+    }
 }
 
 macro_rules! messages {
@@ -87,9 +99,11 @@ macro_rules! messages {
             }
 
             /// Sends the request as a gRPC call of its own.
-            pub(crate) async fn call(self, mut store: TikvClient) -> Result<Response, Status> {
+            pub(crate) async fn call(self, mut store: TikvClient, headers: &MetadataMap) -> Result<Response, Status> {
                 Ok(match self {
-                    $(Request::$name(request) => Response::$name(store.$method(*request).await?.into_inner().into()),)*
+                    $(Request::$name(request) => {
+                        Response::$name(store.$method(with_headers(*request, headers)).await?.into_inner().into())
+                    })*
                 })
             }
 

@@ -24,7 +24,7 @@ use crate::scan::{self, Cursor, Pages, Pair, Scan};
 /// A transaction with snapshot isolation. Dropping it rolls it back.
 pub struct Transaction {
     owner: LockOwner,
-    /// The keys that it has written or locked, by wire key.
+    /// The keys that it has written, locked or watched, by wire key.
     buffer: BTreeMap<Bytes, Entry>,
     /// Transactions that can commit only above this snapshot, so that reads ignore their locks.
     pushed: Mutex<Vec<u64>>,
@@ -98,6 +98,16 @@ impl Transaction {
         Ok(self.buffer[&key].value.clone().map(Vec::from))
     }
 
+    /// Like [`Transaction::get`], but the commit fails if another transaction has written the key since this one began,
+    /// even if this one writes only other keys.
+    #[doc(hidden)]
+    pub async fn get_and_watch(&mut self, key: &[u8]) -> Result<Option<Vec<u8>>> {
+        let value = self.get(key).await?;
+        let read = || Entry { value: value.clone().map(Bytes::from), ..Entry::default() };
+        self.buffer.entry(self.owner.client.txn_keys().wire(key)).or_insert_with(read);
+        Ok(value)
+    }
+
     /// Returns at most `limit` pairs from `start` up to but not including `end`. An empty `end` is no end.
     pub async fn scan(
         &self,
@@ -136,6 +146,10 @@ impl Transaction {
         if let Some(error) = self.failure.take() {
             self.rollback().await;
             return Err(error);
+        }
+        // The snapshot of a transaction that has only read is consistent without a check.
+        if !self.buffer.values().any(|entry| entry.is_written || entry.is_locked) {
+            return Ok(());
         }
         match Committer::new(self.owner.clone(), std::mem::take(&mut self.buffer)) {
             Some(committer) => Box::pin(committer.run()).await,

@@ -7,11 +7,12 @@ use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
+use tonic::metadata::MetadataMap;
 
 use super::stream::{Caller, Opening, Protocol};
-use crate::message::Response;
+use crate::message::{Response, with_headers};
 
-pub(super) struct Commands(pub(super) TikvClient);
+pub(super) struct Commands(pub(super) TikvClient, pub(super) MetadataMap);
 
 impl Protocol for Commands {
     type Request = request::Cmd;
@@ -25,7 +26,7 @@ impl Protocol for Commands {
         &self,
         messages: ReceiverStream<BatchCommandsRequest>,
     ) -> Opening<BatchCommandsResponse> {
-        let mut store = self.0.clone();
+        let (mut store, messages) = (self.0.clone(), with_headers(messages, &self.1));
         Box::pin(async move { store.batch_commands(messages).await })
     }
 

@@ -12,9 +12,10 @@ use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::metapb::{Peer, Region, Store};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
-use skerry_security::Dialer;
+use skerry_security::{CALLER_HEADER, Dialer};
 use tokio::runtime::Handle;
 use tonic::Status;
+use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 
 use self::commands::Commands;
 use self::stream::SharedStream;
@@ -93,6 +94,8 @@ pub struct Grpc {
     scheduler: Arc<SchedulerClient>,
     timestamps: RwLock<Arc<SharedStream<Timestamps>>>,
     options: GrpcOptions,
+    /// Sent with every call to a store.
+    headers: MetadataMap,
     stores: RwLock<BTreeMap<StoreId, Arc<Pool>>>,
     runtime: Handle,
     created: Instant,
@@ -115,7 +118,21 @@ impl Grpc {
         let timestamps =
             RwLock::new(Arc::new(SharedStream::new(Timestamps(Arc::clone(&scheduler)))));
         let (stores, runtime, created) = (RwLock::default(), Handle::current(), Instant::now());
-        Grpc { scheduler, timestamps, options, stores, runtime, created }
+        Grpc {
+            scheduler,
+            timestamps,
+            options,
+            headers: MetadataMap::new(),
+            stores,
+            runtime,
+            created,
+        }
+    }
+
+    /// Makes a node's transport call the stores with the rights of `identity`. Its dialer must be an impersonating one.
+    pub fn on_behalf_of(mut self, identity: AsciiMetadataValue) -> Grpc {
+        self.headers.insert(CALLER_HEADER, identity);
+        self
     }
 
     /// Returns a connection to a store, for calls that are not about one region.
@@ -164,8 +181,10 @@ impl Grpc {
         let connect = |_| {
             let calls =
                 TikvClient::new(dialer.lazy(&endpoint)).max_decoding_message_size(usize::MAX);
-            let stream =
-                self.options.is_streamed.then(|| SharedStream::new(Commands(calls.clone())));
+            let stream = self
+                .options
+                .is_streamed
+                .then(|| SharedStream::new(Commands(calls.clone(), self.headers.clone())));
             (calls, stream)
         };
         let connections = (0..self.options.connections.max(1)).map(connect).collect();
@@ -177,7 +196,7 @@ impl Grpc {
 }
 
 impl Pool {
-    async fn send(&self, mut request: Request) -> Result<Response, Status> {
+    async fn send(&self, mut request: Request, headers: &MetadataMap) -> Result<Response, Status> {
         let turn = self.next.fetch_add(1, Ordering::Relaxed);
         let (calls, stream) = &self.connections[turn % self.connections.len()];
         if let Some(stream) = stream {
@@ -186,7 +205,7 @@ impl Pool {
                 Err(unstreamed) => request = unstreamed,
             }
         }
-        Box::pin(request.call(calls.clone())).await
+        Box::pin(request.call(calls.clone(), headers)).await
     }
 }
 
@@ -194,7 +213,7 @@ impl Transport for Grpc {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             let pool = self.pool(store).await?;
-            let mut result = pool.send(request).await;
+            let mut result = pool.send(request, &self.headers).await;
             let has_failed = match &mut result {
                 Ok(response) => response
                     .region_error()

@@ -15,6 +15,8 @@ use bytes::Bytes;
 use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_client::HealthClient;
+use skerry_proto::keyspacepb::keyspace_client::KeyspaceClient;
+use skerry_proto::keyspacepb::{KeyspaceMeta, LoadKeyspaceRequest};
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
@@ -219,6 +221,16 @@ impl SchedulerClient {
         };
         let ts = self.exchange("tso", call).await?;
         ts.ok_or_else(|| Failure::Gone("the scheduler issued no timestamp".to_string()))
+    }
+
+    /// Returns the keyspace of this name.
+    pub async fn keyspace(&self, name: &str) -> Outcome<KeyspaceMeta> {
+        let call = |channel| async move {
+            let request = LoadKeyspaceRequest { header: self.header(), name: name.to_string() };
+            let response = KeyspaceClient::new(channel).load_keyspace(request).await?.into_inner();
+            Ok((response.header, response.keyspace.unwrap_or_default()))
+        };
+        self.exchange("load_keyspace", call).await
     }
 
     /// Returns the region that contains `boundary`, and its leader.

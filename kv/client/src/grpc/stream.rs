@@ -79,6 +79,10 @@ struct Task<P: Protocol> {
 impl<P: Protocol> Task<P> {
     async fn run(mut self) {
         while let Some(first) = self.queue.recv().await {
+            // Otherwise the requests for a dead machine would pile up: each would wait for a connection in turn.
+            if first.1.is_closed() {
+                continue;
+            }
             self.held = Some(first);
             let Err(mut status) = self.serve_stream().await else { return };
             // Such a status would promise that nothing was executed, but it is about one message among many.
