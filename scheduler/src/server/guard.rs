@@ -60,7 +60,11 @@ async fn admit(State(guard): State<Arc<Guard>>, mut request: Request, next: Next
 }
 
 fn is_from_browser(headers: &HeaderMap) -> bool {
-    BROWSER_HEADERS.iter().any(|name| headers.contains_key(*name))
+    let has = |name| headers.contains_key(name);
+    // Node's `fetch` names a language and a mode. A browser sends the mode only with the site; no script can add it.
+    has("origin")
+        || has(FETCH_SITE)
+        || has("accept-language") && !has("sec-fetch-mode")
         || headers.get(header::USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"Mozilla/"))
 }
 
