@@ -17,11 +17,12 @@
 // | `transport` | raft messages and snapshots between stores |
 // | `tasks` | the background tasks of a store |
 // | `server` | gRPC and HTTP: services, limits, status pages |
+// | `http_api` | keys over HTTP, on the port of a scheduler |
 // | `node` | a store: everything assembled in order and stopped in reverse |
 // | `embedded` | the library: a database in this process |
 //
-// **Invariant.** Only `server`, `transport`, `scheduler_client`, `tasks` and the assembly code in `node` and
-// `embedded` use tokio, tonic and axum, so every layer below them can run in a simulator. Checked by
+// **Invariant.** Only `server`, `http_api`, `transport`, `scheduler_client`, `tasks` and the assembly code in `node`
+// and `embedded` use tokio, tonic and axum, so every layer below them can run in a simulator. Checked by
 // `only_the_edge_knows_the_wire`.
 
 #[doc(hidden)]
@@ -33,6 +34,7 @@ pub mod error;
 mod fixtures;
 #[doc(hidden)]
 pub mod gc;
+mod http_api;
 #[doc(hidden)]
 pub mod logging;
 #[doc(hidden)]

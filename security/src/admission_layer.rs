@@ -49,7 +49,9 @@ where
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let is_counted = table::of_call(request.uri().path()) != Some(Access::Node);
+        // The HTTP API for keys has budgets of its own, so that it cannot use up those for timestamps.
+        let path = request.uri().path();
+        let is_counted = !table::is_for_keys(path) && table::of_call(path) != Some(Access::Node);
         let peer = request.extensions().get::<Peer>().filter(|_| is_counted);
         let (call, inner) = (
             peer.map(|peer| self.admission.open(peer.client(), request.uri(), request.headers())),

@@ -16,7 +16,7 @@
 //! What it does not do: the receiver does not see the certificate. The first node cuts the connection of a revoked
 //! caller, so it must make calls only for requests that arrive on a connection.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hyper::HeaderMap;
@@ -43,8 +43,17 @@ impl Peer {
         let PeerFacts { address, roles, .. } = &*self.0;
         // The connections of a client's certificate have one share.
         let port = if roles.node { address.port() } else { 0 };
-        let mut text = SocketAddr::new(address.ip(), port).to_string();
-        for (kind, names) in [("cn", &roles.names.common), ("san", &roles.names.alternative)] {
+        self.identity_at(SocketAddr::new(address.ip(), port))
+    }
+
+    pub fn ip(&self) -> IpAddr {
+        self.0.address.ip()
+    }
+
+    /// Like [`Peer::identity`], with an address that more peers have in common.
+    pub fn identity_at(&self, address: SocketAddr) -> AsciiMetadataValue {
+        let (mut text, names) = (address.to_string(), &self.0.roles.names);
+        for (kind, names) in [("cn", &names.common), ("san", &names.alternative)] {
             text.extend(names.iter().map(|it| format!(" {kind}={}", hexadecimal(it.as_bytes()))));
         }
         text.try_into().expect("it is printable")

@@ -115,6 +115,9 @@ pub fn of_request(method: &str, target: &str) -> Option<Access> {
     if path == SHOWS_KEYS && !query.is_empty() {
         return Some(Admin);
     }
+    if is_for_keys(path) {
+        return Some(Client);
+    }
     of_call(path).or_else(|| {
         let (_, reader, _) = PAGES.iter().find(|(base, _, names)| {
             path.strip_prefix(base)
@@ -122,6 +125,11 @@ pub fn of_request(method: &str, target: &str) -> Option<Access> {
         })?;
         Some(if matches!(method, "GET" | "HEAD") { *reader } else { Admin })
     })
+}
+
+/// Whether `path` belongs to the HTTP API for keys, which a client may use with any method.
+pub(crate) fn is_for_keys(path: &str) -> bool {
+    is_below(path, "/kv")
 }
 
 fn is_below(path: &str, name: &str) -> bool {
@@ -193,6 +201,8 @@ mod tests {
         for method in ["POST", "PUT", "PATCH", "DELETE", "OPTIONS", "get"] {
             assert_eq!(of_request(method, "/pd/api/v1/members/id/1"), Some(Admin));
         }
+        assert_eq!(of_request("PUT", "/kv/raw/pd/ping"), Some(Client));
+        assert_eq!(of_request("PUT", "/kvs"), None);
         let unknown =
             ["/pd/api/v1/healthy", "/pd/api/v1", "//", "/tikvpb.Tikv/RawGet/", "/tikvpb.Tikv/New"];
         assert_eq!(unknown.map(|path| of_request("GET", path)), [None; 5]);

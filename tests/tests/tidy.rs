@@ -220,10 +220,11 @@ fn every_file_is_reached_by_a_mod() {
 }
 
 /// Folders that may speak to the network.
-const EDGE: [&str; 17] = [
+const EDGE: [&str; 18] = [
     "proto/src/grpc.rs",
     "security/",
     "kv/src/server/",
+    "kv/src/http_api/",
     "kv/src/transport/",
     "kv/src/scheduler_client/",
     "kv/src/tasks/",

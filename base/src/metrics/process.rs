@@ -13,8 +13,9 @@ use super::Reading;
 use crate::time::{Clock, SystemClock};
 
 /// Maps thread name prefixes to kinds. The process's first thread is `main`; unlisted threads are `other`.
-const THREAD_KINDS: [(&str, &str); 9] = [
+const THREAD_KINDS: [(&str, &str); 10] = [
     ("skerry-edge", "edge"),
+    ("skerry-http", "http"),
     ("raft-", "raft"),
     ("log-writer", "log"),
     ("apply-", "apply"),

@@ -14,7 +14,7 @@
 //! Checked by `a_request_is_passed_on_only_once_and_only_to_the_leader`.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _, to_bytes};
@@ -87,6 +87,7 @@ pub struct Gateway {
     pub(super) tracker: Arc<LeaderTracker>,
     /// The address of the member that was last known to lead.
     leader_address: Mutex<String>,
+    more_metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
 }
 
 impl Gateway {
@@ -97,7 +98,13 @@ impl Gateway {
             security,
             tracker: Arc::default(),
             leader_address: Mutex::default(),
+            more_metrics: OnceLock::new(),
         })
+    }
+
+    /// Appends the text of `metrics` to `/metrics`, for the services that [`Gateway::serve`] is given.
+    pub fn show_metrics(&self, metrics: impl Fn() -> String + Send + Sync + 'static) {
+        self.more_metrics.get_or_init(|| Box::new(metrics));
     }
 
     /// Serves requests from `leader_state` until it ends or `until` resolves, and then closes it.
@@ -236,7 +243,9 @@ impl Gateway {
         let (mut head, body) = page.into_parts();
         head.headers.remove(header::CONTENT_LENGTH);
         let body = to_bytes(body, usize::MAX).await.unwrap_or_default();
-        Response::from_parts(head, [&body, self.security.metrics().as_bytes()].concat().into())
+        let mut own = self.security.metrics();
+        own.extend(self.more_metrics.get().map(|metrics| metrics()));
+        Response::from_parts(head, [&body, own.as_bytes()].concat().into())
     }
 
     async fn handle(&self, request: Request) -> Response {

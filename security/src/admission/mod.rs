@@ -15,7 +15,8 @@
 //! A fourth budget of half the size is for what HTTP/2 buffers while a message waits (`backlog`). Processor time is
 //! shared in [`TimeSlices`].
 //!
-//! A scheduler has all of this in one layer ([`crate::Admitting`]). A store drives it itself.
+//! A scheduler has all of this in one layer ([`crate::Admitting`]). A store drives it itself, and so does the HTTP
+//! API for keys.
 //!
 //! **Invariant.** No tenant can take all of a budget. Checked by `whatever_one_tenant_holds_another_gets_a_quarter`.
 //!
@@ -25,6 +26,7 @@
 mod backlog;
 mod body;
 mod budget;
+mod http;
 mod requests;
 mod responses;
 mod slices;

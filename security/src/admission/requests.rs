@@ -134,17 +134,7 @@ impl Requests {
     }
 
     async fn take_reserved(&mut self, length: usize) -> Result<Bytes, Status> {
-        let Admitted { admission, client, .. } = &*self.call.clone();
-        let (arriving, mut memory) =
-            (client.link.arriving.clone(), admission.received.nothing(client.tenant));
-        if !memory.try_resize(length) {
-            // A message that waits fills the window of its whole connection. Another one that is half here could then
-            // never end, nor release the memory that this one waits for.
-            if Arc::strong_count(&arriving) > 2 {
-                return Err(admission.refusal(&format!("a request of {length} bytes")));
-            }
-            memory = memory.resized(length).await;
-        }
+        let (_arriving, memory) = self.call.reserve_arrival(length).await?;
         Ok(holding(in_time(self.take(length)).await?, memory))
     }
 
@@ -210,7 +200,30 @@ impl Requests {
     }
 }
 
-async fn in_time<T>(arrival: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+impl Admitted {
+    /// Reserves `length` bytes for a message. The first result must be kept until the message has arrived.
+    pub(super) async fn reserve_arrival(
+        &self,
+        length: usize,
+    ) -> Result<(Arc<()>, Reservation), Status> {
+        let Admitted { admission, client, .. } = self;
+        let (arriving, mut memory) =
+            (client.link.arriving.clone(), admission.received.nothing(client.tenant));
+        if !memory.try_resize(length) {
+            // A message that waits fills the window of its whole connection. Another one that is half here could then
+            // never end, nor release the memory that this one waits for.
+            if Arc::strong_count(&arriving) > 2 {
+                return Err(admission.refusal(&format!("a request of {length} bytes")));
+            }
+            memory = memory.resized(length).await;
+        }
+        Ok((arriving, memory))
+    }
+}
+
+pub(super) async fn in_time<T>(
+    arrival: impl Future<Output = Result<T, Status>>,
+) -> Result<T, Status> {
     let late = |_| {
         Status::deadline_exceeded(format!("the request has not arrived within {ARRIVAL_MAX:?}"))
     };

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use skerry_kv::config::Config;
 use skerry_kv::config::address::port_of;
-use skerry_security::authority::Folder;
+use skerry_security::authority::{CLIENT, Folder};
 
 use crate::cert::client_lines;
 use crate::flags::DEFAULT_SCHEDULER;
@@ -27,10 +27,13 @@ pub(super) fn invitation(
         false => format!("{binary} ctl --scheduler-addr {scheduler}"),
     };
     let url = format!("{}://{scheduler}", scheme(&stores[0]));
-    let mut more = format!("  curl {url}/pd/api/v1/stores\nwatch it in a browser: {url}/\n");
+    let mut more = format!("  curl {url}/kv/raw/hello\nwatch it in a browser: {url}/\n");
     if let Some(folder) = certs {
         ctl.push_str(&format!(" --certs {}", quoted(&folder.path().display().to_string())));
-        more = client_lines(folder, scheduler);
+        let files = [folder.ca(), folder.cert(CLIENT.file), folder.key(CLIENT.file)];
+        let [ca, cert, key] = files.map(|path| quoted(&path.display().to_string()));
+        more = format!("  curl --cacert {ca} --cert {cert} --key {key} {url}/kv/raw/hello\n");
+        more.push_str(&client_lines(folder, scheduler));
     }
     let data = std::path::absolute(data).unwrap_or_else(|_| data.to_path_buf());
     let data = data.display();

@@ -51,6 +51,7 @@ use super::report::{PROCESS, process_stats};
 use super::{VIEWS_TIMEOUT, shutdown_signal};
 use crate::config::StorageConfig;
 use crate::error::Result;
+use crate::http_api::HttpApi;
 use crate::transport::receiver::divert_raft_connections;
 
 /// The pause between an empty process's rounds of discovery, and the number of rounds between two warnings.
@@ -173,7 +174,11 @@ impl Opened {
             info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised());
             let raft =
                 TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
-            let routes = Routes::new(MembersServer::from_arc(member.clone())).add_service(raft);
+            let keys = HttpApi::new(&member.config, &member.security);
+            member.gateway.show_metrics(keys.metrics());
+            let routes = Routes::from(keys.router())
+                .add_service(MembersServer::from_arc(member.clone()))
+                .add_service(raft);
             let routes = member.clone().with_diagnostics(routes);
             let shutdown = async {
                 if stop.await {

@@ -1,0 +1,201 @@
+//! Keys over HTTP: `/kv/` on the port of every scheduler, as a thin layer over [`skerry_client`]. `docs/use/http.md` is
+//! the guide, and `openapi.json` the contract.
+//!
+//! 1. The port has checked the caller's role, and refused foreign web sites.
+//! 2. The body is read within the caller's share of memory. All further steps run on other threads than timestamps do.
+//! 3. `request` and `plan` parse it. `callers` returns a client that calls the stores with the caller's identity.
+//! 4. `operations` runs it. The size of a value is not known before it is read, so memory is reserved for a small one
+//!    and the stores are told that limit. If they refuse, the request starts over with more.
+//! 5. The `reply` keeps its memory until it is sent.
+//!
+//! A read ends when its caller goes. A write runs to its end, so that it leaves no locks behind.
+//!
+//! **Invariant.** Every error but 504 means that nothing was written. Checked by
+//! `the_bank_holds_its_sum_while_nodes_are_killed` and `the_status_tells_not_done_from_unknown`.
+//!
+//! **Invariant.** Stores see the caller, not the node. Checked by `roles_ranges_and_quotas_hold_over_http`.
+//!
+//! What it does not do: transactions or snapshots that span requests; CORS.
+
+mod callers;
+mod operations;
+mod plan;
+mod reply;
+mod request;
+
+use std::pin::pin;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::Router;
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use axum::response::Response;
+use bytes::Bytes;
+use prometheus::core::Collector as _;
+use prometheus::{HistogramOpts, HistogramVec};
+use skerry_base::metrics::render;
+use skerry_base::time::{Clock as _, SystemClock, cores};
+use skerry_scheduler::config::SchedulerConfig;
+use skerry_security::admission::{Admission, Admitted};
+use skerry_security::{Peer, Security};
+use tokio::runtime::{Builder, Runtime};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use self::callers::Callers;
+use self::reply::{Refusal, Reply, Result};
+use self::request::{Request, Route};
+
+const BODY_BYTES_MAX: usize = 4 << 20;
+/// The size of each of [`Admission`]'s budgets.
+const BUDGET_BYTES: usize = 128 << 20;
+/// What a request may read in its first attempt and in the following ones. A scan starts with a page.
+const READ_LIMITS: [usize; 5] = [8 << 10, 128 << 10, operations::PAGE_BYTES, 4 << 20, 16 << 20];
+/// The memory for each byte that is read or written: in a message, as a value, and twice as JSON.
+const COPIES: usize = 4;
+const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
+
+/// See the module docs.
+pub(crate) struct HttpApi {
+    admission: Arc<Admission>,
+    callers: Arc<Callers>,
+    /// Started by the first request.
+    runtime: OnceLock<Runtime>,
+    durations: HistogramVec,
+}
+
+impl HttpApi {
+    pub(crate) fn new(config: &SchedulerConfig, security: &Security) -> HttpApi {
+        let options = HistogramOpts::new(
+            "skerry_http_request_seconds",
+            "Time to serve a request for keys over HTTP.",
+        );
+        let durations =
+            HistogramVec::new(options.buckets(BUCKETS_S.into()), &["operation", "code"]);
+        HttpApi {
+            admission: Admission::new(BODY_BYTES_MAX, BUDGET_BYTES, "the 128 MiB for HTTP"),
+            callers: Arc::new(Callers::new(config, security)),
+            runtime: OnceLock::new(),
+            durations: durations.expect("the names are well formed"),
+        }
+    }
+
+    /// Returns a function that renders the metrics.
+    pub(crate) fn metrics(&self) -> impl Fn() -> String + use<> {
+        let durations = self.durations.clone();
+        move || {
+            let mut families = durations.collect();
+            families.retain(|family| !family.get_metric().is_empty());
+            render(families, &[])
+        }
+    }
+
+    pub(crate) fn router(self) -> Router {
+        let api = Arc::new(self);
+        let service = tower::service_fn(move |request| {
+            let api = api.clone();
+            async move { Ok(api.handle(request).await) }
+        });
+        let add = |router: Router, path| router.route_service(path, service.clone());
+        ["/kv", "/kv/", "/kv/{*rest}"].into_iter().fold(Router::new(), add)
+    }
+
+    async fn handle(&self, request: axum::extract::Request) -> Response {
+        let began = SystemClock.monotonic();
+        let route = Route::of(request.method(), request.uri().path());
+        let operation = route.as_ref().map_or("none", Route::name);
+        let reply = self.admit(route, request).await.unwrap_or_else(Reply::from);
+        let series = self.durations.with_label_values(&[operation, reply.status.as_str()]);
+        series.observe(SystemClock.monotonic().saturating_sub(began).as_secs_f64());
+        reply.into()
+    }
+
+    /// Step 2.
+    async fn admit(&self, route: Result<Route>, request: axum::extract::Request) -> Result<Reply> {
+        let (mut head, body) = request.into_parts();
+        let peer = head.extensions.remove::<Peer>().expect("the acceptor names every peer");
+        let call = self.admission.open(peer.client(), &head.uri, &head.headers)?;
+        let body = call.read_body(&head.headers, tonic::body::Body::new(body)).await?;
+        let route = match route? {
+            Route::Description => return Ok(Reply::json(include_str!("openapi.json"))),
+            route => route,
+        };
+        let (callers, (mut sender, reply)) = (self.callers.clone(), oneshot::channel());
+        self.runtime()?.spawn(async move {
+            // Boxed, so that spawning does not copy it several times.
+            let work = pin!(Box::pin(serve(&callers, &peer, &call, route, &head, body)));
+            tokio::select! {
+                biased;
+                reply = call.time().run(work) => drop(sender.send(reply)),
+                () = sender.closed(), if head.method.is_safe() => {}
+            }
+        });
+        reply.await.map_err(|_| skerry_client::Error::Unknown("the node is stopping".into()))?
+    }
+
+    fn runtime(&self) -> Result<&Runtime> {
+        if self.runtime.get().is_none() {
+            let mut builder = Builder::new_multi_thread();
+            builder.worker_threads(cores().div_ceil(4)).thread_name("skerry-http").enable_all();
+            let built = builder.build().map_err(|error| Refusal::unavailable(error.to_string()))?;
+            self.runtime.set(built).unwrap_or_else(Runtime::shutdown_background);
+        }
+        Ok(self.runtime.get().expect("it was just set"))
+    }
+}
+
+impl Drop for HttpApi {
+    fn drop(&mut self) {
+        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+/// Steps 3 to 5.
+async fn serve(
+    callers: &Callers,
+    peer: &Peer,
+    call: &Arc<Admitted>,
+    route: Route,
+    head: &Parts,
+    body: Bytes,
+) -> Result<Reply> {
+    let Request { keyspace, timeout: time, mut operation } = Request::parse(route, head)?;
+    let deadline = SystemClock.monotonic() + time;
+    let left = || deadline.saturating_sub(SystemClock.monotonic());
+    let tree_bytes = if route == Route::Transaction { plan::tree_bytes(&body)? } else { 0 };
+    let _decoded = in_time(left(), call.reserve_decoded(COPIES * body.len() + tree_bytes)).await?;
+    operation.take_body(body)?;
+
+    let client = timeout(left(), callers.client(peer, keyspace.as_deref())).await;
+    let client = client
+        .map_err(|_| Refusal::unavailable("no scheduler leads, or it cannot be reached"))??;
+    // A store checks this too, but its refusal would end the stream that the caller's other requests share.
+    if peer.scope().is_some_and(|scope| !operation.is_within(scope, &client)) {
+        return Err(peer.refuse_keys().into());
+    }
+
+    let mut memory = call.response_memory();
+    let least = if matches!(route, Route::Scan(_)) { operations::PAGE_BYTES } else { 0 };
+    for limit in READ_LIMITS.into_iter().filter(|limit| *limit >= least) {
+        memory = in_time(left(), memory.resized(COPIES * limit)).await?;
+        match operation.run(&client.with_deadline(left()), limit).await {
+            Err(Refusal::ReadsTooMuch) => {}
+            reply => {
+                let mut reply = reply?;
+                if !reply.body.is_empty() {
+                    let _shrunk = memory.try_resize(reply.body.len());
+                    reply.body = call.outgoing(reply.body, memory);
+                }
+                return Ok(reply);
+            }
+        }
+    }
+    Err(Refusal::ReadsTooMuch)
+}
+
+/// Waits for a reservation.
+async fn in_time<T>(time: Duration, memory: impl Future<Output = T>) -> Result<T> {
+    let sentence = "this client's other requests and unread responses fill its share of memory";
+    timeout(time, memory).await.map_err(|_| Refusal::new(StatusCode::TOO_MANY_REQUESTS, sentence))
+}

@@ -1,0 +1,167 @@
+//! The responses of the HTTP API: values, JSON, and the status of each error.
+
+use axum::http::header::{self, HeaderName, HeaderValue};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::Response;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use serde::{Serialize, Serializer};
+use serde_json::json;
+use skerry_client::Error;
+use tonic::{Code, Status};
+
+/// One client writes a value, and another's browser may open it with an admin's certificate.
+const INERT: [(&str, &str); 4] = [
+    ("x-content-type-options", "nosniff"),
+    ("content-security-policy", "default-src 'none'; sandbox"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+pub(super) type Result<T> = std::result::Result<T, Refusal>;
+
+#[derive(Debug)]
+pub(super) enum Refusal {
+    /// The attempt has reached its limit, and has written nothing.
+    ReadsTooMuch,
+    /// The path has only these methods.
+    Method(&'static str),
+    Other(StatusCode, String),
+}
+
+impl Refusal {
+    pub(super) fn new(status: StatusCode, sentence: impl Into<String>) -> Refusal {
+        Refusal::Other(status, sentence.into())
+    }
+
+    pub(super) fn malformed(sentence: impl Into<String>) -> Refusal {
+        Refusal::new(StatusCode::BAD_REQUEST, sentence)
+    }
+
+    pub(super) fn unavailable(sentence: impl Into<String>) -> Refusal {
+        Refusal::new(StatusCode::SERVICE_UNAVAILABLE, sentence)
+    }
+}
+
+/// Quotes the beginning of a caller's text, for an error.
+pub(super) fn quoted(text: &str) -> String {
+    format!("'{}'", String::from_iter(text.chars().take(40)).escape_debug())
+}
+
+impl From<Error> for Refusal {
+    fn from(error: Error) -> Refusal {
+        // TiKV's protocol has only words for some errors.
+        let status = match &error {
+            Error::Invalid(text) if text.contains("storage.response-size-max") => {
+                return Refusal::ReadsTooMuch;
+            }
+            Error::Invalid(text) if text.contains("over its quota") => {
+                StatusCode::INSUFFICIENT_STORAGE
+            }
+            Error::Busy(text) if text.contains("out of disk space") => {
+                StatusCode::INSUFFICIENT_STORAGE
+            }
+            Error::Invalid(_) => StatusCode::BAD_REQUEST,
+            Error::Conflict(_) => StatusCode::CONFLICT,
+            Error::Busy(_) | Error::TooOld(_) | Error::Open(_) => StatusCode::SERVICE_UNAVAILABLE,
+            Error::Corrupted(_) => StatusCode::INTERNAL_SERVER_ERROR,
+            Error::Unknown(_) => StatusCode::GATEWAY_TIMEOUT,
+        };
+        Refusal::new(status, error.to_string())
+    }
+}
+
+/// For the refusals of this port.
+impl From<Status> for Refusal {
+    fn from(status: Status) -> Refusal {
+        let code = match status.code() {
+            Code::PermissionDenied => StatusCode::FORBIDDEN,
+            Code::DeadlineExceeded => StatusCode::REQUEST_TIMEOUT,
+            Code::OutOfRange => StatusCode::PAYLOAD_TOO_LARGE,
+            Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+            _ => return Refusal::malformed("the body is incomplete, or its chunks are malformed"),
+        };
+        Refusal::new(code, status.message())
+    }
+}
+
+pub(super) struct Reply {
+    pub(super) status: StatusCode,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+}
+
+impl Reply {
+    pub(super) fn empty(status: StatusCode) -> Reply {
+        Reply { status, headers: HeaderMap::new(), body: Bytes::new() }
+    }
+
+    pub(super) fn value(value: Vec<u8>) -> Reply {
+        Reply::typed("application/octet-stream", value.into_boxed_slice().into())
+    }
+
+    pub(super) fn json(text: impl Into<Bytes>) -> Reply {
+        Reply::typed("application/json", text.into())
+    }
+
+    pub(super) fn of(content: &impl Serialize) -> Reply {
+        let mut text = serde_json::to_vec(content).expect("it is plain data");
+        text.push(b'\n');
+        Reply::json(text.into_boxed_slice())
+    }
+
+    fn typed(content_type: &str, body: Bytes) -> Reply {
+        let reply = Reply::empty(StatusCode::OK).with(header::CONTENT_TYPE, content_type);
+        let mut reply = Reply { body, ..reply };
+        for (name, value) in INERT {
+            reply.headers.insert(name, HeaderValue::from_static(value));
+        }
+        reply
+    }
+
+    pub(super) fn with(mut self, name: HeaderName, value: &str) -> Reply {
+        self.headers.insert(name, value.parse().expect("no caller chooses a header"));
+        self
+    }
+}
+
+impl From<Refusal> for Reply {
+    fn from(refusal: Refusal) -> Reply {
+        let error =
+            |status, sentence: &str| Reply { status, ..Reply::of(&json!({ "error": sentence })) };
+        match refusal {
+            Refusal::ReadsTooMuch => {
+                let sentence =
+                    "the request reads more than 16 MiB, or than storage.response-size-max";
+                error(StatusCode::PAYLOAD_TOO_LARGE, sentence)
+            }
+            Refusal::Method(allowed) => {
+                let sentence = format!("this path takes only {allowed}");
+                error(StatusCode::METHOD_NOT_ALLOWED, &sentence).with(header::ALLOW, allowed)
+            }
+            Refusal::Other(status, sentence) => error(status, &sentence),
+        }
+    }
+}
+
+impl From<Reply> for Response {
+    fn from(Reply { status, headers, body }: Reply) -> Response {
+        let mut response = Response::new(body.into());
+        (*response.status_mut(), *response.headers_mut()) = (status, headers);
+        response
+    }
+}
+
+/// A key or value in JSON. It takes at most twice its length, where escaped control characters would take six times.
+pub(super) struct Data(pub(super) Vec<u8>);
+
+impl Serialize for Data {
+    fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {
+        let is_plain = |byte: &u8| *byte >= b' ' || b"\t\n\r".contains(byte);
+        match std::str::from_utf8(&self.0) {
+            Ok(text) if self.0.iter().all(is_plain) => to.serialize_str(text),
+            _ => to.collect_map([("base64", STANDARD.encode(&self.0))]),
+        }
+    }
+}

@@ -1,0 +1,241 @@
+//! Parses the method, path, parameters and headers of a request into an [`Operation`].
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode};
+use bytes::Bytes;
+use skerry_base::hex::{digit, from_hexadecimal};
+use skerry_client::Scan;
+use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
+use skerry_proto::region::compare_ends;
+
+use super::operations::{Get, Operation, Preconditions, Write};
+use super::reply::{Refusal, Result, quoted};
+
+const TIMEOUT_S: u64 = 10;
+/// Stores end every call after a minute.
+const TIMEOUT_S_MAX: u64 = 60;
+const LIMIT: u64 = 100;
+const LIMIT_MAX: u64 = 1_000;
+/// More than any request takes.
+const PARAMETERS_MAX: usize = 16;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Route {
+    Get(KeyMode),
+    Put(KeyMode),
+    Delete(KeyMode),
+    Scan(KeyMode),
+    Transaction,
+    Description,
+}
+
+impl Route {
+    pub(super) fn of(method: &Method, path: &str) -> Result<Route> {
+        let mut segments = path.split('/').skip(2);
+        let (name, has_key) = (segments.next().unwrap_or_default(), segments.next().is_some());
+        let mode = if name == "raw" { Raw } else { Transactional };
+        match (name, has_key, method.as_str()) {
+            ("raw" | "txn", true, "GET" | "HEAD") => Ok(Route::Get(mode)),
+            ("raw" | "txn", true, "PUT") => Ok(Route::Put(mode)),
+            ("raw" | "txn", true, "DELETE") => Ok(Route::Delete(mode)),
+            ("raw" | "txn", true, _) => Err(Refusal::Method("GET, HEAD, PUT, DELETE")),
+            ("raw" | "txn", false, "GET" | "HEAD") => Ok(Route::Scan(mode)),
+            ("txn", false, "POST") => Ok(Route::Transaction),
+            ("txn", false, _) => Err(Refusal::Method("GET, HEAD, POST")),
+            ("openapi.json", false, "GET" | "HEAD") => Ok(Route::Description),
+            ("raw" | "openapi.json", false, _) => Err(Refusal::Method("GET, HEAD")),
+            _ => {
+                let sentence =
+                    "keys are at /kv/raw/KEY and /kv/txn/KEY, as /kv/openapi.json describes";
+                Err(Refusal::new(StatusCode::NOT_FOUND, sentence))
+            }
+        }
+    }
+
+    /// Returns the label for metrics.
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Route::Get(Raw) => "raw_get",
+            Route::Put(Raw) => "raw_put",
+            Route::Delete(Raw) => "raw_delete",
+            Route::Scan(Raw) => "raw_scan",
+            Route::Get(_) => "txn_get",
+            Route::Put(_) => "txn_put",
+            Route::Delete(_) => "txn_delete",
+            Route::Scan(_) => "txn_scan",
+            Route::Transaction => "transaction",
+            Route::Description => "openapi",
+        }
+    }
+}
+
+pub(super) struct Request {
+    pub(super) keyspace: Option<String>,
+    pub(super) timeout: Duration,
+    /// Still without the body.
+    pub(super) operation: Operation,
+}
+
+impl Request {
+    pub(super) fn parse(route: Route, head: &Parts) -> Result<Request> {
+        let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
+        let conditions = Preconditions {
+            if_match: tags(&head.headers, "If-Match")?,
+            if_none_match: tags(&head.headers, "If-None-Match")?,
+        };
+        let operation = match route {
+            Route::Get(mode) => {
+                let with_ttl = mode == Raw && query.flag("with_ttl")?;
+                Operation::Get(mode, Get { key: query.key(head.uri.path())?, conditions, with_ttl })
+            }
+            Route::Put(mode) | Route::Delete(mode) => {
+                let ttl_s = match route {
+                    Route::Put(Raw) => query.number("ttl", 1..=u32::MAX.into())?.unwrap_or(0),
+                    _ => 0,
+                };
+                let value = (route == Route::Put(mode)).then(Bytes::new);
+                Operation::Write(
+                    mode,
+                    Write { key: query.key(head.uri.path())?, value, conditions, ttl_s },
+                )
+            }
+            _ if !conditions.is_empty() => {
+                return Err(Refusal::malformed(
+                    "If-Match and If-None-Match are only for a single key",
+                ));
+            }
+            Route::Scan(mode) => Operation::Scan(mode, query.scan()?),
+            Route::Transaction | Route::Description => Operation::Transaction(Default::default()),
+        };
+        let timeout =
+            Duration::from_secs(query.number("timeout", 1..=TIMEOUT_S_MAX)?.unwrap_or(TIMEOUT_S));
+        let keyspace = query.text("keyspace");
+        query.finish().map(|()| Request { keyspace, timeout, operation })
+    }
+}
+
+/// Returns the value of a header that lists entity tags.
+fn tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> {
+    let lines =
+        headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default().to_string());
+    let Some(list) = lines.reduce(|list, line| list + "," + &line) else { return Ok(None) };
+    let is_tag = |tag: &str| {
+        let inner = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"');
+        inner.and_then(|it| it.strip_suffix('"')).is_some_and(|it| !it.contains('"'))
+    };
+    match list == "*" || list.split(',').map(str::trim).all(is_tag) {
+        true => Ok(Some(list)),
+        false => {
+            Err(Refusal::malformed(format!("{name} must be * or an ETag with its double quotes")))
+        }
+    }
+}
+
+/// Unlike the usual decoders, this refuses a stray `%`, which would otherwise name an unintended key.
+fn percent_decoded(text: &str) -> Result<Vec<u8>> {
+    let (mut bytes, mut decoded) = (text.bytes(), Vec::with_capacity(text.len()));
+    while let Some(byte) = bytes.next() {
+        let mut half = || {
+            let stray = || Refusal::malformed("% needs two hexadecimal digits; % itself is %25");
+            bytes.next().and_then(digit).ok_or_else(stray)
+        };
+        decoded.push(if byte == b'%' { half()? << 4 | half()? } else { byte });
+    }
+    Ok(decoded)
+}
+
+struct Query {
+    /// The parameters that were not taken yet.
+    given: BTreeMap<String, Vec<u8>>,
+    /// The names that were asked for.
+    known: Vec<&'static str>,
+}
+
+impl Query {
+    fn parse(query: &str) -> Result<Query> {
+        let mut given = BTreeMap::new();
+        for pair in
+            query.replace('+', " ").split('&').filter(|it| !it.is_empty()).take(PARAMETERS_MAX)
+        {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            if given.insert(name.to_string(), percent_decoded(value)?).is_some() {
+                return Err(Refusal::malformed(format!(
+                    "the parameter {} is given twice",
+                    quoted(name)
+                )));
+            }
+        }
+        Ok(Query { given, known: Vec::new() })
+    }
+
+    fn bytes(&mut self, name: &'static str) -> Option<Vec<u8>> {
+        self.known.push(name);
+        self.given.remove(name)
+    }
+
+    fn text(&mut self, name: &'static str) -> Option<String> {
+        self.bytes(name).map(|bytes| String::from_utf8_lossy(&bytes).into())
+    }
+
+    fn flag(&mut self, name: &'static str) -> Result<bool> {
+        let flag = self.text(name).map_or(Ok(false), |text| text.parse());
+        flag.map_err(|_| Refusal::malformed(format!("{name} must be true or false")))
+    }
+
+    fn number(&mut self, name: &'static str, range: RangeInclusive<u64>) -> Result<Option<u64>> {
+        let (low, high) = (range.start(), range.end());
+        let wrong =
+            || Refusal::malformed(format!("{name} must be a whole number from {low} to {high}"));
+        let parse =
+            |text: String| text.parse().ok().filter(|it| range.contains(it)).ok_or_else(wrong);
+        self.text(name).map(parse).transpose()
+    }
+
+    fn key(&mut self, path: &str) -> Result<Vec<u8>> {
+        match path.splitn(4, '/').nth(3).unwrap_or_default() {
+            "" => Ok(self.bytes("key").unwrap_or_default()),
+            key => percent_decoded(key),
+        }
+    }
+
+    /// Returns the intersection of all ranges that the parameters name.
+    fn scan(&mut self) -> Result<Scan> {
+        let [prefix, start, end] =
+            ["prefix", "start", "end"].map(|it| self.bytes(it).unwrap_or_default());
+        let (reverse, keys_only) = (self.flag("reverse")?, self.flag("keys_only")?);
+        let limit = Some(self.number("limit", 1..=LIMIT_MAX)?.unwrap_or(LIMIT) as usize);
+        // A cursor is the boundary between two pages.
+        let rest = match self.text("cursor").map(|text| from_hexadecimal(&text)) {
+            None => Scan::default(),
+            Some(None) => {
+                return Err(Refusal::malformed("the cursor is not one that a scan has returned"));
+            }
+            Some(Some(boundary)) if reverse => Scan::range("", boundary),
+            Some(Some(boundary)) => Scan::range(boundary, ""),
+        };
+        let narrowed = |scan: Scan, other: Scan| Scan {
+            start: scan.start.max(other.start),
+            end: std::cmp::min_by(scan.end, other.end, |one, other| compare_ends(one, other)),
+            ..scan
+        };
+        Ok([Scan::prefix(prefix), rest]
+            .into_iter()
+            .fold(Scan { start, end, limit, reverse, keys_only }, narrowed))
+    }
+
+    fn finish(self) -> Result<()> {
+        Err(Refusal::malformed(match self.given.keys().next().map(String::as_str) {
+            None => return Ok(()),
+            Some("ttl") => "only raw keys can expire, and only a put takes ttl".to_string(),
+            Some(name) => format!(
+                "this request has no parameter {}, only {}",
+                quoted(name),
+                self.known.join(", ")
+            ),
+        }))
+    }
+}
