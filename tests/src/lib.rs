@@ -48,6 +48,7 @@ pub mod commands;
 pub mod corruption;
 pub mod director;
 pub mod go;
+pub mod http;
 pub mod java;
 pub mod local_cluster;
 pub mod machine;

@@ -1,0 +1,102 @@
+//! A connection for HTTP/1.1, with or without TLS, that sends requests exactly as they are written.
+
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+
+use serde_json::Value;
+use skerry_client::Dialer;
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+
+trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+pub struct Http(BufReader<Box<dyn Io>>);
+
+pub struct Response {
+    pub status: u16,
+    head: String,
+    pub body: Vec<u8>,
+}
+
+/// Returns bytes for a path or a parameter.
+pub fn escaped(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("%{byte:02x}")).collect()
+}
+
+impl Http {
+    pub async fn open(dialer: &Dialer, address: SocketAddr) -> io::Result<Http> {
+        Ok(Http(BufReader::new(Box::new(dialer.http(&address.to_string()).await?))))
+    }
+
+    pub async fn plain(address: SocketAddr) -> Http {
+        Http::open(&Dialer::default(), address).await.expect("it serves")
+    }
+
+    /// `head` is a method and a target, and then a line for each header. `Host` and the length are added if missing.
+    pub async fn send(&mut self, head: &str, body: &[u8]) -> io::Result<()> {
+        let mut lines = Vec::from_iter(head.lines().map(String::from));
+        lines[0].push_str(" HTTP/1.1");
+        if !head.contains("\nHost:") {
+            lines.push("Host: localhost".into());
+        }
+        if !head.contains("\nContent-Length:") && !head.contains("\nTransfer-Encoding:") {
+            lines.push(format!("Content-Length: {}", body.len()));
+        }
+        self.0.write_all(&[lines.join("\r\n").as_bytes(), b"\r\n\r\n", body].concat()).await?;
+        self.0.flush().await
+    }
+
+    /// Returns the next response, and leaves its body unread.
+    pub async fn receive_head(&mut self) -> io::Result<Response> {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            if self.0.read_line(&mut head).await? == 0 {
+                return Err(ErrorKind::UnexpectedEof.into());
+            }
+        }
+        let status = head.split(' ').nth(1).and_then(|it| it.parse().ok()).expect("a status line");
+        Ok(Response { status, head, body: Vec::new() })
+    }
+
+    pub async fn ask(&mut self, head: &str, body: &[u8]) -> io::Result<Response> {
+        self.send(head, body).await?;
+        let mut response = self.receive_head().await?;
+        if !head.starts_with("HEAD") {
+            response.body = vec![0; response.header("content-length").parse().unwrap_or(0)];
+            self.0.read_exact(&mut response.body).await?;
+        }
+        Ok(response)
+    }
+
+    /// Makes a request for keys, by default with the longest timeout.
+    pub async fn patiently(&mut self, head: &str, body: &[u8]) -> Response {
+        let (line, headers) = head.split_once('\n').unwrap_or((head, ""));
+        let separator = if line.contains('?') { '&' } else { '?' };
+        let patient = format!("{line}{separator}timeout=60\n{headers}");
+        self.ask(if line.contains("timeout=") { head } else { &patient }, body).await.expect(line)
+    }
+
+    /// Like [`Http::patiently`], for a request that must get `status`.
+    pub async fn must(&mut self, status: u16, head: &str, body: impl AsRef<[u8]>) -> Response {
+        let response = self.patiently(head, body.as_ref()).await;
+        assert_eq!(response.status, status, "{head:.200}: {:.200}", response.text());
+        response
+    }
+}
+
+impl Response {
+    /// Returns the empty string for a missing header.
+    pub fn header(&self, name: &str) -> &str {
+        self.head.lines().find_map(|it| it.strip_prefix(name)?.strip_prefix(": ")).unwrap_or("")
+    }
+
+    pub fn text(&self) -> String {
+        String::from_utf8_lossy(&self.body).into()
+    }
+
+    pub fn json(&self) -> Value {
+        serde_json::from_slice(&self.body)
+            .unwrap_or_else(|_| panic!("{}{}", self.head, self.text()))
+    }
+}
