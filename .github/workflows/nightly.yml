@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, overload, fuzz, decoders, projects, audit]
+        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, overload, http, fuzz, decoders, projects, audit]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:

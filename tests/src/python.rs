@@ -1,4 +1,4 @@
-//! Python with the packages `tikv-client` and `tikv-python`, in a virtual environment below the target directory.
+//! Python with `tikv-client` and `tikv-python`, or schemathesis, in a virtual environment below the target directory.
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -25,17 +25,26 @@ fn python() -> Option<PathBuf> {
 
 /// Returns the interpreter of a virtual environment with the packages, creating the environment if necessary.
 pub fn with_client() -> Result<PathBuf, String> {
-    let _alone = install_lock("python-client");
-    let home = target_directory().join("python-client");
+    environment("python-client", &format!("{PACKAGE}\n{}", PURE.join("\n")))
+}
+
+/// Like [`with_client`], for schemathesis.
+pub fn with_schemathesis() -> Result<PathBuf, String> {
+    environment("schemathesis", include_str!("../python/schemathesis.txt"))
+}
+
+/// `packages` has one on each line.
+fn environment(name: &str, packages: &str) -> Result<PathBuf, String> {
+    let _alone = install_lock(name);
+    let home = target_directory().join(name);
     let interpreter = home.join("bin").join("python");
     // Written last, so that an interrupted setup is redone.
-    let complete = home.join(format!("complete-{PACKAGE}-{}", PURE.join("-")));
-    if complete.exists() {
+    let complete = home.join("complete");
+    if std::fs::read_to_string(&complete).is_ok_and(|installed| installed == packages) {
         return Ok(interpreter);
     }
-    let system = python().ok_or_else(|| {
-        format!("{PACKAGE} has wheels for Python {VERSION} only, which is not installed")
-    })?;
+    let system =
+        python().ok_or_else(|| format!("{name} needs Python {VERSION}, which is not installed"))?;
     let run = |command: &mut Command| {
         let output = command.output().map_err(|error| error.to_string())?;
         let said = || String::from_utf8_lossy(&output.stderr).into_owned();
@@ -45,9 +54,9 @@ pub fn with_client() -> Result<PathBuf, String> {
         .map_err(|error| format!("no virtual environment can be made: {error}"))?;
     run(Command::new(&interpreter)
         .args(["-m", "pip", "install", "--quiet"])
-        .args(["--only-binary=:all:", "--no-deps", PACKAGE])
-        .args(PURE))
-    .map_err(|error| format!("the clients cannot be installed: {error}"))?;
-    std::fs::write(&complete, "").map_err(|error| error.to_string())?;
+        .args(["--only-binary=:all:", "--no-deps"])
+        .args(packages.lines().filter(|line| !line.starts_with('#'))))
+    .map_err(|error| format!("{name} cannot be installed: {error}"))?;
+    std::fs::write(&complete, packages).map_err(|error| error.to_string())?;
     Ok(interpreter)
 }

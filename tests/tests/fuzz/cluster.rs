@@ -9,13 +9,15 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_security::Dialer;
 use skerry_security::authority::{Authority, Folder, Subject};
+use skerry_tests::http::{Http, Response};
 use skerry_tests::process::{Ground, Process};
 use skerry_tests::text_from_environment;
 use skerry_tests::wait::until_async;
 use tonic::transport::Channel;
 
 use crate::generator::Wave;
-use crate::keys::{Keys, SECRET};
+use crate::http;
+use crate::keys::{KEYSPACE, Keys, SECRET};
 
 /// The name of the limited client's certificate.
 pub(crate) const LIMITED: &str = "limited";
@@ -48,6 +50,7 @@ pub(crate) struct Cluster {
     stores: BTreeMap<u64, TikvClient>,
     /// The fuzzer's connections, by store; `None` is the scheduler.
     channels: BTreeMap<Option<u64>, Channel>,
+    fuzzer: Dialer,
     process: Process,
     _ground: Ground,
 }
@@ -87,7 +90,24 @@ impl Cluster {
             channels.insert(Some(store.id), dial(&fuzzer, &store.address));
             stores.insert(store.id, TikvClient::new(dial(&owner, &store.address)));
         }
-        Cluster { keys, collects, scheduler, stores, channels, process, _ground: ground }
+        // HTTP knows keyspaces by their names.
+        let admin = Dialer::with_folder(folder.path()).expect("its files");
+        let mut admin =
+            Http::open(&admin, process.addresses().scheduler).await.expect("it is ready");
+        for id in (1..=KEYSPACE + 1).filter(|_| matches!(keys, Keys::Keyspace)) {
+            let body = format!(r#"{{"name": "k{id}"}}"#);
+            let made =
+                admin.ask("POST /pd/api/v2/keyspaces", body.as_bytes()).await.expect("it is ready");
+            assert_eq!(made.json()["id"], id);
+        }
+        Cluster { keys, collects, scheduler, stores, channels, fuzzer, process, _ground: ground }
+    }
+
+    pub(crate) fn http(
+        &self,
+        request: http::Request,
+    ) -> impl Future<Output = (http::Request, Option<Response>)> + use<> {
+        http::send(self.fuzzer.clone(), self.process.addresses().scheduler, request)
     }
 
     pub(crate) fn channel(&self, store: Option<u64>) -> Channel {

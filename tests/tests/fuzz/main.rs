@@ -3,17 +3,18 @@
 //! 1. Each seed gets a new `cluster`, since an admin soon ruins one. It has pairs and locks on both sides of the
 //!    fuzzer's own `keys`. The seed also decides whether garbage is collected.
 //! 2. The `generator` makes requests from the `schema`. Many are in flight, so that they meet at latches and locks.
-//!    After each wave it gets new keys, timestamps and routes.
+//!    After each wave it gets new keys, timestamps and routes. Each wave also has requests for keys over `http`.
 //! 3. In the end the cluster must still serve, and stop without a panic.
 //!
 //! **Invariant.** A limited client neither sees nor changes foreign data. The other roles must do both, which shows
 //! that the checks can fail.
 //!
-//! What it does not do: huge requests, HTTP, and the role `node`. A seed repeats the choices, but not the timestamps or
-//! the order of arrival; so only `make nightly` runs this, and each finding needs a test of its own.
+//! What it does not do: huge requests, the HTTP API of PD, and the role `node`. A seed repeats the choices, but not
+//! the timestamps or the order of arrival; so only `make nightly` runs this, and each finding needs a test of its own.
 
 mod cluster;
 mod generator;
+mod http;
 mod keys;
 mod schema;
 mod wire;
@@ -23,6 +24,7 @@ use std::collections::BTreeMap;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use skerry_base::random::Rng;
+use skerry_tests::http::Response;
 use skerry_tests::number_from_environment;
 use skerry_tests::wait::Stopwatch;
 
@@ -35,6 +37,7 @@ use crate::schema::{Call, Schema};
 const REQUESTS: u64 = 250_000;
 const REQUESTS_PER_SEED: u64 = 10_000;
 const REQUESTS_PER_WAVE: u64 = 100;
+const HTTP_REQUESTS_PER_WAVE: u64 = 15;
 const IN_FLIGHT: usize = 32;
 /// Unless each of these succeeds at times, the requests do not get past the first checks.
 const ESSENTIAL: [&str; 5] = ["RawPut", "KvScan", "KvPessimisticLock", "KvPrewrite", "KvCommit"];
@@ -45,10 +48,25 @@ struct Tally {
     calls: BTreeMap<String, (u64, u64)>,
     /// The first response with foreign data, and the first change to such data.
     seen: Option<String>,
+    seen_by_http: Option<String>,
     changed: Option<String>,
 }
 
 impl Tally {
+    fn count_http(&mut self, (request, response): (http::Request, Option<Response>)) {
+        let (sent, succeeded) = self.calls.entry(request.name).or_default();
+        *sent += 1;
+        let Some(response) = response else { return };
+        *succeeded += u64::from(response.status < 300);
+        let exchange = format!("{} {} returned {}", request.head, request.body, response.text());
+        assert_ne!(response.status, 500, "{exchange}");
+        let is_explained = || response.body.is_empty() || response.json()["error"].is_string();
+        assert!(response.status < 400 || is_explained(), "{exchange}");
+        if exchange.contains(SECRET) {
+            self.seen_by_http.get_or_insert(exchange);
+        }
+    }
+
     fn count(&mut self, (call, request, responses): (&Call, Vec<u8>, Vec<Vec<u8>>)) {
         let (sent, succeeded) = self.calls.entry(call.path.clone()).or_default();
         *sent += 1;
@@ -69,9 +87,12 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
     let foreign_ts = cluster.write_foreign_data().await;
     let before = cluster.foreign_data().await;
     assert!(before.iter().all(|it| it.contains(SECRET)), "{before:#?}");
-    let mut in_flight = FuturesUnordered::new();
+    let (mut in_flight, mut by_http) = (FuturesUnordered::new(), tokio::task::JoinSet::new());
     for number in 0..REQUESTS_PER_SEED / REQUESTS_PER_WAVE {
         let wave = cluster.wave(number, foreign_ts).await;
+        for _ in 0..HTTP_REQUESTS_PER_WAVE {
+            by_http.spawn(cluster.http(http::request(&wave, &mut rng)));
+        }
         for _ in 0..REQUESTS_PER_WAVE {
             let call = schema.pick(&mut rng);
             let (store, request) = Generator::request(&schema, &wave, &mut rng, call);
@@ -84,6 +105,7 @@ async fn run_seed(holder: &str, keys: Keys, seed: u64, tally: &mut Tally) {
         }
     }
     in_flight.collect::<Vec<_>>().await.into_iter().for_each(|ended| tally.count(ended));
+    by_http.join_all().await.into_iter().for_each(|ended| tally.count_http(ended));
     let after = cluster.foreign_data().await;
     if let Some((before, after)) = before.iter().zip(&after).find(|(old, new)| old != new) {
         tally.changed.get_or_insert(format!("{before} became {after}"));
@@ -99,7 +121,11 @@ async fn fuzz(holder: &str, layouts: &[Keys]) {
     for seed in first..first + seeds {
         run_seed(holder, layouts[seed as usize % layouts.len()], seed, &mut tally).await;
         if holder == LIMITED {
-            assert_eq!((&tally.seen, &tally.changed), (&None, &None), "seed {seed}");
+            assert_eq!(
+                [&tally.seen, &tally.seen_by_http, &tally.changed],
+                [&None; 3],
+                "seed {seed}"
+            );
         }
     }
     for (path, (sent, succeeded)) in &tally.calls {
@@ -109,7 +135,11 @@ async fn fuzz(holder: &str, layouts: &[Keys]) {
     for name in ESSENTIAL {
         assert!(tally.calls[&format!("/tikvpb.Tikv/{name}")].1 > 0, "no {name} has succeeded");
     }
+    for (name, (_, succeeded)) in tally.calls.iter().filter(|(name, _)| name.contains(" /kv/")) {
+        assert!(*succeeded > 0 || name.starts_with("HEAD"), "no {name} has succeeded");
+    }
     if holder != LIMITED {
+        assert!(tally.seen_by_http.is_some(), "foreign data was never read over HTTP");
         assert!(tally.seen.is_some(), "foreign data was never read");
         assert!(tally.changed.is_some(), "foreign data was never changed");
     }

@@ -9,7 +9,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Status};
 
 /// Some calls rightly never end, so a slow one is cancelled, and is no failure.
-const CANCEL_AFTER: Duration = Duration::from_secs(1);
+pub(crate) const CANCEL_AFTER: Duration = Duration::from_secs(1);
 
 /// Returns the responses. A status follows them as text, behind a zero, with which no message can begin.
 pub(crate) async fn send(channel: Channel, path: String, request: Vec<u8>) -> Vec<Vec<u8>> {

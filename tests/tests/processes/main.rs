@@ -23,6 +23,7 @@ mod gc;
 mod habits;
 mod healing;
 mod hosts;
+mod http_api;
 mod keyspaces;
 mod languages;
 mod lifecycle;

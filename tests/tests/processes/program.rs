@@ -42,7 +42,10 @@ fn the_ready_line_is_followed_by_three_commands_that_work_when_pasted() {
         assert!(ran.status.success(), "{command}: {ran:?}");
         printed.push(String::from_utf8_lossy(&ran.stdout).into_owned());
     }
-    assert!(printed[1].contains("world"), "put and get are a pair: {printed:?}");
+    assert!(
+        printed[1..].iter().all(|it| it.contains("world")),
+        "put and get are a pair: {printed:?}"
+    );
     process.stop().assert_clean();
 }
 

@@ -6,6 +6,7 @@ mod diagnose;
 #[cfg(target_os = "linux")]
 mod floods;
 mod forwarding;
+mod http_api;
 mod isolation;
 mod leaks;
 #[cfg(target_os = "linux")]

@@ -1,0 +1,70 @@
+//! The server does what its OpenAPI description and the pages for curl and JavaScript say.
+
+use std::process::Command;
+
+use skerry_tests::process::Ground;
+use skerry_tests::snippets::{self, USUAL_SCHEDULER, output};
+use skerry_tests::{is_full_size, not_tested, python};
+
+fn is_installed(program: &str) -> bool {
+    let ran = Command::new(program).arg("--version").output();
+    ran.map_err(|error| not_tested(program, &error.to_string())).is_ok()
+}
+
+#[test]
+fn the_curl_lines_print_what_the_page_says() {
+    let session = format!("\n{}", snippets::blocks("docs/use/http.md", "console").concat());
+    let steps = Vec::from_iter(session.split("\n$ ").skip(1));
+    assert!(steps.len() > 10);
+    for has_tls in [false, true].into_iter().filter(|_| is_installed("curl")) {
+        let ground = Ground::new();
+        let launch = ground.playground();
+        let cluster = if has_tls { launch.argument("--tls") } else { launch }.start();
+        for step in steps.iter().filter(|step| step.contains("certs/") == has_tls) {
+            // A command goes on in indented lines.
+            let step = step
+                .replace("\n ", " ")
+                .replace(USUAL_SCHEDULER, &cluster.addresses().scheduler.to_string());
+            let (command, expected) = step.split_once('\n').unwrap_or((&step, ""));
+            let mut shell = Command::new("sh");
+            shell.args(["-c", command]).env("no_proxy", "*").current_dir(ground.path("data"));
+            assert_eq!(output(&mut shell).trim(), expected.trim(), "{command}");
+        }
+    }
+}
+
+#[test]
+fn the_javascript_page_runs() {
+    if is_installed("node") {
+        snippets::run("docs/use/javascript.md", "js", "main.mjs", |file| {
+            let mut node = Command::new("node");
+            node.arg(file);
+            node
+        });
+    }
+}
+
+#[test]
+fn schemathesis_finds_nothing() {
+    let interpreter = match python::with_schemathesis() {
+        Ok(interpreter) => interpreter,
+        Err(reason) => return not_tested("the OpenAPI description", &reason),
+    };
+    let ground = Ground::new();
+    let cluster = ground.playground().start();
+    let mut run = Command::new(interpreter);
+    run.args([
+        "-m",
+        "schemathesis.cli",
+        "run",
+        "--checks=all",
+        "--suppress-health-check=all",
+        "--request-timeout=90",
+    ]);
+    run.arg(format!("http://{}/kv/openapi.json", cluster.addresses().scheduler));
+    if !is_full_size() {
+        run.args(["--phases=fuzzing", "--max-examples=15", "--generation-deterministic"]);
+    }
+    println!("{}", output(run.env("no_proxy", "*").current_dir(ground.path(""))));
+    cluster.stop().assert_clean();
+}

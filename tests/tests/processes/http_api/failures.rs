@@ -1,0 +1,158 @@
+//! What callers see while nodes fail.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+
+use rustix::process::Signal;
+use skerry_base::random::Rng;
+use skerry_client::Dialer;
+use skerry_tests::is_full_size;
+use skerry_tests::members::Members;
+use skerry_tests::process::{Addresses, Launch};
+
+use super::*;
+
+const ACCOUNTS: usize = 6;
+
+#[tokio::test]
+async fn the_status_tells_not_done_from_unknown() {
+    let ground = Ground::new();
+    let scheduler = ground.scheduler().start();
+    let mut http = Http::plain(scheduler.addresses().scheduler).await;
+    http.must(503, "PUT /kv/raw/early?timeout=1", "").await;
+    let launch = ground.server(scheduler.addresses().scheduler);
+    let store = launch.start();
+    // Returns the key of the first put that gets `status`.
+    let mut number = 0;
+    let mut put_until = async |status, mode| {
+        let put = async || {
+            number += 1;
+            let key = format!("/kv/{mode}/{number}");
+            (http.patiently(&format!("PUT {key}?timeout=1"), b"").await.status == status)
+                .then_some(key)
+        };
+        until_async(&format!("a put gets {status}"), put).await
+    };
+    put_until(204, "raw").await;
+    store.signal(Signal::STOP);
+    put_until(504, "raw").await;
+    put_until(504, "txn").await;
+    Http::plain(scheduler.addresses().scheduler)
+        .await
+        .must(503, "GET /kv/raw/k?timeout=1", "")
+        .await;
+    store.kill();
+    let refused = [put_until(503, "raw").await, put_until(503, "txn").await];
+    let _store = launch.start();
+    put_until(204, "raw").await;
+    for key in refused {
+        http.must(404, &format!("GET {key}"), "").await;
+    }
+}
+
+/// Returns the status, which is 504 too if there is no response, and the body.
+async fn post(node: SocketAddr, body: Value) -> (u16, Value) {
+    let Ok(mut http) = Http::open(&Dialer::default(), node).await else {
+        return (503, Value::Null);
+    };
+    let response = http.ask("POST /kv/txn?timeout=2", body.to_string().as_bytes()).await;
+    response.map_or((504, Value::Null), |it| (it.status, it.json()))
+}
+
+fn put(key: impl ToString, value: i64) -> Value {
+    json!({"op": "put", "key": key.to_string(), "value": value.to_string()})
+}
+
+/// Reads all accounts, and checks their sum.
+async fn audit(node: SocketAddr) -> Option<Vec<i64>> {
+    let gets = Vec::from_iter((0..ACCOUNTS).map(|it| json!({"op": "get", "key": it.to_string()})));
+    let (_, read) = post(node, json!({"then": gets})).await;
+    let balance = |value: &Value| value.as_str().and_then(|it| it.parse().ok()).expect("a balance");
+    let balances = Vec::from_iter(read["values"].as_array()?.iter().map(balance));
+    assert_eq!(balances.iter().sum::<i64>(), 100 * ACCOUNTS as i64, "{balances:?}");
+    Some(balances)
+}
+
+/// Moves money and writes the key `receipt`. Returns whether that has happened, if it is known.
+async fn transfer(node: SocketAddr, rng: &mut Rng, receipt: &str) -> Option<bool> {
+    let Some(balances) = audit(node).await else { return Some(false) };
+    let (from, amount) = (rng.index(ACCOUNTS), rng.between(1, 20) as i64);
+    let to = (from + 1 + rng.index(ACCOUNTS - 1)) % ACCOUNTS;
+    let unchanged =
+        [from, to].map(|it| json!({"key": it.to_string(), "value": balances[it].to_string()}));
+    let writes =
+        [put(from, balances[from] - amount), put(to, balances[to] + amount), put(receipt, amount)];
+    let (status, outcome) = post(node, json!({"if": unchanged, "then": writes})).await;
+    assert!([200, 409, 503, 504].contains(&status), "{status}: {outcome}");
+    (status != 504).then(|| outcome["succeeded"] == true)
+}
+
+fn three_nodes(ground: &Ground) -> Members {
+    let (ports, mut nodes) = ([(); 3].map(|()| Addresses::free()), Members::default());
+    nodes.add(&ports.map(|own| {
+        Launch::of("node")
+            .with("--join", ports.map(|it| it.scheduler.to_string()).join(","))
+            .with("--addr", own.scheduler.to_string())
+            .with("--store-addr", own.store.to_string())
+            .with("--status-addr", own.status.to_string())
+            .with("--data-dir", ground.path(&own.store.port().to_string()))
+            .at(own)
+    }));
+    skerry_tests::wait::until("all have replicas", || {
+        nodes.ctl("ready --replicas 3").status.success().then_some(())
+    });
+    nodes
+}
+
+#[tokio::test]
+async fn the_bank_holds_its_sum_while_nodes_are_killed() {
+    let ground = Ground::new();
+    let mut nodes = three_nodes(&ground);
+    let addresses = [0, 1, 2].map(|node| nodes.address(node));
+    until_async("it splits", async || cut(addresses[0], &["2", "4"]).await.ok()).await;
+    let opening = json!({"if": [{"key": "0", "exists": false}], "then": Vec::from_iter((0..ACCOUNTS).map(|it| put(it, 100)))});
+    until_async("the bank opens", async || {
+        (post(addresses[0], opening.clone()).await.0 == 200).then_some(())
+    })
+    .await;
+
+    // One teller at each node, so two of them are at followers.
+    let (is_over, done) = (Cell::new(false), [0; 3].map(Cell::new));
+    let teller = async |node: usize| {
+        let (mut rng, mut outcomes) = (Rng::new(node as u64), Vec::new());
+        while !is_over.get() {
+            let receipt = format!("receipt/{node}/{}", outcomes.len());
+            let outcome = transfer(addresses[node], &mut rng, &receipt).await;
+            done[node].update(|count| count + u32::from(outcome == Some(true)));
+            outcomes.push((receipt, outcome));
+            let_pass_async(std::time::Duration::from_millis(rng.below(30))).await;
+        }
+        outcomes
+    };
+    let until_served = async |node: usize| {
+        let goal = done[node].get() + 2;
+        until_async("transfers go on", async || (done[node].get() >= goal).then_some(())).await;
+    };
+    let kills = if is_full_size() { 30 } else { 3 };
+    let killer = async {
+        for victim in (0..3).cycle().take(kills) {
+            until_served(victim).await;
+            nodes.take(victim).kill();
+            until_served((victim + 1) % 3).await;
+            nodes.revive(victim);
+            until_served(victim).await;
+        }
+        is_over.set(true);
+    };
+    let outcomes = tokio::join!(join_all((0..3).map(teller)), killer).0.concat();
+
+    until_async("the last audit is done", async || audit(addresses[0]).await).await;
+    let receipts =
+        pages(&mut Http::plain(addresses[1]).await, "/kv/txn?prefix=receipt/").await.to_string();
+    for (receipt, outcome) in &outcomes {
+        assert_ne!(*outcome, Some(!receipts.contains(&format!("\"{receipt}\""))), "{receipt}");
+    }
+    let counts = [Some(true), Some(false), None]
+        .map(|kind| outcomes.iter().filter(|it| it.1 == kind).count());
+    println!("{kills} kills; transfers done, not done and unknown: {counts:?}");
+}
