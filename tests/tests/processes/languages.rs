@@ -4,7 +4,7 @@ mod rust;
 
 use std::process::Command;
 
-use skerry_tests::{go, not_tested, python, snippets};
+use skerry_tests::{go, java, not_tested, python, snippets};
 
 #[test]
 fn the_go_page_runs() {
@@ -24,6 +24,29 @@ fn the_go_page_names_the_tested_version() {
     let named = page.lines().find_map(|line| line.strip_prefix("    go get ")).expect("a version");
     let required = format!("{}\n", named.replace('@', " "));
     assert!(snippets::read("tests/clients/go/go.mod").contains(&required), "{named}");
+}
+
+#[test]
+fn the_java_page_runs() {
+    assert!(snippets::read("docs/use/java.md").contains(java::LIBRARIES[0]));
+    match java::with_client() {
+        Ok(java) => {
+            snippets::run("docs/use/java.md", "java", "Main.java", |file| java.command(file))
+        }
+        Err(reason) => not_tested("the Java page", &reason),
+    }
+}
+
+#[test]
+fn the_javascript_page_runs() {
+    if Command::new("node").arg("--version").output().is_err() {
+        return not_tested("the JavaScript page", "Node.js is not installed");
+    }
+    snippets::run("docs/use/javascript.md", "js", "main.mjs", |file| {
+        let mut node = Command::new("node");
+        node.arg(file);
+        node
+    });
 }
 
 #[test]

@@ -293,9 +293,7 @@ impl<'a> Stage<'a> {
     fn python(&self, lines: &str) -> Result<(), String> {
         match python::with_client() {
             Ok(interpreter) => {
-                // Skip the interpreter's normal shutdown, which the client's threads sometimes crash.
-                let end = "import os, sys\nsys.stdout.flush()\nos._exit(0)\n";
-                let file = self.ground.file("lines.py", &format!("{}\n{end}", self.aimed(lines)));
+                let file = self.ground.file("lines.py", &self.aimed(lines));
                 let run = format!("'{}' '{}'", interpreter.display(), file.display());
                 self.shell(&run).map(drop)
             }

@@ -1,12 +1,10 @@
-//! TiKV's Java client, and its page.
+//! TiKV's Java client.
 
 use std::path::Path;
 
 use skerry_tests::java::{self, Java};
+use skerry_tests::not_tested;
 use skerry_tests::process::Ground;
-use skerry_tests::{not_tested, snippets};
-
-const PAGE: &str = "docs/use/java.md";
 
 pub(super) fn installed() -> Option<Java> {
     java::with_client().map_err(|reason| not_tested("the Java client", &reason)).ok()
@@ -31,11 +29,4 @@ fn a_session_opens_without_a_retry() {
         assert!(log.contains("warm up duration"), "{log}");
         assert!(!log.contains("Retry for") && !log.contains("warm up fails"), "{log}");
     }
-}
-
-#[test]
-fn the_java_page_runs() {
-    assert!(snippets::read(PAGE).contains(java::LIBRARIES[0]));
-    let Some(java) = installed() else { return };
-    snippets::run(PAGE, "java", "Main.java", |file| java.command(file));
 }

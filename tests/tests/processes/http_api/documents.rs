@@ -1,4 +1,4 @@
-//! The server does what its OpenAPI description and the pages for curl and JavaScript say.
+//! The server does what its OpenAPI description and the page for curl say.
 
 use std::process::Command;
 
@@ -30,17 +30,6 @@ fn the_curl_lines_print_what_the_page_says() {
             shell.args(["-c", command]).env("no_proxy", "*").current_dir(ground.path("data"));
             assert_eq!(output(&mut shell).trim(), expected.trim(), "{command}");
         }
-    }
-}
-
-#[test]
-fn the_javascript_page_runs() {
-    if is_installed("node") {
-        snippets::run("docs/use/javascript.md", "js", "main.mjs", |file| {
-            let mut node = Command::new("node");
-            node.arg(file);
-            node
-        });
     }
 }
 
