@@ -28,8 +28,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::Router;
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{Method, StatusCode, header};
 use axum::response::Response;
 use bytes::Bytes;
 use prometheus::core::Collector as _;
@@ -105,7 +105,14 @@ impl HttpApi {
         let began = SystemClock.monotonic();
         let route = Route::of(request.method(), request.uri().path());
         let operation = route.as_ref().map_or("none", Route::name);
-        let reply = self.admit(route, request).await.unwrap_or_else(Reply::from);
+        let is_head = request.method() == Method::HEAD;
+        let mut reply = self.admit(route, request).await.unwrap_or_else(Reply::from);
+        // hyper leaves the body out only with HTTP/1.
+        if is_head && !reply.body.is_empty() {
+            reply
+                .headers
+                .insert(header::CONTENT_LENGTH, std::mem::take(&mut reply.body).len().into());
+        }
         let series = self.durations.with_label_values(&[operation, reply.status.as_str()]);
         series.observe(SystemClock.monotonic().saturating_sub(began).as_secs_f64());
         reply.into()

@@ -118,8 +118,10 @@ impl Preconditions {
     }
 }
 
+/// The quotes are optional, because a shell easily removes them.
 fn is_listed(list: &str, tag: &str) -> bool {
-    list == "*" || list.split(',').any(|listed| listed.trim() == tag)
+    list.split(',')
+        .any(|listed| ["*", tag.trim_matches('"')].contains(&listed.trim().trim_matches('"')))
 }
 
 fn entity_tag(value: &[u8]) -> String {

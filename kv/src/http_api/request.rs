@@ -84,8 +84,8 @@ impl Request {
     pub(super) fn parse(route: Route, head: &Parts) -> Result<Request> {
         let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
         let conditions = Preconditions {
-            if_match: tags(&head.headers, "If-Match")?,
-            if_none_match: tags(&head.headers, "If-None-Match")?,
+            if_match: tags(&head.headers, "If-Match"),
+            if_none_match: tags(&head.headers, "If-None-Match"),
         };
         let operation = match route {
             Route::Get(mode) => {
@@ -119,20 +119,10 @@ impl Request {
 }
 
 /// Returns the value of a header that lists entity tags.
-fn tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> {
+fn tags(headers: &HeaderMap, name: &str) -> Option<String> {
     let lines =
         headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default().to_string());
-    let Some(list) = lines.reduce(|list, line| list + "," + &line) else { return Ok(None) };
-    let is_tag = |tag: &str| {
-        let inner = tag.strip_prefix("W/").unwrap_or(tag).strip_prefix('"');
-        inner.and_then(|it| it.strip_suffix('"')).is_some_and(|it| !it.contains('"'))
-    };
-    match list == "*" || list.split(',').map(str::trim).all(is_tag) {
-        true => Ok(Some(list)),
-        false => {
-            Err(Refusal::malformed(format!("{name} must be * or an ETag with its double quotes")))
-        }
-    }
+    lines.reduce(|list, line| list + "," + &line)
 }
 
 /// Unlike the usual decoders, this refuses a stray `%`, which would otherwise name an unintended key.

@@ -134,6 +134,8 @@ async fn preconditions_decide_and_raw_keys_expire() {
         for (status, method, header) in [
             (412, "PUT", "If-None-Match: *"),
             (412, "PUT", "If-Match: W/TAG"),
+            (412, "PUT", "If-Match: "),
+            (200, "GET", "If-Match: BARE"),
             (412, "DELETE", "If-Match: \"other\""),
             (412, "GET", "If-Match: \"other\""),
             (304, "GET", "If-None-Match: W/TAG"),
@@ -144,6 +146,7 @@ async fn preconditions_decide_and_raw_keys_expire() {
             (412, "PUT", "If-Match: *"),
         ] {
             let header = header.replace("TAG", tag.header("etag"));
+            let header = header.replace("BARE", tag.header("etag").trim_matches('"'));
             http.must(status, &format!("{method} /kv/{mode}/k\n{header}"), "").await;
         }
     }
@@ -320,7 +323,6 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
         (400, "PUT /kv/raw/k?ttl=1&ttl=2", "", "'ttl' is given twice"),
         (400, "PUT /kv/raw/k?ttl=10m", "", "ttl must be a whole number"),
         (400, "PUT /kv/txn/k?ttl=1", "", "only raw keys can expire"),
-        (400, "PUT /kv/raw/k\nIf-Match: abc", "", "with its double quotes"),
         (400, "POST /kv/txn\nIf-Match: *", "{}", "only for a single key"),
         (403, "PUT /kv/raw/k?keyspace=shop", "", "API version 2"),
         (400, "DELETE /kv/raw/k", "v", "only PUT and POST take a body"),

@@ -40,19 +40,13 @@ fn schemathesis_finds_nothing() {
         Err(reason) => return not_tested("the OpenAPI description", &reason),
     };
     let ground = Ground::new();
-    let cluster = ground.playground().start();
+    let cluster = ground.playground().with("--api-version", "2").start();
     let mut run = Command::new(interpreter);
-    run.args([
-        "-m",
-        "schemathesis.cli",
-        "run",
-        "--checks=all",
-        "--suppress-health-check=all",
-        "--request-timeout=90",
-    ]);
+    let config = concat!(env!("CARGO_MANIFEST_DIR"), "/python/schemathesis.toml");
+    run.args(["-m", "schemathesis.cli", "--config-file", config, "run", "--checks=all"]);
     run.arg(format!("http://{}/kv/openapi.json", cluster.addresses().scheduler));
     if !is_full_size() {
-        run.args(["--phases=fuzzing", "--max-examples=15", "--generation-deterministic"]);
+        run.args(["--max-examples=5", "--generation-deterministic"]);
     }
     println!("{}", output(run.env("no_proxy", "*").current_dir(ground.path(""))));
     cluster.stop().assert_clean();

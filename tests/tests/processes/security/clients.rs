@@ -32,7 +32,9 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
     assert!(process.ready_line().contains("status https://"));
     shell(&process.next_line());
     assert_eq!(shell(&process.next_line()), "world\n");
-    assert_eq!(shell(&process.next_line()), "world");
+    let get = process.next_line();
+    assert_eq!(shell(&get), "world");
+    assert!(shell(&format!("{get} --head --http2")).contains("content-length: 5"));
     let curl = process.next_line();
     for (flags, version) in [("--http1.1", "1.1"), ("--http2", "2"), ("--tls-max 1.2", "2")] {
         let page = shell(&format!("{curl} {flags} --write-out '%{{http_version}}'"));
