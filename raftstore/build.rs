@@ -7,12 +7,10 @@ fn main() {
     println!("cargo::rerun-if-env-changed=ROCKSDB_LIB_DIR");
     println!("cargo::rerun-if-env-changed=ROCKSDB_COMPILE");
     let Some(folder) = env::var_os("ROCKSDB_LIB_DIR") else { return };
-    let is_there = ["so", "a"]
-        .map(|ending| Path::new(&folder).join("librocksdb").with_extension(ending))
-        .iter()
-        .any(|library| library.exists());
+    let shared = Path::new(&folder).join("librocksdb").with_extension(env::consts::DLL_EXTENSION);
+    let is_there = shared.exists() || shared.with_extension("a").exists();
     // A file that is missing counts as changed: the next build looks again.
-    println!("cargo::rerun-if-changed={}", Path::new(&folder).join("librocksdb.so").display());
+    println!("cargo::rerun-if-changed={}", shared.display());
     if !is_there && env::var_os("ROCKSDB_COMPILE").is_none() {
         println!(
             "cargo::error=RocksDB is not in {}: run `make setup`",

@@ -99,7 +99,10 @@ impl Reserve {
 /// Makes an empty file `bytes` long, with blocks for all of them.
 fn take_blocks(file: &mut File, bytes: u64) -> io::Result<()> {
     match fallocate(&*file, FallocateFlags::empty(), 0, bytes) {
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) => write_noise(file, bytes),
+        // The first two are one number on Linux, and two on macOS.
+        Err(error) if [Errno::OPNOTSUPP, Errno::NOTSUP, Errno::NOSYS].contains(&error) => {
+            write_noise(file, bytes)
+        }
         taken => Ok(taken?),
     }
 }
