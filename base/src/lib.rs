@@ -15,6 +15,7 @@
 
 pub mod config;
 pub mod hex;
+#[cfg(feature = "metrics")]
 pub mod metrics;
 pub mod planted;
 pub mod random;

@@ -132,6 +132,7 @@ fn thread_kind(task: &Path) -> &'static str {
     kind.map_or("other", |(_, kind)| *kind)
 }
 
+#[cfg(target_os = "linux")]
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -29,6 +29,7 @@ impl Clock for SystemClock {
     fn monotonic(&self) -> Duration {
         #[cfg(target_os = "linux")]
         let id = rustix::time::ClockId::Boottime;
+        // On macOS this clock counts the time asleep.
         #[cfg(not(target_os = "linux"))]
         let id = rustix::time::ClockId::Monotonic;
         let now = rustix::time::clock_gettime(id);
@@ -92,16 +93,8 @@ pub fn splitmix64(seed: u64) -> u64 {
 
 /// Returns an unpredictable number, for values that must differ between runs, such as the cluster id.
 pub fn entropy() -> u64 {
-    let mut bytes = [0; 8];
-    let mut filled = 0;
-    while filled < bytes.len() {
-        match rustix::rand::getrandom(&mut bytes[filled..], rustix::rand::GetRandomFlags::empty()) {
-            Ok(count) => filled += count,
-            Err(rustix::io::Errno::INTR) => {}
-            Err(error) => fatal(&format!("cannot get random bytes from the system: {error}")),
-        }
-    }
-    u64::from_le_bytes(bytes)
+    getrandom::u64()
+        .unwrap_or_else(|error| fatal(&format!("cannot get random bytes from the system: {error}")))
 }
 
 /// Cores that this process may use.
