@@ -40,7 +40,7 @@ impl Project {
     }
 
     fn cargo(&self, words: &str) -> Command {
-        let mut cargo = Command::new(env!("CARGO"));
+        let mut cargo = Command::new("cargo");
         cargo.args(words.split(' ')).current_dir(&self.directory).env_remove("ROCKSDB_LIB_DIR");
         cargo
     }
