@@ -135,8 +135,11 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
     };
     let kills = if is_full_size() { 30 } else { 3 };
     let killer = async {
+        let mut rng = Rng::new(7);
         for victim in (0..3).cycle().take(kills) {
             until_served(victim).await;
+            // Otherwise the victim's teller would always be between two transfers.
+            let_pass_async(std::time::Duration::from_millis(rng.below(200))).await;
             nodes.take(victim).kill();
             until_served((victim + 1) % 3).await;
             nodes.revive(victim);
