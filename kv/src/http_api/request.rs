@@ -92,6 +92,10 @@ impl Request {
                 let with_ttl = mode == Raw && query.flag("with_ttl")?;
                 Operation::Get(mode, Get { key: query.key(head.uri.path())?, conditions, with_ttl })
             }
+            // The tail of a resumed upload would replace the whole value.
+            Route::Put(_) if head.headers.contains_key("content-range") => {
+                return Err(Refusal::malformed("a value is put whole, without Content-Range"));
+            }
             Route::Put(mode) | Route::Delete(mode) => {
                 let ttl_s = match route {
                     Route::Put(Raw) => query.number("ttl", 1..=u32::MAX.into())?.unwrap_or(0),

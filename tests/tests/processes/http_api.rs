@@ -323,6 +323,7 @@ async fn bad_input_gets_a_4xx_with_one_sentence() {
         (400, "PUT /kv/raw/k?ttl=1&ttl=2", "", "'ttl' is given twice"),
         (400, "PUT /kv/raw/k?ttl=10m", "", "ttl must be a whole number"),
         (400, "PUT /kv/txn/k?ttl=1", "", "only raw keys can expire"),
+        (400, "PUT /kv/raw/k\nContent-Range: bytes 1-1/2", "v", "a value is put whole"),
         (400, "POST /kv/txn\nIf-Match: *", "{}", "only for a single key"),
         (403, "PUT /kv/raw/k?keyspace=shop", "", "API version 2"),
         (400, "DELETE /kv/raw/k", "v", "only PUT and POST take a body"),
