@@ -69,7 +69,7 @@ pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
     let unreached =
         Vec::from_iter(silent.iter().copied().filter(|id| !verdict.silent_stores.contains(id)));
     problems.extend(
-        (!unreached.is_empty()).then(|| format!("{} this client", not_responding(unreached))),
+        (!unreached.is_empty()).then(|| format!("{} to this client", not_responding(unreached))),
     );
     let mut certificates = verdict.certificate_days_left;
     if let Some((end_s, _)) = dialer().expiries_s() {

@@ -181,7 +181,7 @@ pub(super) async fn change(
     if let Some(Some(_)) = change.values.values().next() {
         text += "Saved: it overrides the configuration file, also after a restart.\n";
     }
-    warnings.iter().for_each(|warning| eprintln!("skerry: {warning}"));
+    warnings.iter().for_each(|warning| eprintln!("skerry: warning: {warning}"));
     let notes = notes(&status, &keys);
     Ok(Answer { text: text + &notes.text, ..notes })
 }
