@@ -396,7 +396,7 @@ async fn settings_are_known_by_their_names_in_the_file_too() {
     let refusals = [
         (r#"{"store-down-ms": "soon"}"#, "store-down-ms is \"soon\", not a number of milliseconds"),
         (r#"{"max-replica": 5}"#, "did you mean max-replicas?"),
-        (r#"{"gc-life-time-ms": 5}"#, "read from the configuration file at start"),
+        (r#"{"gc-life-time-ms": 5}"#, "gc-life-time-ms needs a restart"),
     ];
     let refusals = refusals.map(|(body, words)| ("POST", "/config", body, 400, words));
     assert_refused(&served, &refusals).await;
