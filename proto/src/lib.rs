@@ -12,6 +12,7 @@
 //! | --- | --- |
 //! | `metapb`, `eraftpb`, `deadlock`, `nodepb`, `activitypb` | the messages that others are made of |
 //! | `etcdserverpb`, `meta_storagepb`, `health` | small services that clients expect |
+//! | `v3lockpb`, `v3electionpb`, `etcdpb` | etcd's locks and elections; its tenants |
 //! | `errorpb`, `mergepb` | region errors; the steps of a merge |
 //! | `kvrpcpb`, `pdpb` | requests to stores; the scheduler's service |
 //! | `raft_cmdpb`, `raft_serverpb` | log entries; the messages and states of replicas |
@@ -22,6 +23,7 @@
 //! | `types` | newtypes for ids, terms, indexes and timestamps |
 //! | `codec` | the order-preserving encoding of keys |
 //! | `region` | queries on a region's key range, epoch and peers |
+//! | `etcd` | the regions of etcd's tenants |
 //! | `shape` | the memory that a request will take, before it is decoded |
 //! | `grpc` | the codec and helpers of the generated clients and servers |
 //!
@@ -33,6 +35,7 @@
 
 pub mod codec;
 pub mod error;
+pub mod etcd;
 #[cfg(feature = "services")]
 pub mod grpc;
 pub mod redaction;
@@ -150,10 +153,28 @@ pub mod raft_cmdpb {
     include!(concat!(env!("OUT_DIR"), "/raft_cmdpb.rs"));
 }
 
-/// The small subset of etcd's API that transactional clients call on the scheduler.
+/// etcd's API: all of it on stores, and on the scheduler the part that transactional clients call.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/etcdserverpb.proto")]
 pub mod etcdserverpb {
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.rs"));
+}
+
+/// etcd's lock service.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/v3lockpb.proto")]
+pub mod v3lockpb {
+    include!(concat!(env!("OUT_DIR"), "/v3lockpb.rs"));
+}
+
+/// etcd's election service.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/v3electionpb.proto")]
+pub mod v3electionpb {
+    include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
+}
+
+/// The tenants of etcd's API, and their commands. Specific to Skerry.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/etcdpb.proto")]
+pub mod etcdpb {
+    include!(concat!(env!("OUT_DIR"), "/etcdpb.rs"));
 }
 
 /// Lets clients discover services that may run alongside a scheduler.
