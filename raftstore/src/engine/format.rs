@@ -13,5 +13,8 @@ pub const MERGES: u32 = 2;
 /// Adds the scheduler's records of range deletions, and of timestamps that were ahead of the clock.
 pub const HISTORY: u32 = 3;
 
+/// Adds the tenants of etcd's API: their rows, and the scheduler's records of them.
+pub const ETCD: u32 = 4;
+
 /// The newest format that this program reads.
 pub const NEWEST: u32 = HISTORY;

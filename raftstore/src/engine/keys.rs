@@ -27,24 +27,27 @@ use bytes::Bytes;
 /// A namespace of user data, identified by a key's first byte. The main one spans from `z` up to `{`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DataSpace {
-    /// All data except for the two cases below.
+    /// All data except for the cases below.
     #[default]
     Main,
     /// Raw pairs for which the client named column family `lock`.
     RawLock,
     /// Raw pairs for which the client named column family `write`.
     RawWrite,
+    /// The rows of etcd's tenants, which no request of TiKV's API can name.
+    Etcd,
 }
 
 impl DataSpace {
     /// Together these cover a region's data in family `raw`.
     pub const ALL: [DataSpace; 3] = [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite];
 
-    const fn prefix(self) -> u8 {
+    pub const fn prefix(self) -> u8 {
         match self {
             DataSpace::Main => b'z',
             DataSpace::RawLock => b'x',
             DataSpace::RawWrite => b'y',
+            DataSpace::Etcd => b'w',
         }
     }
 

@@ -1,0 +1,81 @@
+//! The errors of etcd's API. Its clients recognise them by their texts, so an error is a gRPC code and a text. It
+//! passes between stores in that form, and compares equal to its constant afterwards.
+//!
+//! [`Error::TIMEOUT`] alone leaves the outcome unknown. Every other error means *certainly not done*.
+
+use std::borrow::Cow;
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct Error {
+    /// gRPC's status code.
+    pub code: i32,
+    pub message: Cow<'static, str>,
+}
+
+pub(crate) const INVALID_ARGUMENT: i32 = 3;
+pub(crate) const NOT_FOUND: i32 = 5;
+pub(crate) const RESOURCE_EXHAUSTED: i32 = 8;
+pub(crate) const FAILED_PRECONDITION: i32 = 9;
+pub(crate) const OUT_OF_RANGE: i32 = 11;
+pub(crate) const UNIMPLEMENTED: i32 = 12;
+pub(crate) const UNAVAILABLE: i32 = 14;
+pub(crate) const DATA_LOSS: i32 = 15;
+
+/// etcd's own.
+impl Error {
+    pub const EMPTY_KEY: Error = Error::new(INVALID_ARGUMENT, "etcdserver: key is not provided");
+    pub const KEY_NOT_FOUND: Error = Error::new(INVALID_ARGUMENT, "etcdserver: key not found");
+    pub const VALUE_PROVIDED: Error = Error::new(INVALID_ARGUMENT, "etcdserver: value is provided");
+    pub const LEASE_PROVIDED: Error = Error::new(INVALID_ARGUMENT, "etcdserver: lease is provided");
+    pub const TOO_MANY_OPS: Error =
+        Error::new(INVALID_ARGUMENT, "etcdserver: too many operations in txn request");
+    pub const DUPLICATE_KEY: Error =
+        Error::new(INVALID_ARGUMENT, "etcdserver: duplicate key given in txn request");
+    pub const INVALID_SORT_OPTION: Error =
+        Error::new(INVALID_ARGUMENT, "etcdserver: invalid sort option");
+    pub const REQUEST_TOO_LARGE: Error =
+        Error::new(INVALID_ARGUMENT, "etcdserver: request is too large");
+    pub const COMPACTED: Error =
+        Error::new(OUT_OF_RANGE, "etcdserver: mvcc: required revision has been compacted");
+    pub const FUTURE_REVISION: Error =
+        Error::new(OUT_OF_RANGE, "etcdserver: mvcc: required revision is a future revision");
+    pub const NO_SPACE: Error =
+        Error::new(RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded");
+    pub const LEASE_NOT_FOUND: Error =
+        Error::new(NOT_FOUND, "etcdserver: requested lease not found");
+    pub const LEASE_EXISTS: Error =
+        Error::new(FAILED_PRECONDITION, "etcdserver: lease already exists");
+    pub const LEASE_TTL_TOO_LARGE: Error =
+        Error::new(OUT_OF_RANGE, "etcdserver: too large lease TTL");
+    pub const TOO_MANY_REQUESTS: Error =
+        Error::new(RESOURCE_EXHAUSTED, "etcdserver: too many requests");
+    pub const NO_LEADER: Error = Error::new(UNAVAILABLE, "etcdserver: no leader");
+    pub const TIMEOUT: Error = Error::new(UNAVAILABLE, "etcdserver: request timed out");
+    pub const CORRUPT: Error = Error::new(DATA_LOSS, "etcdserver: corrupt cluster");
+}
+
+impl Error {
+    /// The replica cannot serve now: it does not lead, is busy, or is not here. [`crate::Etcd::execute`] tries again.
+    pub const REFUSED: Error = Error::new(UNAVAILABLE, "etcdserver: leader changed");
+    /// The caller's [`crate::host::Allowance`] does not cover the response.
+    pub const RESPONSE_TOO_LARGE: Error = Error::new(
+        RESOURCE_EXHAUSTED,
+        "skerry: the response is too large: set a limit, or use RangeStream",
+    );
+    pub const TENANT_DELETED: Error = Error::new(NOT_FOUND, "skerry: this etcd tenant was deleted");
+    pub const TENANT_LOADING: Error =
+        Error::new(UNAVAILABLE, "skerry: this etcd tenant is still being restored or imported");
+
+    pub const fn new(code: i32, message: &'static str) -> Error {
+        Error { code, message: Cow::Borrowed(message) }
+    }
+}
+
+impl From<skerry_raftstore::Error> for Error {
+    fn from(error: skerry_raftstore::Error) -> Error {
+        Error { code: DATA_LOSS, message: format!("skerry: {error}").into() }
+    }
+}

@@ -1,0 +1,177 @@
+//! Everything that this crate needs from the store it runs in. A server and the simulator each provide it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_channel::oneshot;
+use futures_util::future::BoxFuture;
+use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdpb::Tenant;
+use skerry_proto::etcdpb::command::Request;
+use skerry_proto::etcdpb::reply::Response;
+use skerry_proto::etcdserverpb::ResponseHeader;
+use skerry_proto::metapb::Region;
+use skerry_proto::types::{StoreId, Term};
+use skerry_raftstore::engine::{WriteBatch, cache_only};
+use skerry_raftstore::message::RegionView;
+
+use crate::error::{Error, Result};
+
+/// One for each store.
+pub struct Host {
+    /// Clients see it as the member's id.
+    pub store_id: StoreId,
+    pub config: Config,
+    pub replicas: Arc<dyn Replicas>,
+    pub cluster: Arc<dyn Cluster>,
+    pub runtime: Arc<dyn Runtime>,
+}
+
+/// Limits and times. None is a setting of its own, but tests make them small.
+#[derive(Clone, Copy, Debug)]
+pub struct Config {
+    pub request_bytes_max: usize,
+    /// A batch takes no further change once it has this size.
+    pub batch_bytes: usize,
+    pub election_timeout: Duration,
+    /// How long a request is retried, or waited for.
+    pub request_timeout: Duration,
+    /// A lease with at least this TTL keeps its deadline when the leader changes. Others start anew.
+    pub long_lease: Duration,
+    /// How long compacted rows stay, so that watches which keep up are not canceled.
+    pub removal_delay: Duration,
+}
+
+impl Config {
+    /// Returns etcd's limits, unless raft's entries are too small for them.
+    pub fn new(entry_bytes_max: usize, election_timeout: Duration) -> Config {
+        Config {
+            // A batch that is nearly full takes one more key, which is in up to four rows.
+            request_bytes_max: (entry_bytes_max / 16 * 3).min(1536 << 10),
+            batch_bytes: (entry_bytes_max / 8).min(1 << 20),
+            election_timeout,
+            request_timeout: Duration::from_secs(5) + 2 * election_timeout,
+            long_lease: Duration::from_secs(60),
+            removal_delay: election_timeout,
+        }
+    }
+}
+
+/// How recent a view must be.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Consistency {
+    /// Linearizable, and this replica leads in the view's term.
+    Leader,
+    /// Has every write that was acknowledged before the call. A follower asks its leader for a read index.
+    Linearizable,
+    /// Whatever this replica has applied. It needs no leader, and does not wake the region.
+    Serializable,
+}
+
+/// What a replica believes of its raft group.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RaftStatus {
+    pub leader: Option<StoreId>,
+    pub term: Term,
+    pub applied_index: u64,
+}
+
+/// This store's replicas of the regions that are exactly a tenant's.
+pub trait Replicas: Send + Sync {
+    /// Returns `None` if there is no replica here. Reads no engine, and does not wake the region.
+    fn status(&self, tenant: TenantId) -> Option<RaftStatus>;
+
+    /// Fails with [`Error::REFUSED`] if this store cannot give such a view now.
+    fn view(&self, tenant: TenantId, consistency: Consistency)
+    -> BoxFuture<'_, Result<RegionView>>;
+
+    /// Writes `batch` if this replica leads, and in `term` if one is given. Returns once it is applied here, or with
+    /// [`Error::TIMEOUT`] if leadership is lost and the outcome unknown. It has no deadline of its own.
+    fn write(
+        &self,
+        region: &Region,
+        term: Option<Term>,
+        batch: WriteBatch,
+    ) -> BoxFuture<'_, Result<()>>;
+
+    /// Whether the disks of the region take writes that add data.
+    fn has_space(&self, region: &Region) -> bool;
+}
+
+/// The scheduler and the other stores.
+pub trait Cluster: Send + Sync {
+    /// The scheduler's record, if this store has heard of it.
+    fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>>;
+
+    /// Makes one attempt to have [`crate::Etcd::execute_here`] run on the store that leads the tenant. Fails with
+    /// [`Error::REFUSED`] if the request was certainly not sent, and with [`Error::TIMEOUT`] if the response is lost.
+    fn forward(
+        &self,
+        tenant: TenantId,
+        request: Request,
+        allowance: Allowance,
+    ) -> BoxFuture<'_, Result<Response>>;
+}
+
+/// Time, chance and tasks.
+pub trait Runtime: Send + Sync {
+    /// The monotonic clock.
+    fn now(&self) -> Duration;
+
+    fn random(&self) -> u64;
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
+
+    /// Runs `task` until it ends or the store stops.
+    fn spawn(&self, task: BoxFuture<'static, ()>);
+
+    /// Runs `work` on a thread that may wait for the disk, in the tenant's fair turn. Drops it if the store stops.
+    fn spawn_blocking(&self, tenant: TenantId, work: Box<dyn FnOnce() + Send>);
+}
+
+/// Returns whether a response may take this many bytes of memory in all. It is called while the response grows, on any
+/// thread, and must not block. After `false` the request fails with [`Error::RESPONSE_TOO_LARGE`].
+pub type Allowance = Arc<dyn Fn(usize) -> bool + Send + Sync>;
+
+impl Host {
+    /// Runs `read` on this thread if it needs only a few cached rows. Otherwise runs it again where it may block.
+    pub async fn read<T: Send + 'static>(
+        &self,
+        tenant: TenantId,
+        read: impl Fn() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        match cache_only::run(&read) {
+            Some(result) => result,
+            None => self.read_blocking(tenant, read).await,
+        }
+    }
+
+    pub async fn read_blocking<T: Send + 'static>(
+        &self,
+        tenant: TenantId,
+        read: impl FnOnce() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        let (sender, receiver) = oneshot::channel();
+        let work = move || {
+            if !sender.is_canceled() {
+                let _ = sender.send(read());
+            }
+        };
+        self.runtime.spawn_blocking(tenant, Box::new(work));
+        receiver.await.unwrap_or(Err(Error::REFUSED))
+    }
+
+    /// Whether this store's replica believes that it leads.
+    pub fn leads(&self, tenant: TenantId) -> bool {
+        self.replicas.status(tenant).is_some_and(|status| status.leader == Some(self.store_id))
+    }
+
+    pub fn header(&self, tenant: TenantId, revision: i64, term: Term) -> ResponseHeader {
+        ResponseHeader {
+            cluster_id: self.cluster.tenant(tenant).map_or(0, |record| record.cluster_id),
+            member_id: self.store_id.get(),
+            revision,
+            raft_term: term.get(),
+        }
+    }
+}

@@ -1,0 +1,35 @@
+//! etcd's data model on Skerry's regions. A *tenant* is what its clients take for one etcd cluster.
+//!
+//! 1. Each tenant is one region that never splits. Its keys, their history and its leases are `rows` there.
+//! 2. A `sequencer` at the region's leader evaluates writes in order, with one batch in flight. So revisions are
+//!    dense, as in etcd, and replicas apply plain puts and deletes.
+//! 3. Any replica serves reads and watches, from a view. No index lives in memory.
+//! 4. [`Etcd`] decides where a request runs, and retries what was certainly not done.
+//!
+//! Layers, from the bottom:
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `error`, `planted` | etcd's errors; bugs that a test plants |
+//! | `host` | the replicas, the other stores, time and tasks |
+//! | `rows` | the layout of a tenant's data |
+//! | `reader` | keys at a revision, and events |
+//! | `store` | routes requests |
+//!
+//! What it does not do: it has no runtime, no clock and no socket. A [`Host`] provides them, so the simulator runs all
+//! of this. It knows neither users and roles, nor which tenant a caller belongs to.
+
+mod error;
+pub mod host;
+pub mod planted;
+pub mod reader;
+pub mod rows;
+mod store;
+
+pub use skerry_proto::etcd::TenantId;
+pub use skerry_proto::etcdpb::command::Request;
+pub use skerry_proto::etcdpb::reply::Response;
+
+pub use self::error::{Error, Result};
+pub use self::host::Host;
+pub use self::store::Etcd;
