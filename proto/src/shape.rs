@@ -12,8 +12,8 @@ const FIELD_BYTES: usize = 16;
 const KEY_BYTES: usize = 256;
 /// Counted for each command of a `BatchCommands` stream, which runs like a call, and for the equally large `KeyError`.
 pub const COMMAND_BYTES: usize = 4 << 10;
-/// Some messages may contain themselves.
-const DEPTH_MAX: usize = 32;
+/// Some messages may contain themselves. Just below the limit of the decoder, which is 100.
+const DEPTH_MAX: usize = 96;
 
 #[derive(Clone, Copy)]
 enum Field {
