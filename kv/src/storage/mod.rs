@@ -50,6 +50,7 @@ pub mod answer;
 mod api_version;
 pub mod caught_up;
 pub mod disk_space;
+pub mod etcd;
 pub mod fair_queue;
 pub(crate) mod incremental;
 pub mod latches;

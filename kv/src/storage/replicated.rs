@@ -38,8 +38,8 @@ use crate::error::{Error, Result};
 
 /// The storage of a replicated store.
 pub struct ReplicatedStorage {
-    store_id: StoreId,
-    store: StoreHandle,
+    pub(super) store_id: StoreId,
+    pub(super) store: StoreHandle,
     reader: LocalReader,
     permits: Arc<Permits>,
     space: Arc<DiskSpace>,

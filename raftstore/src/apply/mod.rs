@@ -26,6 +26,7 @@ use std::time::Duration;
 use prost::Message as _;
 use raft::eraftpb::Entry;
 use skerry_base::time::splitmix64;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::mergepb::step::Kind;
 use skerry_proto::types::RegionId;
 
@@ -215,9 +216,21 @@ impl ApplyWorker {
             let took = now.saturating_sub(committed_at);
             self.environment.counters.latencies.apply.observe(took.as_secs_f64());
         }
+        self.applied.values().for_each(|report| self.publish_tenant(report));
         self.answers.send();
         effects.applied.extend(std::mem::take(&mut self.applied).into_values());
         Ok(())
+    }
+
+    fn publish_tenant(&self, report: &Applied) {
+        let region = self.appliers[&report.region_id].region();
+        let Some(tenant) = TenantId::of_region(region) else { return };
+        let index = report.state.applied_index;
+        // A tenant's read floor follows every commit. The read after a write must not wait for the raft worker.
+        if let Some(delegate) = self.environment.registry.get(report.region_id) {
+            delegate.set_applied(index);
+        }
+        self.environment.tenants.applied(tenant, index, report.written.keys > 0);
     }
 
     /// Takes a view of a region at its applied index.

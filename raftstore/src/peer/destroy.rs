@@ -183,7 +183,7 @@ impl Peer {
     }
 
     /// Whether a leader was heard from recently. `leader_id` is not enough: a learner keeps its last leader's forever.
-    fn has_recent_leader(&self) -> bool {
+    pub(super) fn has_recent_leader(&self) -> bool {
         let leader = PeerId::new(self.raft_group.raft.leader_id);
         self.is_leader() || self.has_heard_lately(leader)
     }

@@ -87,10 +87,9 @@ impl Peer {
         }
     }
 
-    /// Whether a read may be served at once.
-    pub(super) fn has_lease(&self, now: Duration) -> bool {
-        // Only this worker updates the applied index, so it cannot have changed since the view was taken.
-        self.delegate.as_ref().is_some_and(|delegate| delegate.holds(now, delegate.applied()))
+    /// Whether a view that includes index `applied` may be served at once.
+    pub(super) fn has_lease(&self, now: Duration, applied: u64) -> bool {
+        self.delegate.as_ref().is_some_and(|delegate| delegate.holds(now, applied))
     }
 
     /// Publishes the leader's current region, term and applied index to reader threads.

@@ -93,6 +93,8 @@ impl Peer {
         }
         self.check_change()?;
         check_merge(self.region(), target).map_err(Refusal::Admin)?;
+        self.check_no_live_tenant(self.region())?;
+        self.check_no_live_tenant(target)?;
         let meta = self.environment.meta.lock().expect("no holder panics");
         let here = meta.region(target.region_id());
         if here.is_none_or(|here| **here != *target) || meta.is_frozen(target.region_id()) {

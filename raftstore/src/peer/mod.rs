@@ -13,7 +13,7 @@
 //! (`urgent`).
 //!
 //! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`sleep`).
-//! Regions are divided (`split`), joined (`merge`) and moved (`membership`).
+//! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some hold an etcd (`tenant`).
 //!
 //! **Invariants.**
 //!
@@ -33,6 +33,7 @@ use std::time::Duration;
 use raft::eraftpb::{HardState, Message};
 use raft::{RawNode, StateRole};
 use skerry_base::time::splitmix64;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::types::{PeerId, RegionId, Term};
 use skerry_proto::{mergepb, metapb};
@@ -57,6 +58,7 @@ use crate::region::size::{Estimate, FlowTally, RegionSize};
 use crate::region::state::conf_state;
 use crate::shared::environment::{Counters, Environment};
 use crate::shared::local_reader::ReadDelegate;
+use crate::shared::tenants::TenantReplica;
 
 mod cache;
 mod catch_up;
@@ -81,6 +83,7 @@ mod sleep;
 mod snapshot;
 mod split;
 mod step;
+mod tenant;
 mod turns;
 mod urgent;
 
@@ -157,6 +160,8 @@ pub struct Peer {
     /// When `unreported` and `read_tally` were last reset.
     reported_at: Duration,
     sleep: sleep::Sleep,
+    /// Its entry in [`crate::shared::tenants`].
+    published: Option<(TenantId, TenantReplica)>,
 }
 
 /// A replica's state, for invariant checks, status pages and tests.
@@ -250,6 +255,7 @@ impl Peer {
             read_tally: Arc::default(),
             reported_at: environment.clock.monotonic(),
             sleep: sleep::Sleep::default(),
+            published: None,
             raft_group,
         };
         peer.pin_election_timeout();

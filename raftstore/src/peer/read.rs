@@ -47,6 +47,9 @@ const SERVED_WITHIN: Duration = Duration::from_secs(5);
 /// The most follower rounds that a leader holds back. Any more are dropped, and the followers retry them.
 const HELD_BACK_MAX: usize = 1_024;
 
+/// How many entries a tenant's follower may lack and still let a read wait. Catching up can take minutes.
+const TENANT_LAG_MAX: u64 = 16;
+
 #[derive(Debug)]
 struct Read {
     context: RequestContext,
@@ -109,9 +112,11 @@ impl Peer {
         if let Err(refusal) = self.check_read(context, consistency) {
             return reply.refuse(refusal);
         }
+        // Before the view: an apply worker may raise it.
+        let applied = self.delegate.as_ref().map_or(0, |delegate| delegate.applied());
         let view = self.environment.engine.view();
         let now = self.environment.clock.monotonic();
-        if consistency == Consistency::Leader && self.has_lease(now) {
+        if consistency == Consistency::Leader && self.has_lease(now, applied) {
             let (region, term) = (self.region().clone(), Term::new(self.raft_group.raft.term));
             let reads = self.read_tally.clone();
             return reply.done(RegionView { view, region, term, reads });
@@ -202,10 +207,18 @@ impl Peer {
 
     /// Records the read indexes that raft has confirmed. Each confirmation also renews the lease.
     pub(super) fn rounds_answered(&mut self, states: Vec<ReadState>) {
+        let can_forward = !self.is_leader() && self.tenant().is_some();
         for state in states {
             let rounds = &mut self.reads.rounds;
             let found = rounds.iter_mut().find(|round| round.context == state.request_ctx);
             let Some(round) = found else { continue };
+            if can_forward && state.index > self.applied.applied_index + TENANT_LAG_MAX {
+                for read in std::mem::take(&mut round.reads) {
+                    read.reply.refuse(Refusal::Busy("this replica is catching up"));
+                }
+                rounds.retain(|round| !round.reads.is_empty());
+                continue;
+            }
             round.index = Some(state.index);
             let sent_at = round.sent_at;
             self.renew_lease(sent_at);
@@ -251,6 +264,10 @@ impl Peer {
     /// whatever it has applied by then, including entries committed after the grant. A new leader needs no floor: it
     /// applies all of these before it has a lease.
     pub(super) fn keep_read_floor(&mut self) {
+        if self.is_leader() && self.tenant().is_some() {
+            // Followers show their entries to watches without asking.
+            return self.raise_read_floor(self.raft_group.raft.raft_log.committed);
+        }
         if self.reads.floor == 0 || !self.is_leader() {
             return;
         }

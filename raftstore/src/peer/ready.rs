@@ -94,9 +94,11 @@ impl Peer {
     }
 
     /// Followers normally learn of a commit with the next append or heartbeat: an immediate broadcast would double the
-    /// messages of an unbatched write. Only region changes and a new leader's first entry are broadcast at once.
+    /// messages of an unbatched write. Only region changes, a new leader's first entry, and the writes of etcd's
+    /// tenants, for which watches wait, are broadcast at once.
     fn choose_commit_broadcast(&mut self) {
-        let can_wait = self.change_proposed <= self.applied.applied_index;
+        let can_wait =
+            self.change_proposed <= self.applied.applied_index && self.tenant().is_none();
         self.raft_group.skip_bcast_commit(can_wait);
     }
 

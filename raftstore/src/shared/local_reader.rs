@@ -82,8 +82,9 @@ impl ReadDelegate {
         self.lease.store(nanoseconds, Ordering::SeqCst);
     }
 
+    /// Never lowers it: for a tenant, the apply worker calls this ahead of the raft worker.
     pub fn set_applied(&self, index: u64) {
-        self.applied.store(index, Ordering::SeqCst);
+        self.applied.fetch_max(index, Ordering::SeqCst);
     }
 
     pub fn raise_read_floor(&self, index: u64) {

@@ -5,6 +5,7 @@
 //! | `environment` | all of it in one struct, of which each actor has a copy |
 //! | `meta` | the regions of the store and their ranges |
 //! | `local_reader` | reads under a lease, on the caller's thread |
+//! | `tenants` | the replicas of etcd's tenants, and their observer |
 //! | `changes` | recently written keys, for incremental backups |
 //! | `disk_health`, `worker_ticks` | whether the disk and the raft workers still make progress |
 //! | `behind`, `latencies` | replicas that lag, and the duration of writes |
@@ -16,4 +17,5 @@ pub mod environment;
 pub mod latencies;
 pub mod local_reader;
 pub(crate) mod meta;
+pub mod tenants;
 pub(crate) mod worker_ticks;

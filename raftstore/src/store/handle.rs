@@ -4,6 +4,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::{PeerId, RegionId, Term};
@@ -14,11 +15,12 @@ use super::{Offer, offered, raft_worker};
 use crate::config::RaftConfig;
 use crate::message::outside::ReadGuard;
 use crate::message::reply::Refusal;
-use crate::message::{BackgroundTask, Command, CommandKind, WorkerMessage};
+use crate::message::{BackgroundTask, Command, CommandKind, RegionView, WorkerMessage};
 use crate::region::size::{Estimate, RegionSize};
 use crate::shared::behind::LagTracker;
 use crate::shared::environment::{Counters, Environment};
 use crate::shared::local_reader::LocalReader;
+use crate::shared::tenants::Tenants;
 use crate::snapshot;
 use crate::store::stored::StoredReplicas;
 
@@ -104,6 +106,15 @@ impl StoreHandle {
     /// The replicas' state as stored in the engines.
     pub fn stored(&self) -> Arc<dyn StoredReplicas> {
         Arc::new(self.router.environment.clone())
+    }
+
+    pub fn tenants(&self) -> &Tenants {
+        &self.router.environment.tenants
+    }
+
+    /// Returns whatever the tenant's replica has applied, unless a snapshot is replacing it. Wakes nothing.
+    pub fn tenant_view(&self, tenant: TenantId) -> Option<RegionView> {
+        self.tenants().view(tenant, &self.router.environment)
     }
 
     /// Sets the guard with which leaders here prepare transactional follower reads. Only the first call has effect.

@@ -108,6 +108,7 @@ impl RaftWorker {
             let had_credit = self.environment.credits.suffice();
             // Call it even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
+            peer.publish_tenant();
             self.deferred_results.set_awaiting(region_id, peer.awaits_results());
             let awaits_catch_up_credit = peer.awaits_catch_up_credit();
             if awaits_catch_up_credit || !self.environment.credits.suffice() {

@@ -1,0 +1,52 @@
+//! The region of one of etcd's tenants, and how it differs from others.
+//!
+//! * Its voters are published in [`crate::shared::tenants`]. A learner is not: it may be gigabytes behind.
+//! * It never splits, and is merged only after the tenant was deleted.
+//! * Every voter serves watches. So the leader announces each commit at once (`ready`), and serves no read that lacks
+//!   an entry which a follower may have applied (`read`).
+//! * A follower that lags refuses reads, which its store then forwards to the leader (`read`).
+
+use skerry_proto::etcd::TenantId;
+use skerry_proto::metapb::Region;
+use skerry_proto::types::Term;
+
+use super::Peer;
+use crate::message::reply::Refusal;
+use crate::shared::environment::Environment;
+use crate::shared::tenants::TenantReplica;
+
+impl Peer {
+    pub(super) fn tenant(&self) -> Option<TenantId> {
+        TenantId::of_region(self.region())
+    }
+
+    /// Called last in a round, and so before its effects can replace or remove the data.
+    pub fn publish_tenant(&mut self) {
+        let is_voter =
+            || self.region().peer_by_id(self.peer.peer_id()).is_some_and(|it| !it.is_learner());
+        let tenant = self.tenant().filter(|_| self.is_active() && !self.is_frozen() && is_voter());
+        if let Some((former, _)) = self.published.take_if(|(former, _)| Some(*former) != tenant) {
+            self.environment.tenants.remove(former);
+        }
+        let Some(tenant) = tenant else { return };
+        let replica = TenantReplica {
+            region: self.region().clone(),
+            leader: self.leader().filter(|_| self.has_recent_leader()).map(|it| it.store()),
+            term: Term::new(self.raft_group.raft.term),
+            is_installing: self.installing.is_some(),
+        };
+        if self.published.as_ref().is_none_or(|(_, former)| *former != replica) {
+            self.environment.tenants.set(tenant, &replica, self.applied.applied_index);
+            self.published = Some((tenant, replica));
+        }
+    }
+
+    /// A tenant stays deleted, so this holds until the merge is done.
+    pub(super) fn check_no_live_tenant(&self, region: &Region) -> Result<(), Refusal> {
+        let Environment { tenants, engine, .. } = &self.environment;
+        match TenantId::of_region(region).filter(|it| !tenants.is_deleted(engine.view(), *it)) {
+            Some(tenant) => Err(Refusal::Admin(format!("{tenant} needs a region of its own"))),
+            None => Ok(()),
+        }
+    }
+}
