@@ -134,7 +134,7 @@ impl Meter {
                 if is_plain || key.is_empty() { key.to_vec() } else { encode_bytes(key) }
             };
             for space in
-                DataSpace::ALL.into_iter().filter(|space| is_plain || *space == DataSpace::Main)
+                DataSpace::RAW.into_iter().filter(|space| is_plain || *space == DataSpace::Main)
             {
                 let all = bounds.iter().map(|it| space.range(&form(it.start), &form(it.end)));
                 ranges.extend(all.map(|(start, end)| (family, KeyRange { start, end })));
@@ -262,7 +262,7 @@ mod tests {
             &mut Meter::new(Arc::new(MemoryEngine::new()), ApiVersion::V1, Scopes::default());
         let clock = ManualClock::at(0);
         for key in [b"a", b"b", b"c", b"d", b"e"] {
-            DataSpace::ALL
+            DataSpace::RAW
                 .into_iter()
                 .for_each(|space| put(meter, ColumnFamily::Raw, space.key(key), 1_000));
             put(meter, ColumnFamily::Lock, keys::data_key(&encode_bytes(key)), 1_000);

@@ -17,4 +17,4 @@ pub const HISTORY: u32 = 3;
 pub const ETCD: u32 = 4;
 
 /// The newest format that this program reads.
-pub const NEWEST: u32 = HISTORY;
+pub const NEWEST: u32 = ETCD;

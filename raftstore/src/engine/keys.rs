@@ -4,6 +4,7 @@
 //! | --- | --- | --- | --- |
 //! | data key | `z`, key of the region | what the family says | `default`, `lock`, `write`, `raw` |
 //! | named raw key | `x` or `y`, key of the region | a raw value | `raw` |
+//! | row of an etcd tenant | `w`, start of its region, row | see `kv/etcd/src/rows.rs` | `raw` |
 //! | region state | `01 01`, region id (8 bytes) | `raft_serverpb.RegionLocalState` | `raft` |
 //! | apply state | `01 02`, region id | `raft_serverpb.RaftApplyState` | `raft` |
 //! | raft state of an accepted snapshot | `01 03`, region id | `raft_serverpb.RaftLocalState` | `raft` |
@@ -18,7 +19,7 @@
 //! Raw clients of API version 1 may name a column family. Their `lock` (`x`) and `write` (`y`) are separate prefixes in
 //! family `raw`, never the real families of those names, which belong to transactions ([`DataSpace`]).
 //!
-//! **Invariant.** The first byte distinguishes local keys (`01`) from data (`x` to `z`), and local keys sort first. No
+//! **Invariant.** The first byte distinguishes local keys (`01`) from data (`w` to `z`), and local keys sort first. No
 //! other module builds these keys, and a key on disk never changes its meaning. Checked by
 //! `keys_on_disk_are_what_they_were` and `a_data_range_holds_exactly_the_keys_of_its_range`.
 
@@ -40,7 +41,10 @@ pub enum DataSpace {
 
 impl DataSpace {
     /// Together these cover a region's data in family `raw`.
-    pub const ALL: [DataSpace; 3] = [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite];
+    pub const ALL: [DataSpace; 4] =
+        [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Etcd];
+    /// Those of the raw API, whose values end with an expiry.
+    pub const RAW: [DataSpace; 3] = [DataSpace::Main, DataSpace::RawLock, DataSpace::RawWrite];
 
     pub const fn prefix(self) -> u8 {
         match self {
@@ -55,6 +59,10 @@ impl DataSpace {
     pub fn of(data_key: &[u8]) -> Option<DataSpace> {
         let first = *data_key.first()?;
         DataSpace::ALL.into_iter().find(|space| space.prefix() == first)
+    }
+
+    pub fn contains(self, data_key: &[u8]) -> bool {
+        data_key.first() == Some(&self.prefix())
     }
 
     /// Returns the data key for `key` in this space.

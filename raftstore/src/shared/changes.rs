@@ -16,6 +16,7 @@ use std::sync::{Mutex, MutexGuard};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use skerry_proto::types::RegionId;
 
+use crate::engine::keys::DataSpace;
 use crate::engine::{ColumnFamily, KeyRange, Operation};
 use crate::planted::planted;
 use crate::region::state::INITIAL_INDEX;
@@ -125,6 +126,14 @@ impl ChangeLog {
         *bytes -= log.keys.len();
         for operation in operations {
             let (family, key) = match operation {
+                // Backups read etcd's tenants in another way.
+                Operation::Put(_, key, _)
+                | Operation::Delete(_, key)
+                | Operation::DeleteRange(_, KeyRange { start: key, .. })
+                    if DataSpace::Etcd.contains(key) =>
+                {
+                    continue;
+                }
                 Operation::Put(family @ (ColumnFamily::Raw | ColumnFamily::Write), key, _)
                 | Operation::Delete(family @ (ColumnFamily::Raw | ColumnFamily::Write), key) => {
                     (*family, Some(key))

@@ -74,8 +74,9 @@ pub(super) fn parts(region: &metapb::Region) -> Vec<(ColumnFamily, usize, KeyRan
     let mut parts = Vec::new();
     for family in ColumnFamily::DATA {
         if family == ColumnFamily::Raw {
-            let mut ranges = DataSpace::ALL.map(range);
-            ranges.sort_by(|left, right| left.start.cmp(&right.start));
+            let ranges =
+                [DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Main, DataSpace::Etcd]
+                    .map(range);
             let numbered = ranges.into_iter().zip(1..);
             parts.extend(numbered.map(|(range, number)| (family, number, range)));
         } else {
@@ -388,7 +389,7 @@ mod tests {
             "gen_7_6_120_raft.sst",
             "gen_7_6_120_raw_1.sst",
             "gen_7_6_120_raw_02.sst",
-            "gen_7_6_120_raw_4.sst",
+            "gen_7_6_120_raw_5.sst",
             "gen_7_6_120_write_2.sst",
             "gen_7_6_0120.meta",
             "gen_7_6_120_raw.sst.old",

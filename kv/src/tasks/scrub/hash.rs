@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use skerry_base::time::{SystemClock, now_seconds};
+use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::{DigestRequest, DigestResponse};
 use skerry_proto::types::RegionId;
@@ -46,7 +47,8 @@ pub(crate) fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestReque
         DigestRequest { receiver: None, region_id, version, family, start, end, expiry_min }
     };
     let spaces = |family| match family {
-        ColumnFamily::Raw => &DataSpace::ALL[..],
+        ColumnFamily::Raw if TenantId::of_region(region).is_some() => &DataSpace::ALL[..],
+        ColumnFamily::Raw => &DataSpace::RAW,
         _ => &[DataSpace::Main],
     };
     ColumnFamily::DATA
@@ -73,6 +75,7 @@ pub(crate) fn hash(
     while is_valid && bytes < bytes_max {
         let (key, value) = (cursor.key(), cursor.value());
         let expires = family == ColumnFamily::Raw
+            && !DataSpace::Etcd.contains(key)
             && expiry_of(value).is_some_and(|at| at < request.expiry_min);
         for part in [key, value].into_iter().filter(|_| !expires) {
             hash.write(&(part.len() as u64).to_le_bytes());
@@ -118,7 +121,33 @@ pub(crate) fn differs(rounds: &[Vec<DigestResponse>]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use skerry_proto::metapb::Peer;
+    use skerry_raftstore::engine::{Durability, WriteBatch};
+    use skerry_raftstore::store::Store;
+    use skerry_raftstore::store::bootstrap::bootstrap;
+
     use super::*;
+    use crate::raw::value::StoredValue;
+
+    #[test]
+    fn a_row_of_an_etcd_tenant_counts_even_if_it_looks_expired() {
+        let (home, tenant) = (tempfile::tempdir().unwrap(), TenantId(1));
+        let parts = crate::fixtures::store_parts(home.path());
+        let [start_key, end_key] =
+            [tenant.start_key(), tenant.end_key()].map(|it| it.to_vec().into());
+        let peers = vec![Peer { id: 3, store_id: parts.store_id.get(), ..Peer::default() }];
+        let region = Arc::new(Region { id: 2, start_key, end_key, peers, ..Region::default() });
+        bootstrap(&*parts.engine, &*parts.log, &region).unwrap();
+        let (mut batch, expired) = (WriteBatch::new(), StoredValue::new("v".into(), 1, 1).encode());
+        for space in DataSpace::ALL {
+            batch.put(ColumnFamily::Raw, space.key(&region.start_key), expired.clone());
+        }
+        parts.engine.write(batch, Durability::Buffered).unwrap();
+        let stored = Store::open(parts).unwrap().handle().stored();
+        let mut counted = requests(&region, 100);
+        counted.retain(|it| hash(&*stored, it, u64::MAX).unwrap().unwrap().digest.hash != 0);
+        assert!(matches!(&counted[..], [only] if DataSpace::Etcd.contains(&only.start)));
+    }
 
     /// Each replica is given as its applied index and its hash.
     fn is_odd(rounds: &[&[(u64, u64)]]) -> bool {

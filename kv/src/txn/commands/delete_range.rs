@@ -95,7 +95,7 @@ impl UnsafeDestroyRange {
             ApiVersion::V1 => (self.start.to_vec(), self.end.to_vec()),
             ApiVersion::V2 => (encode_bound(&self.start), encode_bound(&self.end)),
         };
-        DataSpace::ALL.into_iter().map(move |space| {
+        DataSpace::RAW.into_iter().map(move |space| {
             let (start, end) = space.range(&start, &end);
             (ColumnFamily::Raw, KeyRange { start, end })
         })

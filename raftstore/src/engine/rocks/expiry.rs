@@ -1,6 +1,6 @@
 //! A compaction filter that drops expired pairs of family `raw`.
 //!
-//! Readers hide expired pairs themselves; the filter only reclaims the space.
+//! Readers hide expired pairs themselves; the filter only reclaims the space. Rows of etcd's tenants have no expiry.
 //!
 //! * It removes a pair only if it expired before the current second, so never one that a reader with the same clock
 //!   would still return. The clock is read once per compaction.
@@ -16,6 +16,8 @@ use rocksdb::CompactionDecision;
 use rocksdb::compaction_filter::CompactionFilter;
 use rocksdb::compaction_filter_factory::{CompactionFilterContext, CompactionFilterFactory};
 use skerry_base::time::Clock;
+
+use crate::engine::keys::DataSpace;
 
 /// How to tell that a stored value of family `raw` has expired.
 #[derive(Clone)]
@@ -63,7 +65,10 @@ pub(super) struct ExpiryFilter {
 }
 
 impl CompactionFilter for ExpiryFilter {
-    fn filter(&mut self, _level: u32, _key: &[u8], value: &[u8]) -> CompactionDecision {
+    fn filter(&mut self, _level: u32, key: &[u8], value: &[u8]) -> CompactionDecision {
+        if DataSpace::Etcd.contains(key) {
+            return CompactionDecision::Keep;
+        }
         match (self.expiry_seconds)(value) {
             Some(expiry) if expiry < self.now_seconds => CompactionDecision::Remove,
             _ => CompactionDecision::Keep,

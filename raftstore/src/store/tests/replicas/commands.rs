@@ -111,10 +111,10 @@ fn a_range_that_reaches_beyond_its_region_is_not_removed() {
         for (region_id, range) in beyond {
             let (outcome, left) = remove(region_id, range);
             let is_refused = matches!(outcome, Outcome::Refused(Refusal::KeyNotInRegion { .. }));
-            assert!(is_refused && left == 6, "{outcome:?} {left}");
+            assert!(is_refused && left == 8, "{outcome:?} {left}");
         }
     }
-    for (region_id, (start, end), rest) in [(2, ("", "m"), 5), (1, ("m", ""), 4)] {
+    for (region_id, (start, end), rest) in [(2, ("", "m"), 7), (1, ("m", ""), 6)] {
         let (start, end) = crate::engine::keys::data_range(start.as_bytes(), end.as_bytes());
         let (outcome, left) = remove(region_id, KeyRange { start, end });
         assert_eq!(left, rest, "{outcome:?}");
