@@ -7,6 +7,11 @@ use crate::metapb;
 pub const QUOTA_BYTES_DEFAULT: u64 = 8 << 30;
 pub const QUOTA_BYTES_MAX: u64 = 32 << 30;
 
+/// The tenant of clients that name none. It is created at its first request.
+pub const DEFAULT_NAME: &str = "default";
+/// With its id, a name must fit the 64 characters of a certificate's common name.
+const NAME_BYTES_MAX: usize = 48;
+
 /// Transactional clients decode every region boundary. So a tenant's is an encoded key: eight bytes of 0xFF, `etc` and
 /// the id, with the markers and the padding of [`crate::codec`].
 const BEFORE_ID: &[u8; 12] = b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetc";
@@ -17,6 +22,18 @@ const AFTER_ID: &[u8; 2] = b"\x00\xfe";
 pub struct TenantId(pub u32);
 
 impl TenantId {
+    /// Above all tenants.
+    pub const END: TenantId = TenantId(u32::MAX);
+
+    /// Returns the first id whose region does not start before `key`, or [`TenantId::END`].
+    pub fn first_from(key: &[u8]) -> TenantId {
+        let Some(rest) = key.strip_prefix(BEFORE_ID) else {
+            return if key < &BEFORE_ID[..] { TenantId(1) } else { TenantId::END };
+        };
+        let id = u32::from_be_bytes(std::array::from_fn(|at| rest.get(at).copied().unwrap_or(0)));
+        TenantId(id.saturating_add((key > &TenantId(id).start_key()[..]).into()).max(1))
+    }
+
     /// The start of its region, and the prefix of its rows.
     pub fn start_key(self) -> [u8; 18] {
         let mut key = [0; 18];
@@ -36,6 +53,32 @@ impl TenantId {
         let tenant = TenantId(u32::from_be_bytes(id.try_into().ok()?));
         (region.end_key == tenant.end_key()[..]).then_some(tenant)
     }
+}
+
+/// Whether a boundary lies in the range of tenants, where regions are split only to create one.
+pub fn is_reserved(boundary: &[u8]) -> bool {
+    boundary.starts_with(BEFORE_ID)
+}
+
+/// A name is a label of a host name, because clients without TLS choose their tenant by it.
+pub fn check_name(name: &str) -> Result<(), String> {
+    let is_label = (1..=NAME_BYTES_MAX).contains(&name.len())
+        && name.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'))
+        && name.trim_matches('-') == name;
+    is_label.then_some(()).ok_or_else(|| {
+        format!("the name of an etcd tenant has 1 to {NAME_BYTES_MAX} lowercase letters, digits and inner hyphens")
+    })
+}
+
+/// Returns the common name in the certificates of a tenant's clients.
+pub fn common_name(name: &str, id: u32) -> String {
+    format!("etcd:{name}:{id}")
+}
+
+/// The inverse of [`common_name`].
+pub fn parse_common_name(common_name: &str) -> Option<(&str, u32)> {
+    let (name, id) = common_name.strip_prefix("etcd:")?.split_once(':')?;
+    Some((name, id.parse().ok()?))
 }
 
 impl fmt::Display for TenantId {

@@ -12,12 +12,12 @@
 //! | --- | --- |
 //! | `metapb`, `eraftpb`, `deadlock`, `nodepb`, `activitypb` | the messages that others are made of |
 //! | `etcdserverpb`, `meta_storagepb`, `health` | small services that clients expect |
-//! | `v3lockpb`, `v3electionpb`, `etcdpb` | etcd's locks and elections; its tenants |
+//! | `v3lockpb`, `v3electionpb` | etcd's locks and elections |
 //! | `errorpb`, `mergepb` | region errors; the steps of a merge |
 //! | `kvrpcpb`, `pdpb` | requests to stores; the scheduler's service |
 //! | `raft_cmdpb`, `raft_serverpb` | log entries; the messages and states of replicas |
 //! | `backuppb`, `gcpb`, `keyspacepb`, `memberpb`, `repairpb` | backups, GC, keyspaces, scheduler groups, repairs |
-//! | `tikvpb` | the store's service |
+//! | `tikvpb`, `etcdpb` | the store's service; etcd's tenants |
 //! | `error`, `redaction` | decoding errors; keys of users in logs |
 //! | `split_limits`, `sum`, `tenant` | limits on splits; checksums of pairs; the names of tenants |
 //! | `types` | newtypes for ids, terms, indexes and timestamps |

@@ -153,6 +153,14 @@ pub enum Error {
     #[error("keyspace {0} not found")]
     UnknownKeyspace(String),
 
+    /// Operator: no etcd tenant has this name.
+    #[error("there is no etcd tenant {0}")]
+    UnknownEtcdTenant(String),
+
+    /// Caller: try again.
+    #[error("some regions that may hold etcd tenants have not reported; see `skerry ctl health`")]
+    EtcdTenantsUnknown,
+
     /// Client: some key of a range lies in no known region. A new cluster heals this by itself as soon as
     /// its stores have reported.
     #[error("no region is known from key {0} on")]
@@ -180,7 +188,8 @@ impl Error {
             Error::InvalidValue(_) => ErrorType::InvalidValue,
             Error::StaleRegion(_) => ErrorType::Unknown,
             Error::UnknownRegion(_) | Error::NoOperator(_) => ErrorType::RegionNotFound,
-            Error::UnknownKeyspace(_) => ErrorType::EntryNotFound,
+            Error::EtcdTenantsUnknown => ErrorType::Unknown,
+            Error::UnknownKeyspace(_) | Error::UnknownEtcdTenant(_) => ErrorType::EntryNotFound,
             Error::RangeNotCovered(_) => ErrorType::RegionsNotContainAllKeyRange,
         };
         Some(pdpb::Error { r#type: kind.into(), message: self.to_string() })

@@ -14,6 +14,7 @@
 //! | `c` `i` | cluster id, 8 bytes | once, when the scheduler first starts |
 //! | `c` `l` | the last period in which timestamps led the clock, as JSON | with `t`, while they do |
 //! | `c` `m` | `metapb.Cluster` | at bootstrap: there is a cluster as soon as this key exists |
+//! | `c` `n` | the highest id of an etcd tenant, 8 bytes | when one is created |
 //! | `c` `r` | all placement rules by group, as JSON | when one is changed |
 //! | `c` `s` | settings that an operator has changed, by name, as JSON | when one is changed or taken back |
 //! | `c` `t` | txn safe point, 8 bytes | when it rises |
@@ -24,6 +25,7 @@
 //! | `g` | gc safe point, 8 bytes; the other is at least as high | when it rises |
 //! | `i` | largest id that may be used, 8 bytes | once for a batch of ids |
 //! | `k` id | `keyspacepb.KeyspaceMeta` | at bootstrap |
+//! | `n` id | `etcdpb.Tenant` | when it is created or changed |
 //! | `p` id | both safe points of a keyspace, as JSON | when a client raises one |
 //! | `r` id | `metapb.Region` | a moment after heartbeats have changed it |
 //! | `s` id | `metapb.Store` | when a store registers with something new |
@@ -55,6 +57,8 @@ use bytes::Bytes;
 use prost::Message;
 use serde::Serialize;
 use serde_json::{Map, Value};
+use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::keyspacepb::KeyspaceMeta;
@@ -131,6 +135,12 @@ pub enum Change {
     EtcdKeyGone(Bytes),
     /// The latest etcd revision.
     EtcdRevision(i64),
+    /// A tenant of etcd's API is added or updated.
+    EtcdTenant(Tenant),
+    /// A deleted tenant has no data any more.
+    EtcdTenantGone(TenantId),
+    /// Tenants have had the ids up to this one.
+    EtcdTenantIdMax(u32),
     /// These are the members of the group.
     MemberList(MemberList),
     /// This store led the region last, if any is known.
@@ -283,6 +293,9 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::EtcdKey(pair) => (etcd_row(&pair.key), Some(pair.encode_to_vec())),
         Change::EtcdKeyGone(key) => (etcd_row(key), None),
         Change::EtcdRevision(revision) => (b"ce".to_vec(), number(revision.cast_unsigned())),
+        Change::EtcdTenant(it) => (row(b'n', it.id.into()), Some(it.encode_to_vec())),
+        Change::EtcdTenantGone(id) => (row(b'n', id.0.into()), None),
+        Change::EtcdTenantIdMax(id) => (b"cn".to_vec(), number(u64::from(*id))),
         Change::MemberList(member_list) => (b"cg".to_vec(), Some(json(member_list))),
         Change::LastLeader(id, store) => {
             (row(b'u', id.get()), store.map(StoreId::get).and_then(number))
@@ -304,13 +317,12 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         b"ce" => number(value).map(|it| Change::EtcdRevision(it.cast_signed())),
         // A newer format is not corruption, and needs another remedy.
         b"cf" if number(value) > Some(format::NEWEST.into()) => {
-            return Err(
-                EngineError::NewerVersion { what: "the scheduler's data".to_string() }.into()
-            );
+            return Err(EngineError::NewerVersion { what: "the scheduler's data".into() }.into());
         }
         b"cf" => number(value).and_then(|format| format.try_into().ok()).map(Change::Format),
         b"cl" => serde_json::from_slice(value).ok().map(Change::TimestampLead),
         b"cm" => message(value).map(Change::Cluster),
+        b"cn" => number(value).and_then(|id| id.try_into().ok()).map(Change::EtcdTenantIdMax),
         b"cr" => {
             let book: Option<Book> = serde_json::from_slice(value).ok();
             // Validate here, because `Cluster::install` cannot refuse a row.
@@ -348,6 +360,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
             .map(|(id, ms)| Change::SilentSince(StoreId::new(id), Some(ms))),
         [b'd', ..] => message(value).map(Change::RangeDeletion),
         [b'k', ..] => message(value).map(Change::Keyspace),
+        [b'n', ..] => message(value).map(Change::EtcdTenant),
         [b'p', id @ ..] => {
             let id = number(id).and_then(|id| u32::try_from(id).ok());
             id.zip(serde_json::from_slice(value).ok())
@@ -450,6 +463,7 @@ mod tests {
             Change::EtcdRevision(9),
             Change::ClusterId(ClusterId::new(u64::MAX >> 1)),
             Change::Cluster(Cluster { id: 7, max_peer_count: 3 }),
+            Change::EtcdTenantIdMax(6),
             Change::Rules(Book::default()),
             Change::Settings(Map::from_iter([("store-limit".to_string(), 7.into())])),
             Change::TxnSafePoint(45),
@@ -458,6 +472,7 @@ mod tests {
             Change::SafePoint(44),
             Change::IdBound(2_000),
             Change::Keyspace(default_keyspace(5_000)),
+            Change::EtcdTenant(Tenant { id: 5, name: "a".into(), ..Tenant::default() }),
             Change::KeyspacePoints(7, Points { txn: 50, gc: 49 }),
             Change::Region(region),
             Change::Store(Store { id: 2, address: "a:1".to_string(), ..Store::default() }),

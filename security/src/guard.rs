@@ -21,7 +21,9 @@ use crate::{Security, locked};
 /// How much of a request's body is logged.
 const AUDITED_BYTES_MAX: usize = 512;
 /// The paths whose bodies cannot hold keys of users, and so are logged. A final slash stands for all paths below.
-const KEYLESS: [&str; 7] = [
+const KEYLESS: [&str; 9] = [
+    "/pd/api/v1/etcd",
+    "/pd/api/v1/etcd/",
     "/pd/api/v1/config",
     "/pd/api/v1/config/schedule",
     "/pd/api/v1/config/replicate",

@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 
 use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
+use skerry_proto::etcd::parse_common_name;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
 use slog::{Discard, Logger, o};
@@ -63,6 +64,8 @@ pub(crate) struct Roles {
     splits: Scope,
     /// Its names in `limited-clients`.
     limited_names: Vec<String>,
+    /// The name and id of an etcd tenant. Its certificates have no other role.
+    etcd_tenant: Option<(String, u32)>,
     pub(crate) names: Names,
 }
 
@@ -76,6 +79,7 @@ impl Roles {
         scope: None,
         splits: Scope(Vec::new()),
         limited_names: Vec::new(),
+        etcd_tenant: None,
         names: Names { common: Vec::new(), alternative: Vec::new() },
     };
 
@@ -85,6 +89,10 @@ impl Roles {
         let is_allowed = cert_allowed_cn.is_empty() && cert_allowed_san.is_empty()
             || names.common.iter().any(|name| cert_allowed_cn.contains(name))
             || names.alternative.iter().any(|name| cert_allowed_san.contains(name));
+        if let Some((name, id)) = names.common.iter().find_map(|name| parse_common_name(name)) {
+            let (etcd_tenant, names) = (Some((name.to_string(), id)), names.clone());
+            return is_allowed.then_some(Roles { etcd_tenant, names, ..Roles::default() });
+        }
         let is_in = |list: &[String]| names.all().any(|name| list.contains(name));
         let node = is_in(&config.node_names);
         let admin = node || is_in(&config.admin_names);
@@ -105,13 +113,14 @@ impl Roles {
             scope,
             splits,
             limited_names,
+            etcd_tenant: None,
             names: names.clone(),
         })
     }
 
     pub(crate) fn allow(&self, access: Access) -> bool {
         match access {
-            Access::Any => true,
+            Access::Any => self.etcd_tenant.is_none(),
             Access::Client => self.client || self.scope.is_some(),
             Access::UnlimitedClient => self.client,
             Access::Metrics => self.metrics,
@@ -231,6 +240,11 @@ impl Peer {
     /// Returns the keys of a limited client, or `None` for any other peer.
     pub fn scope(&self) -> Option<&Scope> {
         self.0.roles.scope.as_ref()
+    }
+
+    /// Returns the name and the id of the etcd tenant that its certificate is for.
+    pub fn etcd_tenant(&self) -> Option<(&str, u32)> {
+        self.0.roles.etcd_tenant.as_ref().map(|(name, id)| (&name[..], *id))
     }
 
     /// Returns the names that it has in `limited-clients`.

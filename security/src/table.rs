@@ -6,7 +6,7 @@
 /// The least that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Access {
-    /// Any role.
+    /// Any role but that of an etcd tenant.
     Any,
     /// A client. If it is limited, the store checks the keys of the request.
     Client,
@@ -81,6 +81,8 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ("deadlock.Deadlock", Node, &["Detect", "GetWaitForEntries"]),
     ("repairpb.Repair", Node, &["Digest"]),
     ("repairpb.Repair", Admin, &["ListReplicas", "Rebuild"]),
+    ("etcdpb.Tenants", Node, &["Sync"]),
+    ("etcdpb.Backup", Admin, &["Export"]),
     ("gcpb.Gc", Node, &["Report", "RecordRangeDeletion"]),
     ("gcpb.Gc", Client, &["ListRangeDeletions"]),
     ("memberpb.Members", Node, &["Hello", "Join"]),
@@ -99,7 +101,7 @@ const PAGES: &[(&str, Access, &[&str])] = &[
     ("/pd/api/v1/", Metrics, &[
         "admin", "checker", "config", "debug", "gc", "hotspot", "labels", "metric", "operators", "plugin", "region",
         "regions", "replication_mode", "scheduler-config", "schedulers", "service-middleware", "stats", "store",
-        "stores", "trend", "tso", "upgrade", "alarms", "verdict", "quotas", "prometheus", "events",
+        "stores", "trend", "tso", "upgrade", "alarms", "verdict", "quotas", "prometheus", "events", "etcd",
     ]),
     // It has the log.
     ("/", Admin, &["diagnostics"]),

@@ -3,6 +3,7 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
+//! | `etcd` | the records of etcd's tenants |
 //! | `heartbeats` | the task that sends store and region heartbeats |
 //! | `reporter` | raftstore's reports to the scheduler, and the scheduler's instructions to regions |
 //! | `timestamps` | fetches timestamps, retrying until it succeeds |
@@ -19,6 +20,7 @@ use tonic::Status;
 
 use crate::error::Error;
 
+pub mod etcd;
 pub(crate) mod heartbeats;
 pub(crate) mod reporter;
 pub(crate) mod timestamps;

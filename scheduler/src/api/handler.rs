@@ -53,6 +53,8 @@ impl From<Error> for Refusal {
             Error::NoSuchStore(_) | Error::UnknownRegion(_) | Error::NoOperator(_) => {
                 StatusCode::NOT_FOUND
             }
+            Error::UnknownEtcdTenant(_) => StatusCode::NOT_FOUND,
+            Error::EtcdTenantsUnknown => StatusCode::SERVICE_UNAVAILABLE,
             Error::NotLeader => StatusCode::MISDIRECTED_REQUEST,
             Error::StoreTombstone(_) => StatusCode::GONE,
             Error::InvalidValue(_) | Error::Malformed(_) => StatusCode::BAD_REQUEST,

@@ -20,6 +20,7 @@
 //! off the threads that serve connections.
 
 mod absent;
+pub mod etcd;
 mod events;
 mod gc;
 mod handler;
@@ -72,6 +73,7 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         .route(paths::TARGETS, get(targets::list))
         .route(paths::EVENTS, get(events::list))
         .merge(members::router())
+        .merge(etcd::router())
         .merge(gc::router())
         .merge(keyspaces::quota_router())
         .merge(regions::router())

@@ -8,11 +8,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
+use skerry_proto::etcd::is_reserved;
 use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::redaction::Redacted;
 use skerry_proto::types::{RegionId, StoreId};
 
+use super::etcd_tenants::NOT_SPLIT;
 use super::{Cluster, Decision, invalid};
 use crate::config::effective::Schedule;
 use crate::persist::Change;
@@ -338,6 +340,9 @@ impl Cluster {
 }
 
 fn split(record: &RegionRecord, policy: CheckPolicy, keys: &[Bytes]) -> Result<Task> {
+    if record.is_etcd_tenant() || keys.iter().any(|key| is_reserved(key)) {
+        return Err(invalid(NOT_SPLIT));
+    }
     let outside =
         |key: &&Bytes| **key <= record.region.start_key || !record.region.contains_key(key);
     if policy == CheckPolicy::Usekey {

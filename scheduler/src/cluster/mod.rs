@@ -41,6 +41,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use skerry_proto::etcd::TenantId;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{self, NodeState, Peer, Region};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, SplitId, StoreStats};
@@ -58,6 +59,7 @@ use crate::schedule::operator::Operators;
 use crate::schedule::operator::limits::StoreLimits;
 use crate::schedule::rules::Rules;
 use crate::schedule::waiting::RepairQueue;
+use crate::state::etcd_tenants::EtcdTenants;
 use crate::state::ids::{ID_MAX, IdAllocator};
 use crate::state::keyspace::{Keyspaces, default_keyspace};
 use crate::state::member_list::MemberList;
@@ -73,6 +75,7 @@ pub(crate) mod control;
 pub mod corruption;
 pub(crate) mod etcd;
 pub(crate) mod etcd_keys;
+pub mod etcd_tenants;
 pub(crate) mod explain;
 pub(crate) mod failover;
 pub(crate) mod keyspaces;
@@ -170,6 +173,7 @@ pub struct Cluster {
     range_deletions: BTreeMap<u64, RangeDeletion>,
     keyspaces: Keyspaces,
     etcd_keys: EtcdKeys,
+    etcd_tenants: EtcdTenants,
     /// Empty for a scheduler that has always been the only one.
     member_list: MemberList,
     /// Stores that have lately given up corrupted replicas. Not persisted.
@@ -220,6 +224,7 @@ impl Cluster {
             range_deletions: BTreeMap::new(),
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
+            etcd_tenants: EtcdTenants::default(),
             member_list: MemberList::default(),
             corruptions: BTreeMap::new(),
         };
@@ -289,6 +294,9 @@ impl Cluster {
                 Change::EtcdKey(pair) => self.etcd_keys.install(pair),
                 Change::EtcdKeyGone(key) => self.etcd_keys.remove(&key),
                 Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
+                Change::EtcdTenant(it) => self.etcd_tenants.install(TenantId(it.id), Some(it)),
+                Change::EtcdTenantGone(id) => self.etcd_tenants.install(id, None),
+                Change::EtcdTenantIdMax(id) => self.etcd_tenants.id_max = id,
                 Change::MemberList(member_list) => self.member_list = member_list,
                 Change::LastLeader(id, store) => self.regions.set_last_leader(id, store),
                 Change::SilentSince(id, since_ms) => self.stores.set_silent_since(id, since_ms),

@@ -14,10 +14,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_proto::codec::EMPTY_KEY;
+use skerry_proto::etcd::is_reserved;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::split_limits;
 use skerry_proto::types::{RegionId, StoreId};
 
+use super::etcd_tenants::NOT_SPLIT;
 use super::{Cluster, Decision};
 use crate::Result;
 use crate::persist::Change;
@@ -238,6 +240,7 @@ impl Cluster {
             };
             match *key == record.region.start_key {
                 true => several.well.push(record.id()),
+                false if is_reserved(key) => return Err(super::invalid(NOT_SPLIT)),
                 // A slice would keep its whole request for as long as the operator is remembered.
                 false => cuts.entry(record.id()).or_default().push(Bytes::copy_from_slice(key)),
             }

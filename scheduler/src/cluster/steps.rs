@@ -156,6 +156,7 @@ impl Cluster {
             no_leaders: self.balancers.no_leaders(),
             kept_learners: &self.kept_learners,
             rules: &self.rules,
+            etcd_tenants: &self.etcd_tenants,
             replicas_max: self.settings.map_or(1, |settings| settings.max_peer_count as usize),
             patience: self.patience(),
             is_prepared: self.is_prepared,

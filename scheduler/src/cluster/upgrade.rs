@@ -44,15 +44,16 @@ impl Cluster {
             let stores = behind.join(", ");
             return Err(invalid(format!("these stores still run an older release: {stores}")));
         }
-        let change = (self.format < format::NEWEST).then_some(Change::Format(format::NEWEST));
+        Ok(Decision { answer: format::NEWEST, changes: self.raise_format(format::NEWEST) })
+    }
+
+    pub(super) fn raise_format(&self, to: u32) -> Vec<Change> {
+        let change = (self.format < to).then_some(Change::Format(to));
         // Until now, range deletions were recorded only in memory.
         let newest = self.range_deletions.keys().last().filter(|_| self.format < format::HISTORY);
         let unsaved =
             newest.map(|ts| Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, *ts)));
-        Ok(Decision {
-            answer: format::NEWEST,
-            changes: change.into_iter().chain(unsaved).collect(),
-        })
+        change.into_iter().chain(unsaved).collect()
     }
 
     pub(super) fn check_format(&self, store: &Store) -> Result<()> {

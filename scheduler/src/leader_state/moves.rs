@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::pdpb::{GetOperatorResponse, OperatorStatus, ResponseHeader};
 use skerry_proto::types::RegionId;
 
@@ -51,6 +52,15 @@ pub(crate) async fn split(
             return Ok(several);
         }
         tokio::time::sleep(SPLIT_PAUSE).await;
+    }
+}
+
+impl LeaderState {
+    /// See [`Cluster::split_for_etcd_tenant`].
+    pub(crate) fn split_for_etcd_tenant(&self, id: TenantId) -> bool {
+        let is_split = self.cluster().split_for_etcd_tenant(id, self.now());
+        self.wake_streams();
+        is_split
     }
 }
 

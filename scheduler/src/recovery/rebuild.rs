@@ -11,6 +11,7 @@
 //! | safe points | the highest of any store |
 //! | keyspace ids | region boundaries |
 //! | regions and their leaders | later heartbeats |
+//! | etcd's tenants | later reports of their leaders |
 //!
 //! Recovery fails if a region names a store that has neither reported nor been declared lost: it might know higher ids.
 //!

@@ -18,6 +18,7 @@ use crate::schedule::operator::limits::{StoreLimits, Way};
 use crate::schedule::operator::{Operator, Operators, Step, catch_up_timeout};
 use crate::schedule::rules::{Fit, Replica, Rules};
 use crate::schedule::waiting::{NOT_URGENT, Need, RepairQueue};
+use crate::state::etcd_tenants::EtcdTenants;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{RegionRecord, RegionTree};
 use crate::state::stores::{Liveness, SLOW, StoreRecord, StoreTimeouts, Stores};
@@ -61,6 +62,7 @@ pub struct ClusterView<'a> {
     /// Manually added learners, which the checkers leave alone.
     pub kept_learners: &'a BTreeMap<RegionId, BTreeSet<StoreId>>,
     pub rules: &'a Rules,
+    pub etcd_tenants: &'a EtcdTenants,
     /// The replica count for regions without placement rules.
     pub replicas_max: usize,
     /// When a silent store counts as disconnected or down.

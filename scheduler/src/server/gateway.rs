@@ -24,6 +24,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use http_body_util::{BodyExt as _, Full};
+use skerry_proto::etcdpb::tenants_server::TenantsServer;
 use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
 use skerry_proto::etcdserverpb::kv_server::KvServer;
 use skerry_proto::gcpb::gc_server::GcServer;
@@ -46,6 +47,7 @@ use tonic::transport::{Channel, Server};
 use tonic::{Code, Status};
 use tower::ServiceExt;
 
+use super::etcd_tenants::TenantsService;
 use super::guard::refusing_foreign_sites;
 use super::health::Probe;
 use super::leader::{Leader, LeaderTracker, PASSED_ON, RETRY, no_leader, outcome_unknown};
@@ -277,7 +279,7 @@ impl Gateway {
         head.headers.remove(header::HOST);
         head.version = Version::HTTP_2;
         let is_repeatable = head.method == Method::GET
-            || ["/pdpb.", "/gcpb.", "/etcdserverpb.KV/Range"]
+            || ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"]
                 .iter()
                 .any(|start| head.uri.path().starts_with(start));
         let attempt = |leader| {
@@ -394,6 +396,7 @@ fn routes(leader_state: &Arc<LeaderState>, address: &str, security: &Security) -
         .add_service(placement)
         .add_service(keyspaces)
         .add_service(rounds)
+        .add_service(TenantsServer::new(TenantsService(Arc::clone(leader_state))))
         .add_service(ClusterServer::new(etcd_compat.clone()))
         .add_service(KvServer::new(etcd_compat.clone()))
         .add_service(MetaStorageServer::new(etcd_compat))

@@ -33,6 +33,7 @@
 //! beyond those in `placement.rs`.
 
 mod etcd_compat;
+mod etcd_tenants;
 mod gateway;
 mod gc;
 mod guard;

@@ -5,9 +5,11 @@
 //! | `moment`, `host` | one reading of the clock, handed in with every event; the name of a machine |
 //! | `stores`, `region_tree` | stores and regions, as their heartbeats report them |
 //! | `ids`, `keyspace`, `member_list` | the id allocator, the keyspaces, and the schedulers of the group |
+//! | `etcd_tenants` | the tenants of etcd's API |
 //! | `activity`, `events` | the requests of the last day, and what has happened to the cluster; for display |
 
 pub mod activity;
+pub mod etcd_tenants;
 pub mod events;
 pub mod host;
 pub(crate) mod ids;

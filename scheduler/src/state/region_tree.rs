@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::pdpb::{PeerStats, RegionHeartbeatRequest, TimeInterval};
 use skerry_proto::region::{KeyBounds, is_before_end};
@@ -184,6 +185,11 @@ impl RegionRecord {
     /// The size used for balancing: at least 1, even if the region is empty or its size unknown.
     pub fn weight(&self) -> u64 {
         self.size_mib.max(1)
+    }
+
+    /// Whether it has the range of an etcd tenant. Such a region is never split.
+    pub fn is_etcd_tenant(&self) -> bool {
+        TenantId::of_region(&self.region).is_some()
     }
 
     /// Whether the leader reports the region as nearly empty.

@@ -12,6 +12,7 @@ use std::sync::{RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_proto::etcdpb::tenants_client::TenantsClient;
 use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_client::HealthClient;
@@ -20,7 +21,7 @@ use skerry_proto::keyspacepb::{KeyspaceMeta, LoadKeyspaceRequest};
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_proto::{gcpb, metapb, pdpb};
+use skerry_proto::{etcdpb, gcpb, metapb, pdpb};
 use skerry_security::Dialer;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -93,11 +94,11 @@ macro_rules! call {
     }};
 }
 
-/// Calls a method of `gcpb.Gc`. Yields `None` if the scheduler lacks it, as a PD does.
-macro_rules! call_gc {
-    ($self:ident.$method:ident($request:ident)) => {{
+/// Calls a method of a service of Skerry's own. Yields `None` if the scheduler lacks it, as a PD does.
+macro_rules! call_own {
+    ($client:ident, $prefix:literal, $self:ident.$method:ident($request:ident)) => {{
         let call = |channel| async move {
-            let mut client = GcClient::new(channel).max_decoding_message_size(usize::MAX);
+            let mut client = $client::new(channel).max_decoding_message_size(usize::MAX);
             match client.$method($request.clone()).await.map(|it| it.into_inner()) {
                 Ok(response) => Ok((response.header.clone(), Some(response))),
                 Err(status) if status.code() == Code::Unimplemented => {
@@ -107,7 +108,7 @@ macro_rules! call_gc {
                 Err(status) => Err(status),
             }
         };
-        $self.exchange(concat!("gc_", stringify!($method)), call).await
+        $self.exchange(concat!($prefix, stringify!($method)), call).await
     }};
 }
 
@@ -319,7 +320,9 @@ impl SchedulerClient {
             end_key,
             after_ts,
         };
-        Ok(call_gc!(self.list_range_deletions(request))?.unwrap_or_default().deletions)
+        Ok(call_own!(GcClient, "gc_", self.list_range_deletions(request))?
+            .unwrap_or_default()
+            .deletions)
     }
 
     /// Makes one call, at each address until one responds. `call` returns the response's header and its content.
@@ -473,7 +476,15 @@ impl SchedulerClient {
         &self,
         request: &gcpb::ReportRequest,
     ) -> Outcome<Option<gcpb::ReportResponse>> {
-        call_gc!(self.report(request))
+        call_own!(GcClient, "gc_", self.report(request))
+    }
+
+    /// Reports on etcd's tenants, and returns the records that have changed.
+    pub async fn sync_etcd_tenants(
+        &self,
+        request: &etcdpb::SyncRequest,
+    ) -> Outcome<Option<etcdpb::SyncResponse>> {
+        call_own!(TenantsClient, "etcd_", self.sync(request))
     }
 
     /// Announces that this store is about to delete `range` with all its versions.
@@ -481,7 +492,7 @@ impl SchedulerClient {
         let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
         let request =
             &gcpb::RecordRangeDeletionRequest { header: self.header(), start_key, end_key };
-        call_gc!(self.record_range_deletion(request)).map(drop)
+        call_own!(GcClient, "gc_", self.record_range_deletion(request)).map(drop)
     }
 }
 

@@ -220,7 +220,7 @@ fn split(
     };
     let has_taker = |rate| led.takers(rate, true).any(could_lead);
     // If a store could take the whole load, a move will do. If none could take half, a split gains nothing.
-    let helps = has_taker(rate / 2) && !has_taker(rate);
+    let helps = has_taker(rate / 2) && !has_taker(rate) && !record.is_etcd_tenant();
     if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(view, record) {
         return None;
     }

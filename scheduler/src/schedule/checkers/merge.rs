@@ -167,6 +167,7 @@ fn check_boundary(
     let reason = match () {
         () if !precedes(left, right) => "is not a neighbour",
         () if is_fixed(view, &left.end_key) => "lies across a boundary that clients rely on",
+        () if super::etcd::needs_start(view, right) => "lies across a boundary of etcd's tenants",
         () if rules(left) != rules(right) => "has other placement rules",
         () => return Ok(()),
     };

@@ -6,8 +6,9 @@
 //! 2. [`learner`]: promotes a caught-up learner if a voter is missing; removes learners that are dead or get no data.
 //! 3. [`replica`]: fixes the number of voters, replaces those on down or offline stores, improves placement, and
 //!    removes surplus learners. Where placement rules apply, [`rule`] runs instead.
-//! 4. [`split`]: splits a region that exceeds the configured size.
-//! 5. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
+//! 4. [`etcd`]: splits off the regions of new etcd tenants.
+//! 5. [`split`]: splits a region that exceeds the configured size.
+//! 6. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
 //!
 //! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
 //! [`ClusterView::is_prepared`]; otherwise they would take the first store that reports for the only one.
@@ -21,6 +22,7 @@ use crate::schedule::operator::{Kind, Plan};
 use crate::schedule::waiting::Slot;
 use crate::state::region_tree::RegionRecord;
 
+pub(crate) mod etcd;
 pub(crate) mod joint;
 pub(crate) mod learner;
 pub(crate) mod merge;
@@ -132,7 +134,7 @@ impl fmt::Display for Blocked {
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let at_any_time = [joint::check, learner::check];
     let placement = if view.is_plain(record) { replica::check } else { rule::check };
-    let when_prepared = [placement, split::check];
+    let when_prepared = [placement, etcd::check, split::check];
     let later = when_prepared.iter().filter(|_| view.is_prepared);
     match first_to_do(at_any_time.iter().chain(later).map(|checker| checker(view, record))) {
         Verdict::Well if view.is_prepared => merge::check(view, record),

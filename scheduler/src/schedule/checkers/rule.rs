@@ -13,6 +13,7 @@
 //! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
 //! Checked by `rule_shortage`.
 
+use skerry_proto::etcd::is_reserved;
 use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::StoreId;
@@ -35,7 +36,8 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
         return Verdict::Well;
     };
     let boundaries = view.rules.boundaries(record.region.bounds());
-    let keys: Vec<_> = boundaries.take(SPLIT_KEYS_MAX).cloned().collect();
+    let keys: Vec<_> =
+        boundaries.filter(|key| !is_reserved(key)).take(SPLIT_KEYS_MAX).cloned().collect();
     // The fit is that of the start key's rules, which are wrong for the rest of such a region.
     if !keys.is_empty() {
         let task = Task::Do(Step::Split { policy: CheckPolicy::Usekey, keys });

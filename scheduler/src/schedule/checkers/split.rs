@@ -10,7 +10,7 @@ use crate::state::region_tree::RegionRecord;
 
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let limit = view.settings.split_size_mib;
-    if limit == 0 || record.size_mib < limit {
+    if limit == 0 || record.size_mib < limit || record.is_etcd_tenant() {
         return Verdict::Well;
     }
     Verdict::Do(Plan {

@@ -1,0 +1,311 @@
+//! A store's copy of the scheduler's records of etcd's tenants.
+//!
+//! 1. One task works in *rounds*. Each reports on the tenants that are led here and have changed, and fetches the
+//!    records that have changed. So a tenant at rest costs nothing.
+//! 2. A lookup that misses waits for the next round. All lookups share it, so unknown names cannot flood the scheduler.
+//! 3. A store that starts without a scheduler takes the records from the rows of its own replicas.
+//!
+//! **Invariant.** A scheduler that has lost a record does not make a store drop it.
+//! Checked by `a_record_is_dropped_only_by_a_scheduler_that_knows_all_tenants`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use std::time::Duration;
+
+use skerry_etcd::host::Consistency;
+use skerry_etcd::reader::Reader;
+use skerry_etcd::{Error, Host, Result, TenantId};
+use skerry_proto::etcd::{DEFAULT_NAME, check_name};
+use skerry_proto::etcdpb::{Cursor, Report, SyncRequest, SyncResponse, Tenant, Usage};
+use skerry_proto::types::StoreId;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tonic::Code;
+
+use super::SchedulerClient;
+
+/// The pause between rounds: at least, usually, and in a cluster without tenants.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE: Duration = Duration::from_secs(1);
+const PAUSE_UNUSED: Duration = Duration::from_secs(60);
+/// Covers an election among the schedulers.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Keeps a request far below the scheduler's limit on its size.
+const REPORTS_MAX: usize = 4_096;
+
+const NO_SCHEDULER: Error = Error::new(
+    Code::Unavailable as i32,
+    "skerry: this store does not know the etcd tenant, and no scheduler can say whether it exists",
+);
+
+/// See the module docs.
+pub struct EtcdTenants {
+    scheduler: Arc<SchedulerClient>,
+    store_id: StoreId,
+    records: RwLock<Records>,
+    /// The tenants to report on.
+    touched: Mutex<BTreeSet<TenantId>>,
+    wants_default: AtomicBool,
+    wants_round: Notify,
+    rounds_begun: AtomicU64,
+    /// The last round that the scheduler answered.
+    answered: watch::Sender<Round>,
+}
+
+#[derive(Clone, Default)]
+struct Round {
+    number: u64,
+    is_complete: bool,
+    default_refusal: String,
+}
+
+impl EtcdTenants {
+    pub fn new(scheduler: Arc<SchedulerClient>, store_id: StoreId) -> Arc<EtcdTenants> {
+        Arc::new(EtcdTenants {
+            scheduler,
+            store_id,
+            records: RwLock::default(),
+            touched: Mutex::default(),
+            wants_default: AtomicBool::new(false),
+            wants_round: Notify::new(),
+            rounds_begun: AtomicU64::new(0),
+            answered: watch::Sender::default(),
+        })
+    }
+
+    /// Also returns a tenant that is being deleted.
+    pub fn get(&self, id: TenantId) -> Option<Arc<Tenant>> {
+        self.records().by_id.get(&id).cloned()
+    }
+
+    pub fn named(&self, name: &str) -> Option<Arc<Tenant>> {
+        self.records().by_name.get(name).cloned()
+    }
+
+    /// Returns a tenant that is not deleted. Asks the scheduler if it is not known here.
+    pub async fn find(&self, id: TenantId) -> Result<Arc<Tenant>> {
+        let found = self.look_up(|| self.get(id), false).await?;
+        found.filter(|tenant| !tenant.is_deleted).ok_or(Error::TENANT_DELETED)
+    }
+
+    /// Like [`EtcdTenants::find`], but creates the default tenant.
+    pub async fn find_named(&self, name: &str) -> Result<Arc<Tenant>> {
+        check_name(name).map_err(|reason| refusal(Code::NotFound, &reason))?;
+        self.look_up(|| self.named(name), name == DEFAULT_NAME).await?.ok_or_else(|| {
+            let advice = format!("`skerry ctl etcd create {name}` creates it");
+            refusal(Code::NotFound, &format!("there is no etcd tenant {name}; {advice}"))
+        })
+    }
+
+    async fn look_up(
+        &self,
+        cached: impl Fn() -> Option<Arc<Tenant>>,
+        is_default: bool,
+    ) -> Result<Option<Arc<Tenant>>> {
+        if let Some(tenant) = cached() {
+            return Ok(Some(tenant));
+        }
+        let ask = async {
+            loop {
+                self.wants_default.fetch_or(is_default, Ordering::SeqCst);
+                let round = timeout(PAUSE, self.next_round()).await.unwrap_or_default();
+                match cached() {
+                    None if is_default && !round.default_refusal.is_empty() => {
+                        return Err(refusal(Code::FailedPrecondition, &round.default_refusal));
+                    }
+                    None if is_default || !round.is_complete => {}
+                    found => return Ok(found),
+                }
+            }
+        };
+        Box::pin(timeout(LOOKUP_TIMEOUT, ask)).await.unwrap_or(Err(NO_SCHEDULER))
+    }
+
+    /// Waits for a round that begins after the call: an earlier one may lack a tenant that was just created.
+    async fn next_round(&self) -> Round {
+        let (begun, mut rounds) =
+            (self.rounds_begun.load(Ordering::SeqCst), self.answered.subscribe());
+        self.wants_round.notify_one();
+        rounds.wait_for(|it| it.number > begun).await.expect("this has the sender").clone()
+    }
+
+    /// Call it when a tenant's replica has applied a write, or its role has changed. It does not block.
+    pub fn touch(&self, id: TenantId) {
+        let is_new = self.touched().insert(id);
+        // A leader waits for the record of a new tenant, and an operator for the end of a deletion.
+        if is_new && self.get(id).is_none_or(|tenant| tenant.is_deleted) {
+            self.wants_round.notify_one();
+        }
+    }
+
+    /// Runs until the future is dropped. `local` lists the tenants with a replica here. `changed` is called after a
+    /// record has come, changed or gone.
+    pub async fn run(
+        self: Arc<Self>,
+        host: Arc<Host>,
+        local: impl Fn() -> Vec<TenantId>,
+        changed: impl Fn(TenantId),
+    ) {
+        let (mut cursor, mut has_records) = (None, false);
+        loop {
+            let number = self.rounds_begun.fetch_add(1, Ordering::SeqCst) + 1;
+            if let Some(response) = self.exchange(&host, cursor).await {
+                cursor = response.cursor;
+                self.install(&response).into_iter().for_each(&changed);
+                // A new leader of the schedulers has no reports.
+                if response.has_all {
+                    local().into_iter().for_each(|id| self.touch(id));
+                }
+                let SyncResponse { is_complete, default_refusal, .. } = response;
+                self.answered.send_replace(Round { number, is_complete, default_refusal });
+            } else if !has_records {
+                let mut own = SyncResponse::default();
+                for id in local() {
+                    own.tenants.extend(self.report(&host, id).await.ok().and_then(|it| it.record));
+                }
+                self.install(&own).into_iter().for_each(&changed);
+            }
+            has_records = true;
+            let is_unused = self.records().by_id.is_empty() && local().is_empty();
+            sleep(PAUSE_MIN).await;
+            let pause = if is_unused { PAUSE_UNUSED } else { PAUSE };
+            let _ = timeout(pause, self.wants_round.notified()).await;
+        }
+    }
+
+    async fn exchange(&self, host: &Host, cursor: Option<Cursor>) -> Option<SyncResponse> {
+        let (touched, mut reports) = (std::mem::take(&mut *self.touched()), Vec::new());
+        for id in touched {
+            if !host.leads(id) {
+                continue;
+            }
+            if reports.len() < REPORTS_MAX
+                && let Ok(report) = self.report(host, id).await
+            {
+                reports.push(report);
+            } else {
+                self.touched().insert(id);
+            }
+        }
+        let request = SyncRequest {
+            header: self.scheduler.header(),
+            store_id: self.store_id.get(),
+            cursor,
+            reports,
+            wants_default: self.wants_default.swap(false, Ordering::SeqCst),
+        };
+        // The heartbeat task logs scheduler outages.
+        let response = self.scheduler.sync_etcd_tenants(&request).await.ok().flatten();
+        match &response {
+            Some(it) => self.touched().extend(it.report_again.iter().copied().map(TenantId)),
+            None => self.touched().extend(request.reports.iter().map(|it| TenantId(it.tenant_id))),
+        }
+        response
+    }
+
+    /// Does not wake the region.
+    async fn report(&self, host: &Host, id: TenantId) -> Result<Report> {
+        let view = host.replicas.view(id, Consistency::Serializable).await?.view;
+        let known = self.get(id);
+        let read = move || {
+            let reader = Reader::new(view.clone(), id)?;
+            let usage = Usage {
+                bytes: reader.state.bytes,
+                revision: reader.state.revision,
+                has_alarm: false,
+                is_loading: reader.check_open(known.as_deref()) == Err(Error::TENANT_LOADING),
+                is_deleted: reader.state.is_deleted,
+            };
+            let record = known.as_deref().cloned();
+            Ok(Report { tenant_id: id.0, record, usage: Some(usage) })
+        };
+        host.read(id, read).await
+    }
+
+    fn install(&self, response: &SyncResponse) -> Vec<TenantId> {
+        let changed = self.records.write().expect("no holder panics").install(response);
+        let ids = response.tenants.iter().map(|it| it.id).chain(response.gone.iter().copied());
+        self.touched().extend(ids.map(TenantId));
+        changed
+    }
+
+    fn records(&self) -> RwLockReadGuard<'_, Records> {
+        self.records.read().expect("no holder panics")
+    }
+
+    fn touched(&self) -> MutexGuard<'_, BTreeSet<TenantId>> {
+        self.touched.lock().expect("no holder panics")
+    }
+}
+
+fn refusal(code: Code, reason: &str) -> Error {
+    Error { code: code as i32, message: format!("skerry: {reason}").into() }
+}
+
+#[derive(Default)]
+struct Records {
+    by_id: BTreeMap<TenantId, Arc<Tenant>>,
+    /// Without those that are being deleted.
+    by_name: BTreeMap<String, Arc<Tenant>>,
+    /// The records that the scheduler lacks, and may yet find.
+    unconfirmed: BTreeSet<TenantId>,
+}
+
+impl Records {
+    /// Returns the tenants that have changed.
+    fn install(&mut self, response: &SyncResponse) -> Vec<TenantId> {
+        if response.has_all {
+            self.unconfirmed = self.by_id.keys().copied().collect();
+        }
+        let mut changed = Vec::from_iter(response.gone.iter().copied().map(TenantId));
+        for tenant in &response.tenants {
+            self.unconfirmed.remove(&TenantId(tenant.id));
+        }
+        if response.is_complete {
+            changed.extend(std::mem::take(&mut self.unconfirmed));
+        }
+        changed.retain(|id| self.remove(*id).is_some());
+        for tenant in &response.tenants {
+            let (id, tenant) = (TenantId(tenant.id), Arc::new(tenant.clone()));
+            if self.remove(id).as_ref() != Some(&tenant) {
+                changed.push(id);
+            }
+            // An old copy of the scheduler may know an earlier tenant of this name.
+            if !tenant.is_deleted && self.by_name.get(&tenant.name).is_none_or(|it| it.id < id.0) {
+                self.by_name.insert(tenant.name.clone(), tenant.clone());
+            }
+            self.by_id.insert(id, tenant);
+        }
+        changed
+    }
+
+    fn remove(&mut self, id: TenantId) -> Option<Arc<Tenant>> {
+        let old = self.by_id.remove(&id)?;
+        if self.by_name.get(&old.name) == Some(&old) {
+            self.by_name.remove(&old.name);
+        }
+        Some(old)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_is_dropped_only_by_a_scheduler_that_knows_all_tenants() {
+        let mut records = Records::default();
+        let mut install = |tenants: &[(u32, &str)], has_all, is_complete| {
+            let tenant =
+                |&(id, name): &(u32, &str)| Tenant { id, name: name.into(), ..Tenant::default() };
+            let tenants = tenants.iter().map(tenant).collect();
+            let response = SyncResponse { tenants, has_all, is_complete, ..Default::default() };
+            let changed = Vec::from_iter(records.install(&response).into_iter().map(|id| id.0));
+            (changed, Vec::from_iter(records.by_name.values().map(|it| it.id)))
+        };
+        assert_eq!(install(&[(2, "a"), (3, "b")], true, true), (vec![2, 3], vec![2, 3]));
+        assert_eq!(install(&[(1, "a")], true, false), (vec![1], vec![2, 3]));
+        assert_eq!(install(&[(2, "a")], false, true), (vec![3], vec![2]));
+    }
+}

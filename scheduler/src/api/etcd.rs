@@ -1,0 +1,133 @@
+//! `/etcd`, which is Skerry's own: the tenants of etcd's API.
+
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::routing::get;
+use serde::{Deserialize, Serialize};
+use skerry_base::time::entropy;
+use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdpb::Tenant;
+
+use super::handler::{Answer, Api, Json};
+use super::input::{parsed, refused};
+use super::paths;
+use crate::Error;
+use crate::cluster::Cluster;
+use crate::cluster::etcd_tenants::EtcdSettings;
+
+/// How long a request waits for the stores. The response then shows how far they are.
+const WAIT_MAX: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct EtcdTenantShape {
+    pub name: String,
+    pub id: u32,
+    /// `creating`, `loading`, `serving`, `full`, `deleting` or `deleted`.
+    pub state: String,
+    pub region_id: Option<u64>,
+    pub leader_store_id: Option<u64>,
+    /// Missing until the leader has reported.
+    pub stored_bytes: Option<u64>,
+    pub revision: Option<i64>,
+    #[serde(flatten)]
+    pub settings: EtcdSettings,
+}
+
+impl EtcdTenantShape {
+    fn new(cluster: &Cluster, tenant: &Tenant) -> EtcdTenantShape {
+        let (id, usage) = (TenantId(tenant.id), cluster.etcd_tenants().usage(tenant));
+        let region = cluster.etcd_region(id);
+        let state = match () {
+            () if cluster.etcd_tenants().get(id).is_none() => "deleted",
+            () if tenant.is_deleted => "deleting",
+            () if region.is_none() => "creating",
+            () if usage.map_or(tenant.needs_load, |it| it.is_loading) => "loading",
+            () if usage.is_some_and(|it| it.has_alarm) => "full",
+            () => "serving",
+        };
+        EtcdTenantShape {
+            name: tenant.name.clone(),
+            id: tenant.id,
+            state: state.to_string(),
+            region_id: region.map(|it| it.region.id),
+            leader_store_id: region.and_then(|it| it.leader).map(|peer| peer.store_id),
+            stored_bytes: usage.map(|it| it.bytes),
+            revision: usage.map(|it| it.revision),
+            settings: EtcdSettings {
+                quota_bytes: Some(tenant.quota_bytes),
+                retention_ms: Some(tenant.retention_ms),
+                retention_revisions: Some(tenant.retention_revisions),
+                progress_notify_interval_ms: Some(tenant.progress_notify_interval_ms),
+            },
+        }
+    }
+
+    pub(super) fn all(cluster: &Cluster) -> Vec<EtcdTenantShape> {
+        cluster.etcd_tenants().iter().map(|it| EtcdTenantShape::new(cluster, it)).collect()
+    }
+}
+
+pub(super) fn router() -> Router<Api> {
+    Router::new()
+        .route(paths::ETCD_TENANTS, get(list).post(create))
+        .route(paths::ETCD_TENANT, get(show).post(change).delete(delete))
+}
+
+/// Fails rather than leave a tenant out, because backups rely on the list.
+async fn list(State(api): State<Api>) -> Answer<Vec<EtcdTenantShape>> {
+    if !api.wait_until(|| api.leader_state.cluster().knows_all_etcd_tenants()).await {
+        return Err(Error::EtcdTenantsUnknown.into());
+    }
+    Ok(Json(EtcdTenantShape::all(&api.leader_state.cluster())))
+}
+
+async fn show(State(api): State<Api>, Path(name): Path<String>) -> Answer<EtcdTenantShape> {
+    let cluster = api.leader_state.cluster();
+    Ok(Json(EtcdTenantShape::new(&cluster, cluster.etcd_tenant(&name)?)))
+}
+
+async fn create(State(api): State<Api>, body: Bytes) -> Answer<EtcdTenantShape> {
+    let (new, state) = (parsed(&body)?, &api.leader_state);
+    api.wait_until(|| state.cluster().knows_all_etcd_tenants()).await;
+    let tenant = state.decide(|cluster, _| cluster.create_etcd_tenant(new, entropy())).await?;
+    api.wait_until(|| state.split_for_etcd_tenant(TenantId(tenant.id))).await;
+    Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
+}
+
+async fn change(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    body: Bytes,
+) -> Answer<EtcdTenantShape> {
+    let (settings, state) = (parsed::<EtcdSettings>(&body)?, &api.leader_state);
+    if settings == EtcdSettings::default() {
+        return Err(refused("no setting is given".to_string()));
+    }
+    let tenant = state.decide(|cluster, _| cluster.change_etcd_tenant(&name, settings)).await?;
+    Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
+}
+
+async fn delete(State(api): State<Api>, Path(name): Path<String>) -> Answer<EtcdTenantShape> {
+    let state = &api.leader_state;
+    let tenant = state.decide(|cluster, _| cluster.delete_etcd_tenant(&name)).await?;
+    api.wait_until(|| state.cluster().etcd_tenants().get(TenantId(tenant.id)).is_none()).await;
+    Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
+}
+
+impl Api {
+    async fn wait_until(&self, is_done: impl Fn() -> bool) -> bool {
+        let began = self.leader_state.now();
+        while !is_done() {
+            if self.leader_state.now().since(began) > WAIT_MAX || self.leader_state.is_over() {
+                return false;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        true
+    }
+}
