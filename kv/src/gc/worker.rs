@@ -7,6 +7,7 @@
 //!    unreachable store) is retried in the next pass, and the error is reported.
 //! 3. Regions take turns across rounds, so each is collected however slow a round is. One that has applied nothing
 //!    since its last search is neither read nor woken, until the safe point reaches a version that the search has seen.
+//!    Nor is that of an etcd tenant, where no transaction can lock.
 //!
 //! What it does not do: it has no clock and no connection. It is driven by a task ([`crate::tasks::gc`]), or by
 //! the simulator.
@@ -19,6 +20,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use skerry_base::time::splitmix64;
 use skerry_client::locks::TxnStatusClient;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::gcpb::{KeyRange, ReportRequest, ReportResponse};
 use skerry_proto::metapb;
 use skerry_proto::types::{StoreId, Ts};
@@ -184,7 +186,10 @@ impl GcWorker {
                 continue;
             }
             let context = self.context(&region);
-            let result = resolve_region(txn, &context, Ts::from(up_to), &**client).await;
+            let result = match TenantId::of_region(&region) {
+                Some(_) => Ok(()),
+                None => resolve_region(txn, &context, Ts::from(up_to), &**client).await,
+            };
             let mut progress = self.progress();
             match result {
                 Ok(()) => {
@@ -286,6 +291,7 @@ impl GcWorker {
         progress.collected.retain(|region_key, _| present.contains(region_key));
         progress.resolved.retain(|region_key, _| present.contains(region_key));
         led.retain(|region| progress.collected.get(&id_and_version(region)) != Some(&up_to));
+        led.retain(|region| TenantId::of_region(region).is_none());
         if progress.visits.len() > present.len() + FORMER_REGIONS_MAX {
             progress
                 .visits

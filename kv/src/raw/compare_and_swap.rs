@@ -14,7 +14,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use super::RawStore;
 use super::value::{StoredValue, check_time};
 use crate::error::Result;
-use crate::storage::{Permit, RequestContext};
+use crate::storage::{Permit, RequestContext, check_not_reserved};
 
 /// A compare-and-swap request.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +73,7 @@ impl RawStore {
         match request.swap {
             Swap::Put { value, ttl_seconds } => {
                 permit.check_quota()?;
+                check_not_reserved(&key)?;
                 self.storage.check_disk_space(context)?;
                 check_time(ttl_seconds > 0, now_seconds)?;
                 let value = StoredValue::new(value, ttl_seconds, now_seconds).encode();

@@ -34,6 +34,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::join_all;
 use futures_util::stream::{self, Stream, StreamExt};
+use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::compare_ends;
 use skerry_proto::types::{StoreId, Term};
@@ -261,6 +262,8 @@ impl RawStore {
         let Ok(Held { terms, sequence, at }) = held else { return Ok(()) };
         let (mut views, mut behind) = (Vec::new(), Vec::new());
         for UnconfirmedView { view, is_behind } in self.storage.unconfirmed_views() {
+            // An etcd tenant is behind during each of its writes, and has no raw pairs.
+            let is_behind = is_behind && TenantId::of_region(&view.region).is_none();
             if is_behind { behind.push(view.region) } else { views.push(view) }
         }
         views.extend(self.views_as_leader(store_id, behind, patience).collect::<Vec<_>>().await);

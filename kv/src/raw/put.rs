@@ -6,7 +6,7 @@ use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use super::RawStore;
 use super::value::{StoredValue, check_time};
 use crate::error::{Error, Result};
-use crate::storage::{Permit, RequestContext};
+use crate::storage::{Permit, RequestContext, check_not_reserved};
 
 /// One pair to be written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -52,6 +52,7 @@ impl RawStore {
         let mut keys = Vec::with_capacity(puts.len());
         for put in puts {
             let key = form.point(&put.key)?;
+            check_not_reserved(&key)?;
             check_time(put.ttl_seconds > 0, now_seconds)?;
             let value = StoredValue::new(put.value, put.ttl_seconds, now_seconds).encode();
             keys.push(key.clone());

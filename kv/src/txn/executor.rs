@@ -70,7 +70,7 @@ use crate::planted::planted;
 use crate::storage::read_pool::{ReadJob, Slices, cached};
 use crate::storage::{
     ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
-    account,
+    account, check_not_reserved,
 };
 use crate::txn::commands::delete_range::DeletionLog;
 use crate::txn::commands::history;
@@ -443,6 +443,9 @@ impl TxnStore {
             permit = reacquired;
             // Latch before taking the view, so that the view includes every earlier write to these keys.
             let keys = command.keys();
+            if command.locks_for().is_some() {
+                keys.iter().try_for_each(|key| check_not_reserved(key.as_bytes()))?;
+            }
             let latch = self.latches.acquire(keys.iter().map(Key::to_bytes)).await;
             // Raise `max_ts` before taking the view, so that what the command reads stays true.
             command.prepare(&self.concurrency);

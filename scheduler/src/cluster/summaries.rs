@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use skerry_proto::etcd::TenantId;
 use skerry_proto::types::StoreId;
 
 use super::Cluster;
@@ -14,7 +15,7 @@ use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, StoreRecord};
 
-/// The size at which a region is oversized: 1.5 times the stores' split size.
+/// The size at which a region is oversized: 1.5 times the stores' split size. No etcd tenant is.
 const OVERSIZED_MIB: u64 = 144;
 
 /// The size up to which a region is undersized.
@@ -143,7 +144,9 @@ impl FaultCheck {
             Fault::LearnerPeer => peers.iter().any(|peer| peer.is_learner()),
             Fault::OfflinePeer => peers.iter().any(|peer| self.leaving.contains(&peer.store())),
             Fault::EmptyRegion => record.is_next_to_empty(),
-            Fault::OversizedRegion => record.size_mib >= OVERSIZED_MIB,
+            Fault::OversizedRegion => {
+                record.size_mib >= OVERSIZED_MIB && TenantId::of_region(&record.region).is_none()
+            }
             Fault::UndersizedRegion => record.leader.is_some() && record.size_mib <= UNDERSIZED_MIB,
         }
     }

@@ -16,6 +16,7 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{errorpb, metapb, split_limits};
+use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
@@ -29,7 +30,7 @@ use crate::metrics::slow_score::slow_score;
 use crate::raw::cut::Cuts;
 use crate::scheduler_client::reporter::Reporter;
 use crate::storage::quotas::Quotas;
-use crate::storage::{ApiVersion, RequestContext, Storage};
+use crate::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
 use crate::transport::receiver::RaftReceiver;
 use crate::txn::TxnStore;
 use crate::txn::commands::delete_range::UnsafeDestroyRange;
@@ -265,6 +266,7 @@ impl StoreCalls {
         if keys.is_empty() {
             return Ok(vec![metapb::Region::clone(&region)]);
         }
+        keys.iter().try_for_each(|key| check_not_reserved(&data_key(key)))?;
         split_limits::check_keys(&keys).map_err(Refusal::Admin)?;
         let reporter = self.reporter.as_ref().ok_or_else(|| {
             Error::Refused(Refusal::Admin("a split needs a scheduler".to_string()))

@@ -202,3 +202,32 @@ fn a_leader_with_a_full_disk_refuses_new_data_without_proposing_it() {
     assert!(matches!(poll(refused), Some(Err(Error::DiskFull { .. }))));
     assert!(worker.store.borrow_mut().take_commands().is_empty());
 }
+
+#[test]
+fn each_outcome_of_a_tenants_write_has_its_error() {
+    use skerry_etcd::Error;
+    use skerry_etcd::host::Replicas as _;
+
+    let (storage, worker) = setting();
+    let replicas = crate::storage::etcd::EtcdReplicas::new(storage.clone());
+    let write = || replicas.write(&region(), None, WriteBatch::new());
+    let too_large =
+        Refusal::EntryTooLarge { region_id: region().region_id(), bytes: 2, bytes_max: 1 };
+    for (outcome, expected) in [
+        (Outcome::Done(WRITTEN), Ok(())),
+        (Outcome::Unknown("lost"), Err(Error::TIMEOUT)),
+        (Outcome::Refused(too_large), Err(Error::REQUEST_TOO_LARGE)),
+        (Outcome::Refused(Refusal::StaleCommand), Err(Error::REFUSED)),
+    ] {
+        let mut written = write();
+        assert_eq!(poll(&mut written), None);
+        worker.written().answer(outcome);
+        assert_eq!(poll(written), Some(expected));
+    }
+    worker.elect();
+    assert!(replicas.has_space(&region()));
+    storage.space.set_own(DiskUsage::Full);
+    assert!(!replicas.has_space(&region()));
+    storage.space.set_own(DiskUsage::Exhausted);
+    assert_eq!(poll(write()), Some(Err(Error::NO_SPACE)));
+}

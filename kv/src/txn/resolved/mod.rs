@@ -20,8 +20,11 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use skerry_proto::etcd::TenantId;
 use skerry_proto::kvrpcpb::{LeaderInfo, ReadState};
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
@@ -43,6 +46,8 @@ pub struct ResolvedTs {
     store_id: StoreId,
     replicas: Arc<dyn StoredReplicas>,
     concurrency: Arc<Concurrency>,
+    /// The timestamp of the latest round. It holds for etcd's tenants, where no transaction can commit.
+    began_at: AtomicU64,
     /// Never held while reading an engine.
     progress: Mutex<BTreeMap<RegionId, Progress>>,
 }
@@ -82,7 +87,13 @@ impl ResolvedTs {
         replicas: Arc<dyn StoredReplicas>,
         concurrency: Arc<Concurrency>,
     ) -> Arc<ResolvedTs> {
-        Arc::new(ResolvedTs { store_id, replicas, concurrency, progress: Mutex::default() })
+        Arc::new(ResolvedTs {
+            store_id,
+            replicas,
+            concurrency,
+            began_at: 0.into(),
+            progress: Mutex::default(),
+        })
     }
 
     pub fn replicas(&self) -> &Arc<dyn StoredReplicas> {
@@ -91,7 +102,9 @@ impl ResolvedTs {
 
     /// Step 1. `now` is a timestamp that the scheduler gave before this call. Reads the engines.
     pub fn begin(&self, now: Ts) -> Result<Round> {
-        let regions = self.replicas.stored_regions();
+        let mut regions = self.replicas.stored_regions();
+        regions.retain(|region| TenantId::of_region(region).is_none());
+        self.began_at.fetch_max(now.get(), Relaxed);
         let here: BTreeSet<RegionId> = regions.iter().map(|region| region.region_id()).collect();
         self.progress().retain(|region_id, _| here.contains(region_id));
         Round::begin(self, &regions, now)
@@ -149,6 +162,9 @@ impl ResolvedTs {
 
     /// The resolved timestamp of the replica of a region; 0 if it has none.
     pub fn of_region(&self, region: &Region) -> Ts {
+        if TenantId::of_region(region).is_some() {
+            return Ts::from(self.began_at.load(Relaxed));
+        }
         Ts::from(self.reached(region.region_id(), region.epoch().version).safe_ts)
     }
 

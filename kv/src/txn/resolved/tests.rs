@@ -191,3 +191,12 @@ fn a_region_with_more_locks_than_a_round_looks_at_does_not_advance() {
     cluster.put_lock("last", &lock(LockKind::Lock, 1));
     assert_eq!(cluster.round(20, &[]), [10]);
 }
+
+#[test]
+fn an_etcd_tenant_is_resolved_without_a_question() {
+    let cluster = Cluster::new(&[Voter, Voter, Voter]);
+    cluster.replica(1).region.start_key = TenantId(1).start_key().to_vec().into();
+    cluster.replica(1).region.end_key = TenantId(1).end_key().to_vec().into();
+    assert!(cluster.at(1).begin(Ts::from(10)).unwrap().questions.is_empty());
+    assert_eq!(cluster.at(1).of_range(b"", b"").get(), 10);
+}

@@ -184,7 +184,10 @@ struct Round {
 
 impl Round {
     fn new(world: &World, client: impl TxnStatusClient + 'static) -> Round {
-        let region = world.storage.regions()[0].clone();
+        Round::of(world.storage.regions()[0].clone(), world, client)
+    }
+
+    fn of(region: Arc<Region>, world: &World, client: impl TxnStatusClient + 'static) -> Round {
         let (led, news) = (vec![region.clone()], Arc::new(AtomicUsize::new(0)));
         let counter = news.clone();
         let part = GcWorker::new(GcDeps {
@@ -292,4 +295,19 @@ fn every_region_gets_its_turn_although_each_round_is_cut_short() {
         first_of_round.insert(worker.report().obstacle);
     }
     assert_eq!(first_of_round.len(), 10, "{first_of_round:?}");
+}
+
+#[test]
+fn the_region_of_an_etcd_tenant_is_done_without_a_visit() {
+    let (mut world, tenant) = (World::new(), skerry_proto::etcd::TenantId(1));
+    // The store does not have it, so a visit would fail.
+    let [start_key, end_key] = [tenant.start_key(), tenant.end_key()].map(|it| it.to_vec().into());
+    let region = Region { id: 100, start_key, end_key, ..Region::default() };
+    let round = Round::of(Arc::new(region), &world, AllButOne(0));
+    let order =
+        ReportResponse { safe_point: 50, resolve_to: 50, collect_to: 50, ..Default::default() };
+    round.part.on_response(order, Duration::ZERO, None);
+    round.pass(&mut world);
+    let report = round.part.report();
+    assert_eq!((report.free_of_locks.len(), report.regions_left, &*report.obstacle), (1, 0, ""));
 }
