@@ -245,6 +245,7 @@ impl ApplyWorker {
             region: applier.region().clone(),
             merge: applier.merge.clone(),
             view: self.environment.engine.view(),
+            progress: None,
         });
     }
 

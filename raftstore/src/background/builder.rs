@@ -1,16 +1,21 @@
 //! Builds snapshots, one at a time. A build takes seconds at its rate limit, so it has an actor of its own.
+//!
+//! A large tenant of etcd takes minutes. Its order returns to the end of the queue after each table.
 
 use std::time::Duration;
 
 use prost::Message as _;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::collection::discard;
+use crate::engine::keys::DataSpace;
+use crate::engine::{ColumnFamily, KeyRange};
 use crate::message::effects::Effects;
 use crate::message::{BackgroundTask, SnapshotOrder, WorkerMessage};
 use crate::region::state::conf_state;
 use crate::shared::environment::Environment;
-use crate::snapshot::{self, Activity, Side};
+use crate::snapshot::{self, Activity, Build, Side, SnapshotId};
 
 pub struct SnapshotBuilder {
     environment: Environment,
@@ -25,13 +30,16 @@ impl SnapshotBuilder {
     /// `pause` sleeps the calling thread, if there is one.
     pub fn build(
         &self,
-        order: SnapshotOrder,
+        mut order: SnapshotOrder,
         pause: &mut dyn FnMut(Duration),
         effects: &mut Effects,
     ) {
+        let Some(built) = self.try_build(&mut order, pause).transpose() else {
+            return effects.builds.push(order);
+        };
         let SnapshotOrder { serial, id, region, merge, .. } = &order;
         effects.background.push(BackgroundTask::KeepSnapshot(*id));
-        let built = self.try_build(&order, pause).map(|data| {
+        let built = built.map(|data| {
             let data = RaftSnapshotData { merge: merge.clone(), ..data }.encode_to_vec().into();
             let mut built = raft::eraftpb::Snapshot { data, ..Default::default() };
             let metadata = built.mut_metadata();
@@ -43,28 +51,66 @@ impl SnapshotBuilder {
         effects.workers.push(WorkerMessage::SnapshotBuilt { region_id, serial, built });
     }
 
+    /// Returns `None` if more steps are needed.
     fn try_build(
         &self,
-        order: &SnapshotOrder,
+        order: &mut SnapshotOrder,
         pause: &mut dyn FnMut(Duration),
-    ) -> std::result::Result<RaftSnapshotData, String> {
-        let SnapshotOrder { id, region, view, .. } = order;
-        let Environment { engine, snapshots, snapshot_rates, .. } = &self.environment;
-        let generating = snapshots.begin(*id, Activity::Generating);
-        let generating = generating.map_err(|busy| busy.to_string())?;
+    ) -> Result<Option<RaftSnapshotData>, String> {
+        let Environment { engine, snapshots, snapshot_rates, config, .. } = &self.environment;
+        let (mut build, generating) = match order.progress.take() {
+            Some(progress) => progress,
+            None => {
+                let generating = snapshots.begin(order.id, Activity::Generating);
+                (
+                    Build::new(config.snapshot_table_size.bytes()),
+                    generating.map_err(|busy| busy.to_string())?,
+                )
+            }
+        };
         let mut limit = |bytes| {
             let wait = snapshot_rates.take(&snapshot_rates.building, bytes);
             if wait > Duration::ZERO {
                 pause(wait);
             }
         };
-        let (directory, engine) = (snapshots.directory(), engine.as_ref());
-        let data = snapshot::build(directory, *id, view.as_ref(), region, engine, &mut limit);
-        data.map_err(|error| {
-            // The disk may be full, so remove the partial files.
-            drop(generating);
-            discard(&self.environment, *id, Side::Sender);
-            error.to_string()
-        })
+        let SnapshotOrder { id, region, view, .. } = &*order;
+        let data = self.check_tenant(order, build.bytes()).and_then(|()| {
+            build
+                .step(snapshots.directory(), *id, &**view, region, &**engine, &mut limit)
+                .map_err(|error| error.to_string())
+        });
+        match data {
+            Ok(Some(_)) => {}
+            Ok(None) => {
+                generating.exempt();
+                order.progress = Some((build, generating));
+            }
+            Err(_) => {
+                // The disk may be full, so remove the partial files.
+                drop(generating);
+                discard(&self.environment, *id, Side::Sender);
+            }
+        }
+        data
+    }
+
+    /// Checks before each step that a tenant's snapshot is still of use, and that it fits on the disk.
+    fn check_tenant(&self, order: &SnapshotOrder, written: u64) -> Result<(), String> {
+        let SnapshotOrder { id, region, .. } = order;
+        let Environment { engine, snapshots, tenants, store_id, .. } = &self.environment;
+        let Some(tenant) = TenantId::of_region(region) else { return Ok(()) };
+        if written == 0 {
+            // Raft has given up the earlier ones, which would take space for minutes.
+            let needed = |it: &SnapshotId, side| {
+                side == Side::Receiver || it.region_id != id.region_id || it == id
+            };
+            snapshots.collect(&needed).map_err(|error| error.to_string())?;
+        } else if tenants.get(tenant).and_then(|(replica, _)| replica.leader) != Some(*store_id) {
+            return Err("this replica no longer leads".to_string());
+        }
+        let (start, end) = DataSpace::Etcd.range(&region.start_key, &region.end_key);
+        let bytes = engine.table_size(ColumnFamily::Raw, &KeyRange { start, end });
+        snapshot::check_space(snapshots.directory(), bytes.map_err(|it| it.to_string())?, written)
     }
 }

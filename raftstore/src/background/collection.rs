@@ -40,6 +40,8 @@ impl SnapshotSweeper {
     /// Advances by `ticks` and sweeps if due. Files that cannot be removed only cost space, and are retried next time.
     pub(super) fn pass(&mut self, environment: &Environment, ticks: u64) {
         self.ticks += ticks;
+        // The next sweep reports an error.
+        let _ = environment.snapshots.collect_leftovers();
         if self.ticks - self.swept_at < environment.config.snapshot_collect_ticks {
             return;
         }

@@ -1,16 +1,22 @@
 //! Measures regions for their leaders, at a limited rate. After a start every region of the store asks at once, and
 //! snapshots must not wait behind them all.
+//!
+//! An etcd tenant is not read. It counts for the space that it takes in the engine, which is what its snapshot costs.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb;
 
 use super::TICKS;
 use super::split_check::SplitCheck;
 use crate::Result;
+use crate::engine::keys::DataSpace;
+use crate::engine::{ColumnFamily, KeyRange};
 use crate::message::WorkerMessage;
 use crate::message::effects::Effects;
+use crate::region::size::RegionSize;
 use crate::shared::environment::{Counters, Environment};
 
 /// The least that a region counts for: even an empty one costs a dozen seeks.
@@ -31,6 +37,15 @@ impl Measurements {
         environment: &Environment,
         effects: &mut Effects,
     ) -> Result<()> {
+        // The files of a deleted tenant may stay for long, and would keep it from being merged.
+        let Environment { engine, tenants, .. } = environment;
+        if TenantId::of_region(&region).is_some_and(|it| !tenants.is_deleted(engine.view(), it)) {
+            let (start, end) = DataSpace::Etcd.range(&region.start_key, &region.end_key);
+            let bytes = engine.approximate_size(ColumnFamily::Raw, &KeyRange { start, end })?;
+            let size = RegionSize { bytes, ..RegionSize::default() };
+            effects.workers.push(WorkerMessage::Measured { region, size });
+            return Ok(());
+        }
         self.waiting.push_back(region);
         self.run(environment, effects)
     }

@@ -8,8 +8,10 @@
 //! 2. Range clears and snapshot installations run in request order, so that cleaning up after a removed region never
 //!    deletes a new region's data. A clear checks the store's meta when it runs. If an installation has to wait, all
 //!    later clears and installations wait too.
+//! 3. Only the first step of an installation keeps that order. Each further one returns to the end of the queue, and
+//!    its range stays reserved in the meta.
 //!
-//! Checked by `raft_seeds_hold`.
+//! Checked by `raft_seeds_hold` and `other_work_goes_on_while_a_large_snapshot_is_installed`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +28,7 @@ pub use self::split_check::live_bytes;
 use crate::Result;
 use crate::engine::keys::{self, DataSpace};
 use crate::engine::log::LogOperation;
-use crate::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
+use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::message::effects::Effects;
 use crate::message::{BackgroundTask, LogTask, WorkerMessage};
 use crate::planted::planted;
@@ -48,6 +50,8 @@ pub struct Background {
     environment: Environment,
     /// Snapshot installations and range clears, in request order. The first may be blocked.
     ordered: VecDeque<BackgroundTask>,
+    /// Further steps of installations, which wait for the next tick.
+    postponed: Vec<BackgroundTask>,
     collection: SnapshotSweeper,
     measurements: Measurements,
     /// Ticks since log files were last purged.
@@ -59,6 +63,7 @@ impl Background {
         Background {
             environment: environment.clone(),
             ordered: VecDeque::new(),
+            postponed: Vec::new(),
             collection: SnapshotSweeper::default(),
             measurements: Measurements::default(),
             unpurged_ticks: 0,
@@ -71,6 +76,7 @@ impl Background {
         for task in tasks {
             match task {
                 BackgroundTask::Tick => {
+                    effects.background.append(&mut self.postponed);
                     self.advance(effects)?;
                     self.collection.pass(&self.environment, TICKS);
                     self.purge_log(effects)?;
@@ -78,6 +84,17 @@ impl Background {
                 }
                 BackgroundTask::Reconfigure(config) => self.environment.config = config,
                 BackgroundTask::KeepSnapshot(id) => self.collection.note_request(id),
+                BackgroundTask::InstallSnapshot { step: 1.., .. } => {
+                    let waiting = match self
+                        .environment
+                        .engine
+                        .is_behind_with_compaction(ColumnFamily::Raw)?
+                    {
+                        true => Some(task),
+                        false => self.try_ordered(task, effects)?,
+                    };
+                    self.postponed.extend(waiting);
+                }
                 BackgroundTask::InstallSnapshot { .. } | BackgroundTask::CleanRange { .. } => {
                     self.ordered.push_back(task);
                     self.advance(effects)?;
@@ -126,7 +143,7 @@ impl Background {
         effects: &mut Effects,
     ) -> Result<Option<BackgroundTask>> {
         match &task {
-            BackgroundTask::InstallSnapshot { id, region, serial, .. } => {
+            BackgroundTask::InstallSnapshot { id, region, serial, step } => {
                 let applying = match self.environment.snapshots.begin(*id, Activity::Applying) {
                     Ok(registration) => registration,
                     Err(busy) => {
@@ -135,7 +152,18 @@ impl Background {
                         return Ok(Some(task));
                     }
                 };
-                install_snapshot(&self.environment, *id, region)?;
+                let Environment { snapshots, engine, .. } = &self.environment;
+                if !snapshot::install_step(snapshots.directory(), *id, region, &**engine, *step)? {
+                    let (id, region, serial, step) = (*id, region.clone(), *serial, step + 1);
+                    effects.background.push(BackgroundTask::InstallSnapshot {
+                        id,
+                        region,
+                        serial,
+                        step,
+                    });
+                    return Ok(None);
+                }
+                mark_installed(&**engine, region)?;
                 drop(applying);
                 discard(&self.environment, *id, Side::Receiver);
                 effects.workers.push(WorkerMessage::SnapshotInstalled {
@@ -200,6 +228,10 @@ pub fn install_snapshot(
     let engine = environment.engine.as_ref();
     let directory = environment.snapshots.directory();
     snapshot::install(directory, id, region, engine)?;
+    mark_installed(engine, region)
+}
+
+fn mark_installed(engine: &dyn Engine, region: &metapb::Region) -> Result<()> {
     let merge = region_state(engine, region.region_id())?.and_then(|accepted| accepted.merge);
     let mut batch = WriteBatch::new();
     put_region_state(&mut batch, &normal(region, merge));

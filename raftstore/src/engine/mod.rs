@@ -261,6 +261,11 @@ pub trait Engine: Send + Sync {
         self.ingest(family, tables)
     }
 
+    /// Whether many more ingested tables would make the engine slow down all writes.
+    fn is_behind_with_compaction(&self, _family: ColumnFamily) -> Result<bool> {
+        Ok(false)
+    }
+
     /// Roughly how many bytes `range` occupies, keys and values, within a factor of two for large ranges.
     fn approximate_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
         Ok(self.table_size(family, range)? + self.buffered_size(family, range)?)

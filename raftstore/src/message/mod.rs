@@ -31,7 +31,7 @@ use crate::config::RaftConfig;
 use crate::engine::log::LogOperation;
 use crate::engine::{KeyRange, View, WriteBatch};
 use crate::region::size::{Estimate, FlowTally, RegionSize};
-use crate::snapshot::SnapshotId;
+use crate::snapshot::{self, SnapshotId};
 
 pub(crate) mod context;
 pub(crate) mod credits;
@@ -448,8 +448,8 @@ pub enum BackgroundTask {
         id: SnapshotId,
         region: Arc<metapb::Region>,
         serial: PeerSerial,
-        /// The apply state after the installation.
-        state: RaftApplyState,
+        /// See [`snapshot::install_step`].
+        step: usize,
     },
     /// Remove data keys that belong to no region here any more.
     CleanRange {
@@ -486,6 +486,8 @@ pub struct SnapshotOrder {
     pub region: Arc<metapb::Region>,
     pub merge: Option<mergepb::Step>,
     pub view: Arc<dyn View>,
+    /// Set once the build has begun.
+    pub progress: Option<(snapshot::Build, snapshot::Registration)>,
 }
 
 impl std::fmt::Debug for SnapshotOrder {

@@ -3,6 +3,9 @@
 //! The leader proposes the truncation, so that all replicas agree on where their logs start. The entries are deleted
 //! later, in the background, once their effects are durable in the data engine.
 //!
+//! The limits are meant for regions that split. Those of a larger etcd tenant grow with it, as the cost of its snapshot
+//! does. After a snapshot, its log also waits while the follower installs it and catches up.
+//!
 //! Cache eviction is decided here too. A leader keeps recent entries for slightly lagging followers, as long as the
 //! region receives writes and the store's caches are within their limit. Other replicas evict entries that the apply
 //! worker has.
@@ -14,10 +17,12 @@
 //! `a_log_waits_for_a_follower_until_it_has_too_many_entries` and
 //! `a_snapshot_that_is_no_longer_needed_does_not_hold_the_log`.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 use raft::ProgressState;
 use skerry_proto::raft_cmdpb::{CompactLogRequest, admin_request};
+use skerry_proto::types::PeerId;
 
 use super::Peer;
 use crate::message::reply::{Refusal, Reply};
@@ -26,7 +31,36 @@ use crate::planted::planted;
 use crate::shared::behind::{self, Lag};
 use crate::shared::environment::Environment;
 
+/// How much the limit on the number of entries grows at most. The log engine indexes each of them in memory.
+const COUNT_SCALE_MAX: u64 = 32;
+/// For installing and catching up, a follower gets this multiple of the time that building and sending took.
+const HOLD_FACTOR: u64 = 2;
+
+/// The followers of a tenant that have just received a snapshot.
+#[derive(Debug, Default)]
+pub(super) struct LogHold {
+    /// The tick at which the latest snapshot was ordered.
+    pub(super) ordered_at: u64,
+    /// By peer id: the snapshot's index, and the tick until which the log is kept for it.
+    followers: BTreeMap<u64, (u64, u64)>,
+}
+
 impl Peer {
+    /// Called when a snapshot has arrived, before raft forgets its index.
+    pub(super) fn hold_log_for(&mut self, follower: PeerId) {
+        let progress = self.raft_group.raft.prs().get(follower.get());
+        if let Some(progress) = progress.filter(|_| self.tenant().is_some()) {
+            let until = self.ticks + HOLD_FACTOR * (self.ticks - self.log_hold.ordered_at);
+            self.log_hold.followers.insert(follower.get(), (progress.pending_snapshot, until));
+        }
+    }
+
+    /// The factor for the log's limits.
+    pub(super) fn log_scale(&self) -> u64 {
+        let usual = self.environment.config.region_size_max.bytes();
+        self.tenant().map_or(1, |_| (self.size.region_size.bytes / usual).max(1))
+    }
+
     /// Periodically frees an idle cache and, on a leader, proposes compaction if it is due.
     pub(super) fn tick_log_gc(&mut self) {
         if !self.ticks.is_multiple_of(self.environment.config.log_gc_ticks) {
@@ -36,6 +70,7 @@ impl Peer {
         if std::mem::replace(&mut self.last_seen, last) == last {
             self.empty_cache();
         }
+        self.log_hold.followers.retain(|_, (_, until)| *until > self.ticks);
         if !self.is_leader() {
             return;
         }
@@ -87,13 +122,14 @@ impl Peer {
         let (config, storage) = (&self.environment.config, self.raft_group.store());
         planted!(LogKept, return to.saturating_sub(from) > config.log_gc_count_max);
         let bytes = || storage.bytes_after(from).saturating_sub(storage.bytes_after(to));
-        to.saturating_sub(from) > config.log_gc_count_max
-            || to > from && bytes() > config.log_gc_size_max.bytes()
+        let scale = self.log_scale();
+        to.saturating_sub(from) > config.log_gc_count_max * scale.min(COUNT_SCALE_MAX)
+            || to > from && bytes() > config.log_gc_size_max.bytes().saturating_mul(scale)
     }
 
     /// Compacts now, because this region's old entries pin whole log files. Truncates the entries that all replicas
     /// have, however few. If there are none, truncates as far as allowed: an absent follower must not pin files
-    /// forever.
+    /// forever. A large tenant keeps its entries, and the log engine rewrites them.
     pub fn cut_log(&mut self) {
         if !self.is_active() || !self.is_leader() {
             return;
@@ -101,7 +137,7 @@ impl Peer {
         let (truncated, limit) =
             (self.raft_group.store().log.truncated().index, self.compaction_limit());
         let replicated = self.replicated().min(limit);
-        let index = if replicated > truncated { replicated } else { limit };
+        let index = if replicated > truncated || self.log_scale() > 1 { replicated } else { limit };
         if index > truncated {
             self.propose_compaction(index, None);
         }
@@ -138,7 +174,10 @@ impl Peer {
         });
         let building = self.raft_group.store().outgoing.is_pending();
         let building = building.then(|| self.raft_group.store().log.truncated().index);
-        in_flight.chain(building).fold(self.applied.applied_index, u64::min)
+        let installing = self.log_hold.followers.iter().filter_map(|(id, (index, _))| {
+            Some(self.raft_group.raft.prs().get(*id)?.matched.max(*index))
+        });
+        in_flight.chain(building).chain(installing).fold(self.applied.applied_index, u64::min)
     }
 
     /// Proposes to truncate the log up to and including `index`.

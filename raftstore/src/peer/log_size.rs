@@ -67,8 +67,8 @@ impl LogSize {
 
     /// Estimates the size of the entries after `index`. `bytes_of` reads the size of one entry.
     pub(super) fn after(&self, index: u64, bytes_of: impl Fn(u64) -> u64) -> u64 {
-        let before = self.checkpoints.iter().rev().find(|(noted, _)| *noted <= index);
-        let appended = self.appended - before.map_or(0, |(_, sum)| *sum);
+        let before = self.checkpoints.partition_point(|(noted, _)| *noted <= index).checked_sub(1);
+        let appended = self.appended - before.map_or(0, |position| self.checkpoints[position].1);
         let found = self.found.saturating_sub(index);
         if found == 0 || self.found_each.get().is_none() && found < FOUND_MIN {
             return appended;

@@ -26,12 +26,21 @@ pub(super) struct Measuring {
 }
 
 impl Peer {
+    /// A new leader needs a tenant's size at once: the limits of its log depend on it.
+    pub(super) fn measure_tenant(&mut self, effects: &mut Effects) {
+        if self.tenant().is_some() {
+            self.size.is_bound = false;
+            self.measure_if_due(effects);
+        }
+    }
+
     /// Called once per report interval, and after a merge.
     pub(super) fn measure_if_due(&mut self, effects: &mut Effects) {
         let now = self.environment.clock.monotonic();
         let is_old = now.saturating_sub(self.measuring.asked_at) > AGE_MAX;
         let is_due = !self.size.is_bound || self.measuring.has_deletes || is_old;
-        let is_on = self.environment.config.measure_bytes_per_second.bytes() > 0;
+        let is_on =
+            self.environment.config.measure_bytes_per_second.bytes() > 0 || self.tenant().is_some();
         if is_on && is_due && self.is_leader() && self.measuring.before.is_none() {
             let before = Some(self.size.region_size);
             self.measuring = Measuring { has_deletes: false, asked_at: now, before };

@@ -118,6 +118,7 @@ pub struct Peer {
     unpersisted: VecDeque<ready::Unpersisted>,
     /// The last index at the previous log GC check.
     last_seen: u64,
+    log_hold: log_gc::LogHold,
     /// Batches of old entries in flight to lagging followers.
     catch_up: Vec<catch_up::CatchUpBatch>,
     /// A leader transfer (`MsgTimeoutNow`) deferred until this replica is idle, and the tick when it arrived.
@@ -231,6 +232,7 @@ impl Peer {
             tasks: 0,
             unpersisted: VecDeque::new(),
             last_seen: 0,
+            log_hold: log_gc::LogHold::default(),
             catch_up: Vec::new(),
             deferred_transfer: None,
             installing: None,
@@ -481,6 +483,7 @@ impl Peer {
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
             self.change_proposed = self.raft_group.raft.raft_log.last_index();
             self.check_split_if_large(effects);
+            self.measure_tenant(effects);
             self.forget_flow();
             self.report(effects);
         } else if led {
@@ -496,6 +499,9 @@ impl Peer {
         messages: Vec<RaftMessage>,
         effects: &mut Effects,
     ) -> Result<()> {
+        if origin == Origin::Disk {
+            self.resume_installation(effects);
+        }
         let is_alone = self.region().peers.len() == 1;
         let campaign = matches!(origin, Origin::Split { campaign: true, .. }) || is_alone;
         if campaign && self.is_initialised() {

@@ -142,6 +142,10 @@ impl Peer {
             false => self.accept_snapshot(&ready, task),
             true => (Vec::new(), None),
         };
+        if data.is_some() && self.tenant().is_some() {
+            // It must count as pending until it is installed. The leader probes again afterwards.
+            messages.clear();
+        }
         let credit = self.environment.credits.for_log(ready.entries());
         // A snapshot may be followed by entries that arrived while it was waiting.
         let entries = ready.take_entries();

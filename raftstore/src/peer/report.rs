@@ -98,12 +98,20 @@ impl Peer {
         voters.clone().count() < 3 || voters.any(|peer| unwell.contains(&peer.peer_id()))
     }
 
-    /// Replicas that need a snapshot to catch up.
+    /// Replicas that need a snapshot to catch up, or would if the region were not a large tenant.
     fn pending(&self) -> Vec<PeerId> {
         let truncated = self.raft_group.store().log.truncated().index;
+        let usual = self.environment.config.log_gc_size_max.bytes();
+        let is_far = |matched| {
+            let storage = self.raft_group.store();
+            let uncommitted = || storage.bytes_after(self.raft_group.raft.raft_log.committed);
+            self.log_scale() > 1 && storage.bytes_after(matched) > usual + uncommitted()
+        };
         let lags = |(id, progress): (&u64, &raft::Progress)| {
-            (progress.state == ProgressState::Snapshot || progress.matched < truncated)
-                .then_some(PeerId::new(*id))
+            (progress.state == ProgressState::Snapshot
+                || progress.matched < truncated
+                || is_far(progress.matched))
+            .then_some(PeerId::new(*id))
         };
         let mut pending: Vec<PeerId> = self.raft_group.raft.prs().iter().filter_map(lags).collect();
         pending.sort_unstable();

@@ -65,6 +65,7 @@ impl Peer {
     /// Requests a snapshot if raft wants one. The request queues after all entries handed to the apply worker.
     pub(super) fn order_snapshot(&mut self, effects: &mut Effects) {
         if self.raft_group.store().outgoing.start_build() {
+            self.log_hold.ordered_at = self.ticks;
             let (region_id, serial) = (self.region_id(), self.serial);
             effects.apply.push(ApplyMessage::Snapshot { region_id, serial });
         }
@@ -92,13 +93,16 @@ impl Peer {
     /// Handles the result of a snapshot transfer.
     pub fn snapshot_sent(&mut self, to: PeerId, arrived: bool) {
         if self.is_active() {
+            if arrived {
+                self.hold_log_for(to);
+            }
             let status = if arrived { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
             self.raft_group.report_snapshot(to.get(), status);
         }
         if !arrived {
             let (region_id, snapshots) = (self.region_id().get(), &self.environment.snapshots);
             let storage = self.raft_group.store();
-            storage.outgoing.offer_again(|snapshot| {
+            storage.outgoing.offer_again(self.log_scale() > 1, |snapshot| {
                 let metadata = snapshot.get_metadata();
                 let (term, index) = (metadata.term, metadata.index);
                 storage.can_send(snapshot)
@@ -231,8 +235,20 @@ impl Peer {
             id: installing.id,
             region: installing.region.clone(),
             serial: self.serial,
-            state: installing.state,
+            step: 0,
         });
+    }
+
+    /// Repeats step 4 if recovery has left it to the replica.
+    pub(super) fn resume_installation(&mut self, effects: &mut Effects) {
+        if !self.environment.meta.lock().expect("no holder panics").has_accepted(self.region_id()) {
+            return;
+        }
+        let (region, merge, state) = (self.region().clone(), self.merge.step.clone(), self.applied);
+        let RaftTruncatedState { index, term } = state.truncated_state.unwrap_or_default();
+        let id = SnapshotId { region_id: region.id, term, index };
+        self.installing = Some(Installing { task: 0, id, region, merge, state });
+        self.snapshot_persisted(0, effects);
     }
 
     /// Step 5. Resumes the replica from the snapshot's state.
@@ -258,6 +274,10 @@ impl Peer {
         effects.store.push(StoreMessage::Unpark(region.region_id()));
         if self.is_ending() {
             return self.continue_destroy(effects);
+        }
+        if self.tenant().is_some() {
+            // Responses to minutes of heartbeats would each make the leader send entries.
+            self.raft_group.raft.msgs.clear();
         }
         self.register(effects);
         self.raft_group.advance_apply_to(state.applied_index);

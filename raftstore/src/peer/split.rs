@@ -10,6 +10,7 @@
 
 use std::sync::Arc;
 
+use skerry_proto::etcd::{TenantId, is_reserved};
 use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{BatchSplitRequest, admin_request};
 use skerry_proto::types::RegionId;
@@ -51,6 +52,12 @@ impl Peer {
             return Err(epoch_not_match(region));
         }
         self.check_change()?;
+        // Also where no tenant is yet: it could never get its region.
+        let is_inside =
+            |key: &[u8]| is_reserved(key) && key != TenantId::first_from(key).start_key();
+        if request.requests.iter().any(|split| is_inside(&split.split_key)) {
+            return Err(Refusal::Admin("the range of an etcd tenant is never split".to_string()));
+        }
         crate::region::check_split(region, request).map_err(Refusal::Admin)
     }
 
@@ -126,6 +133,11 @@ impl Peer {
 
     fn request_split_check(&mut self, effects: &mut Effects) {
         self.unchecked = RegionSize::default();
+        if self.tenant().is_some() {
+            // Has it measured with its next report.
+            self.size.is_bound = false;
+            return;
+        }
         let (region, size) = (self.region().clone(), self.size);
         effects.background.push(BackgroundTask::CheckSplit { region, halve: false, size });
     }

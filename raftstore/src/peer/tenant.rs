@@ -5,6 +5,7 @@
 //! * Every voter serves watches. So the leader announces each commit at once (`ready`), and serves no read that lacks
 //!   an entry which a follower may have applied (`read`).
 //! * A follower that lags refuses reads, which its store then forwards to the leader (`read`).
+//! * It may have gigabytes. Its size is taken from the engine (`measure`), and its log may be longer (`log_gc`).
 
 use skerry_proto::etcd::TenantId;
 use skerry_proto::metapb::Region;

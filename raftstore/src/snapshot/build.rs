@@ -6,7 +6,7 @@ use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::RaftSnapshotData;
 
 use super::disk::{self, Step};
-use super::format::{self, Stored, Table};
+use super::format::{self, ETCD_PART, Stored, Table};
 use super::{Side, SnapshotId};
 use crate::Result;
 use crate::engine::files::unfinished;
@@ -26,33 +26,85 @@ pub fn build(
     engine: &dyn Engine,
     limit: &mut dyn FnMut(u64),
 ) -> Result<RaftSnapshotData> {
-    assert_eq!(id.region_id, region.id, "snapshot {id} was asked for another region");
-    if let Some(stored) = Stored::find_valid(directory, Side::Sender, id, region)? {
-        return Ok(stored.data);
+    let built = Build::new(u64::MAX).step(directory, id, view, region, engine, limit)?;
+    Ok(built.expect("no table was cut"))
+}
+
+/// Like [`build`], in steps: the first writes a table of each part, and every later one a continuation.
+#[derive(Debug)]
+pub struct Build {
+    /// Where a table of etcd's rows is cut.
+    table_bytes: u64,
+    tables: Vec<Table>,
+    /// The number of the next continuation, and the rows that are left.
+    rest: Option<(usize, KeyRange)>,
+}
+
+impl Build {
+    pub fn new(table_bytes: u64) -> Build {
+        Build { table_bytes, tables: Vec::new(), rest: None }
     }
-    let mut tables = Vec::new();
-    for (family, number, range) in format::parts(region) {
-        let mut cursor = view.cursor_once(family, &range)?;
-        if !cursor.seek_to_first()? {
-            continue;
+
+    /// The size of the files so far.
+    pub fn bytes(&self) -> u64 {
+        self.tables.iter().map(|table| table.size).sum()
+    }
+
+    /// Returns the file list after the last step.
+    pub fn step(
+        &mut self,
+        directory: &Path,
+        id: SnapshotId,
+        view: &dyn View,
+        region: &metapb::Region,
+        engine: &dyn Engine,
+        limit: &mut dyn FnMut(u64),
+    ) -> Result<Option<RaftSnapshotData>> {
+        assert_eq!(id.region_id, region.id, "snapshot {id} was asked for another region");
+        let parts = match self.rest.take() {
+            Some((number, range)) => vec![(ColumnFamily::Raw, number, range)],
+            None => match Stored::find_valid(directory, Side::Sender, id, region)? {
+                Some(stored) => return Ok(Some(stored.data)),
+                None => format::parts(region),
+            },
+        };
+        for (family, number, range) in parts {
+            let mut cursor = view.cursor_once(family, &range)?;
+            if !cursor.seek_to_first()? {
+                continue;
+            }
+            let path = format::table_path(directory, Side::Sender, id, family, number);
+            let deleted = (number <= ETCD_PART).then_some(&range);
+            let bytes_max = if number >= ETCD_PART { self.table_bytes } else { u64::MAX };
+            let mut source =
+                TableSource { cursor, is_valid: true, engine, family, deleted, bytes_max };
+            let (size, checksum) = source.write(&path, limit)?;
+            self.tables.push(Table { family, number, size, checksum });
+            if source.is_valid {
+                self.rest = Some((
+                    number + 1,
+                    KeyRange::new(source.cursor.key().to_vec(), range.end.clone()),
+                ));
+            }
         }
-        let path = format::table_path(directory, Side::Sender, id, family, number);
-        let mut writer = TableSource { cursor, engine, family, range: &range };
-        let (size, checksum) = writer.write(&path, limit)?;
-        tables.push(Table { family, number, size, checksum });
+        if self.rest.is_some() {
+            return Ok(None);
+        }
+        let data = format::list(region, &self.tables);
+        format::complete(directory, Side::Sender, id, &data)?;
+        Ok(Some(data))
     }
-    let data = format::list(region, &tables);
-    format::complete(directory, Side::Sender, id, &data)?;
-    Ok(data)
 }
 
 /// Where the content of one table comes from.
 struct TableSource<'a> {
-    /// Positioned at the first pair.
+    /// Positioned at the next pair, while `is_valid`.
     cursor: Box<dyn Cursor + 'a>,
+    is_valid: bool,
     engine: &'a dyn Engine,
     family: ColumnFamily,
-    range: &'a KeyRange,
+    deleted: Option<&'a KeyRange>,
+    bytes_max: u64,
 }
 
 impl TableSource<'_> {
@@ -61,16 +113,19 @@ impl TableSource<'_> {
         let temporary = unfinished(path);
         disk::step(Step::Write, path)?;
         let mut table = self.engine.table_writer(self.family, &temporary)?;
-        table.delete_range(self.range)?;
-        let (cursor, mut unreported, mut is_valid) = (&mut self.cursor, 0, true);
-        while is_valid {
+        if let Some(range) = self.deleted {
+            table.delete_range(range)?;
+        }
+        let (cursor, mut unreported, mut reported) = (&mut self.cursor, 0, 0);
+        while self.is_valid && reported + unreported < self.bytes_max {
             let (key, value) = (cursor.key(), cursor.value());
             table.put(key, value)?;
             unreported += (key.len() + value.len()) as u64;
             if unreported >= PROGRESS_BYTES {
+                reported += unreported;
                 limit(std::mem::take(&mut unreported));
             }
-            is_valid = cursor.next()?;
+            self.is_valid = cursor.next()?;
         }
         if unreported > 0 {
             limit(unreported);

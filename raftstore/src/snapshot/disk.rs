@@ -5,11 +5,36 @@ use std::fs::{self, File};
 use std::io::{ErrorKind, Read, Write};
 use std::path::Path;
 
+use crate::engine::disk::Disk;
 use crate::engine::files::{self, unfinished};
 use crate::{Error, Result};
 
 /// How much is read at once to check a file.
 const READ_BYTES: usize = 256 << 10;
+
+/// The space that a store keeps free suffices for a smaller snapshot.
+const CHECKED_BYTES_MIN: u64 = 256 << 20;
+
+/// Fails unless the disk has space for a large snapshot, of which `written` bytes are there, and as much again: for
+/// the log that grows meanwhile, and for the compactions of the receiver.
+pub(crate) fn check_space(
+    directory: &Path,
+    bytes: u64,
+    written: u64,
+) -> std::result::Result<(), String> {
+    if bytes < CHECKED_BYTES_MIN {
+        return Ok(());
+    }
+    let needed = bytes.saturating_add(bytes.saturating_sub(written));
+    match Disk::of(directory) {
+        Ok(Disk { free, .. }) if free < needed => Err(format!(
+            "it needs {} MiB of disk space, and {} MiB are free",
+            needed >> 20,
+            free >> 20
+        )),
+        _ => Ok(()),
+    }
+}
 
 /// An operation on a file or directory. An unfinished file is identified by its final name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! gen_<region>_<term>_<index>_<family>.sst       the first part of a family
-//! gen_<region>_<term>_<index>_<family>_<n>.sst   later parts, n = 2 or 3 (family raw only)
+//! gen_<region>_<term>_<index>_<family>_<n>.sst   later parts, from n = 2 (family raw only)
 //! gen_<region>_<term>_<index>.meta               the list; written last
 //! ```
 //!
@@ -13,6 +13,9 @@
 //! bytes, little-endian). It identifies files only by family and part number, so it cannot point outside the directory.
 //! Files are sorted by family, as in [`ColumnFamily::DATA`], then by number. An empty part of the region has no table;
 //! the receiver clears that range itself.
+//!
+//! Part 4 of family `raw` holds the rows of etcd's tenants, which may be gigabytes. It is cut into tables of limited
+//! size. Those after the first are *continuations*: they are numbered from 5, and delete no range.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -35,6 +38,11 @@ const CRC_BYTES: usize = 4;
 
 const TEMPORARY_SUFFIXES: [&str; 2] = [".tmp", ".ingest"];
 
+/// The parts of family `raw`, in the order of their numbers.
+const RAW_PARTS: [DataSpace; DataSpace::ALL.len()] =
+    [DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Main, DataSpace::Etcd];
+pub(super) const ETCD_PART: usize = 4;
+
 /// One entry of the file list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Table {
@@ -49,6 +57,10 @@ pub(super) struct Table {
 }
 
 impl Table {
+    pub(super) fn is_continuation(&self) -> bool {
+        self.number > ETCD_PART
+    }
+
     /// Checks a file's size and checksum against this entry.
     pub(super) fn compare(&self, size: u64, checksum: u32) -> std::result::Result<(), String> {
         if size != self.size {
@@ -62,8 +74,8 @@ impl Table {
     }
 }
 
-/// Returns a region's parts as (family, number within the family, range). Family `raw` has three: a table deletes only
-/// one range, and the region has a range in each of three data spaces, with other regions in between.
+/// Returns a region's parts as (family, number within the family, range). Family `raw` has four: a table deletes only
+/// one range, and the region has a range in each of four data spaces, with other regions in between.
 pub(super) fn parts(region: &metapb::Region) -> Vec<(ColumnFamily, usize, KeyRange)> {
     let range = |space: DataSpace| {
         let (start, end) = space.range(&region.start_key, &region.end_key);
@@ -74,21 +86,13 @@ pub(super) fn parts(region: &metapb::Region) -> Vec<(ColumnFamily, usize, KeyRan
     let mut parts = Vec::new();
     for family in ColumnFamily::DATA {
         if family == ColumnFamily::Raw {
-            let ranges =
-                [DataSpace::RawLock, DataSpace::RawWrite, DataSpace::Main, DataSpace::Etcd]
-                    .map(range);
-            let numbered = ranges.into_iter().zip(1..);
+            let numbered = RAW_PARTS.into_iter().map(range).zip(1..);
             parts.extend(numbered.map(|(range, number)| (family, number, range)));
         } else {
             parts.push((family, 1, range(DataSpace::Main)));
         }
     }
     parts
-}
-
-/// How many parts a family has.
-fn parts_of(family: ColumnFamily) -> usize {
-    if family == ColumnFamily::Raw { DataSpace::ALL.len() } else { 1 }
 }
 
 /// The name of a part, in file names and in the list.
@@ -101,9 +105,11 @@ fn part_name(family: ColumnFamily, number: usize) -> String {
 
 /// The inverse of [`part_name`]. Returns `None` for any other name.
 fn part_of(name: &str) -> Option<(ColumnFamily, usize)> {
-    let families = ColumnFamily::DATA.into_iter();
-    let mut all = families.flat_map(|family| (1..=parts_of(family)).map(move |it| (family, it)));
-    all.find(|(family, number)| part_name(*family, *number) == name)
+    let Some(digits) = name.strip_prefix("raw_") else {
+        return ColumnFamily::DATA.into_iter().find(|it| it.name() == name).map(|it| (it, 1));
+    };
+    let (number @ 2.., "") = number(digits)? else { return None };
+    Some((ColumnFamily::Raw, number.try_into().ok()?))
 }
 
 pub(super) fn table_path(
@@ -271,14 +277,18 @@ impl Stored {
         }
     }
 
-    /// Compares every table with the list.
+    /// Compares the tables with the list. Continuations could take minutes, so each is verified only when it is used.
     pub(super) fn verify(&self) -> Result<()> {
-        for table in &self.tables {
-            let path = self.path(table);
-            let (size, checksum) = disk::measure(&path)?;
-            table.compare(size, checksum).map_err(|reason| corrupted(&path, reason))?;
-        }
-        Ok(())
+        self.tables
+            .iter()
+            .filter(|it| !it.is_continuation())
+            .try_for_each(|it| self.verify_table(it))
+    }
+
+    pub(super) fn verify_table(&self, table: &Table) -> Result<()> {
+        let path = self.path(table);
+        let (size, checksum) = disk::measure(&path)?;
+        table.compare(size, checksum).map_err(|reason| corrupted(&path, reason))
     }
 
     pub(super) fn path(&self, table: &Table) -> PathBuf {
@@ -310,14 +320,25 @@ pub(super) fn complete(
 /// Removes all files of a snapshot, finished or not. The list goes first, so that a crash midway cannot leave a
 /// snapshot that looks complete.
 pub(super) fn remove(directory: &Path, side: Side, id: SnapshotId) -> Result<()> {
+    remove_some(directory, side, id, usize::MAX).map(drop)
+}
+
+/// Like [`remove`], but stops after `tables_max` tables. Returns whether all are gone.
+pub(super) fn remove_some(
+    directory: &Path,
+    side: Side,
+    id: SnapshotId,
+    tables_max: usize,
+) -> Result<bool> {
     let list = meta_path(directory, side, id);
     for path in [list.clone(), unfinished(&list)] {
         disk::remove(&path)?;
     }
-    for (name, _) in entries(directory)?.into_iter().filter(|(_, owner)| *owner == (id, side)) {
+    let mut tables = entries(directory)?.into_iter().filter(|(_, owner)| *owner == (id, side));
+    for (name, _) in tables.by_ref().take(tables_max) {
         disk::remove(&directory.join(name))?;
     }
-    Ok(())
+    Ok(tables.next().is_none())
 }
 
 /// Lists the snapshot files in a directory by name, each with its snapshot. Ignores other files.
@@ -389,7 +410,7 @@ mod tests {
             "gen_7_6_120_raft.sst",
             "gen_7_6_120_raw_1.sst",
             "gen_7_6_120_raw_02.sst",
-            "gen_7_6_120_raw_5.sst",
+            "gen_7_6_120_raw_0.sst",
             "gen_7_6_120_write_2.sst",
             "gen_7_6_0120.meta",
             "gen_7_6_120_raw.sst.old",
@@ -448,7 +469,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_name_leads_back_to_its_snapshot(region_id: u64, term: u64, index: u64, number in 1..4_usize) {
+        fn a_name_leads_back_to_its_snapshot(region_id: u64, term: u64, index: u64, number in 1..2_000_usize) {
             let id = SnapshotId { region_id, term, index };
             for side in [Side::Sender, Side::Receiver] {
                 let path = table_path(Path::new("d"), side, id, ColumnFamily::Raw, number);

@@ -4,14 +4,15 @@ use std::path::{Path, PathBuf};
 
 use skerry_proto::metapb;
 
-use super::format::{self, Stored};
+use super::format::{self, Stored, Table};
 use super::{Side, SnapshotId};
 use crate::Result;
-use crate::engine::{ColumnFamily, Durability, Engine, WriteBatch};
+use crate::engine::keys::DataSpace;
+use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch};
 use crate::planted::planted;
 
 /// Durably replaces all data of `region` with the received snapshot `id`. Keys outside the region and the snapshot's
-/// files are untouched. Everything is verified before the first change. Safe to repeat after an error or crash, which
+/// files are untouched. Each table is verified before it is loaded. Safe to repeat after an error or crash, which
 /// may leave only some families replaced: the region must not be read until this succeeds.
 pub fn install(
     directory: &Path,
@@ -19,7 +20,50 @@ pub fn install(
     region: &metapb::Region,
     engine: &dyn Engine,
 ) -> Result<()> {
+    let mut step = 0;
+    while !install_step(directory, id, region, engine, step)? {
+        step += 1;
+    }
+    Ok(())
+}
+
+/// Like [`install`], in steps: step 0 replaces the region's data, and every later one adds a continuation. Returns
+/// whether this was the last.
+pub fn install_step(
+    directory: &Path,
+    id: SnapshotId,
+    region: &metapb::Region,
+    engine: &dyn Engine,
+    step: usize,
+) -> Result<bool> {
     let stored = Stored::open(directory, Side::Receiver, id)?;
+    let continuations = Vec::from_iter(stored.tables.iter().filter(|it| it.is_continuation()));
+    match step.checked_sub(1).map(|position| continuations.get(position)) {
+        None => replace(&stored, region, engine)?,
+        Some(Some(table)) => append(&stored, table, region, engine)?,
+        Some(None) => return Err(format::corrupted(&stored.list_path(), "it has changed".into())),
+    }
+    Ok(step == continuations.len())
+}
+
+fn append(
+    stored: &Stored,
+    table: &Table,
+    region: &metapb::Region,
+    engine: &dyn Engine,
+) -> Result<()> {
+    stored.verify_table(table)?;
+    let (start, end) = DataSpace::Etcd.range(&region.start_key, &region.end_key);
+    let (view, mut range) = (engine.view(), KeyRange { start, end });
+    // The engine may read all of the range that it is given, so leave out the earlier tables.
+    let mut cursor = view.cursor(table.family, &range)?;
+    if cursor.seek_to_last()? {
+        range.start = [cursor.key(), &[0]].concat().into();
+    }
+    engine.ingest_within(table.family, &[stored.path(table)], &[range])
+}
+
+fn replace(stored: &Stored, region: &metapb::Region, engine: &dyn Engine) -> Result<()> {
     let built_for = stored.data.region.as_ref().expect("a list without region is not acceptable");
     // The tables clear the range that they were built for.
     if built_for.id != region.id || built_for.bounds() != region.bounds() {
@@ -33,9 +77,9 @@ pub fn install(
     let verified = stored.verify();
     planted!(SnapshotUnchecked, let verified = Ok(()));
     verified?;
-    clear_without_table(&stored, region, engine)?;
+    clear_without_table(stored, region, engine)?;
     for family in ColumnFamily::DATA {
-        let tables = stored.tables.iter().filter(|table| table.family == family);
+        let tables = stored.tables.iter().filter(|it| it.family == family && !it.is_continuation());
         let paths: Vec<PathBuf> = tables.map(|table| stored.path(table)).collect();
         if !paths.is_empty() {
             let parts = format::parts(region).into_iter().filter(|part| part.0 == family);

@@ -12,6 +12,9 @@
 //! 4. [`SnapManager`] tracks these activities, limits their concurrency and removes unneeded files. [`RateLimits`]
 //!    throttles disk and network use.
 //!
+//! The snapshot of an etcd tenant has many tables. It is built ([`Build`]) and installed ([`install_step`]) one table
+//! at a time, so that other work can run in between.
+//!
 //! ```text
 //!   sender                                              receiver
 //!   view -> gen_7_6_120_default.sst ... .meta -> chunks -> rev_7_6_120_default.sst ... .meta -> engine
@@ -36,9 +39,10 @@
 
 use std::fmt;
 
-pub use self::build::build;
+pub use self::build::{Build, build};
+pub(crate) use self::disk::check_space;
 pub use self::format::VERSION;
-pub use self::install::install;
+pub use self::install::{install, install_step};
 pub use self::message::{carry, is_snapshot, of_message};
 pub use self::rate::{RateLimits, SLOWDOWN};
 pub use self::snap_manager::{Activity, Busy, Counts, Limits, Registration, SnapManager};

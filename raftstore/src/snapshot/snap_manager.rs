@@ -21,6 +21,9 @@ use super::{Side, SnapshotId, disk, format};
 use crate::Result;
 use crate::engine::files;
 
+/// How many tables of a snapshot one collection removes. Freeing many gigabytes takes a file system seconds.
+const REMOVED_TABLES_MAX: usize = 16;
+
 /// What a region is doing with a snapshot, as shown in `/status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Activity {
@@ -124,6 +127,10 @@ struct Registry {
     /// Keyed by ticket, and so in starting order.
     active: BTreeMap<u64, (SnapshotId, Activity)>,
     last_ticket: u64,
+    /// Tickets that do not count against the limits.
+    exempt: BTreeSet<u64>,
+    /// Snapshots that a collection has removed only in part.
+    leftovers: BTreeSet<(SnapshotId, Side)>,
     /// Snapshots that cannot be registered until their files are removed.
     collecting: BTreeSet<(SnapshotId, Side)>,
 }
@@ -165,7 +172,8 @@ impl SnapManager {
         if let Some((other, what)) = registry.active.values().find(in_the_way) {
             return Err(Busy::Region(*other, *what));
         }
-        let count = registry.count(activity);
+        let exempt = registry.exempt.iter().filter(|it| registry.active[*it].1 == activity).count();
+        let count = registry.count(activity) - exempt;
         if count >= self.limits.lock().expect("no holder panics").of(activity) {
             return Err(Busy::Limit(count, activity));
         }
@@ -234,13 +242,26 @@ impl SnapManager {
         let useless = marked.snapshots.iter().filter(|(id, side)| !needed(id, *side));
         let mut removed = Vec::new();
         for (id, side) in useless {
-            format::remove(&self.directory, *side, *id)?;
+            if !format::remove_some(&self.directory, *side, *id, REMOVED_TABLES_MAX)? {
+                self.registry().leftovers.insert((*id, *side));
+            }
             removed.push((*id, *side));
         }
         if !removed.is_empty() {
             disk::sync_directory(&self.directory)?;
         }
         Ok(removed)
+    }
+
+    /// Removes more tables of the large snapshots that [`SnapManager::collect`] has begun to remove.
+    pub(crate) fn collect_leftovers(&self) -> Result<()> {
+        let leftovers = std::mem::take(&mut self.registry().leftovers);
+        // One that has a list was built or received again.
+        let needed = |id: &SnapshotId, side| {
+            !leftovers.contains(&(*id, side))
+                || format::meta_path(&self.directory, side, *id).exists()
+        };
+        if leftovers.is_empty() { Ok(()) } else { self.collect(&needed).map(drop) }
     }
 
     /// Marks the unregistered candidates, which blocks their registration.
@@ -289,6 +310,11 @@ pub struct Registration {
 }
 
 impl Registration {
+    /// Stops counting against the limit, so that a long activity keeps no other from beginning.
+    pub(crate) fn exempt(&self) {
+        self.manager.registry().exempt.insert(self.ticket);
+    }
+
     pub fn id(&self) -> SnapshotId {
         self.id
     }
@@ -300,6 +326,8 @@ impl Registration {
 
 impl Drop for Registration {
     fn drop(&mut self) {
-        self.manager.registry().active.remove(&self.ticket);
+        let mut registry = self.manager.registry();
+        registry.active.remove(&self.ticket);
+        registry.exempt.remove(&self.ticket);
     }
 }

@@ -68,6 +68,15 @@ impl Outgoing {
     /// Returns the next chunk of at most [`CHUNK_BYTES_MAX`], or `None` at the end. A file that does not match the list
     /// fails by its last chunk. The caller must then abort the stream; the next [`super::build`] rebuilds the snapshot.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>> {
+        let chunk = self.read_chunk();
+        if chunk.is_err() && self.stored.tables.iter().any(Table::is_continuation) {
+            // A build would reuse this snapshot without reading all of it.
+            disk::remove(&self.stored.list_path())?;
+        }
+        chunk
+    }
+
+    fn read_chunk(&mut self) -> Result<Option<Bytes>> {
         let Some(table) = self.stored.tables.get(self.position) else { return Ok(None) };
         let mut reading = match self.reading.take() {
             Some(reading) => reading,
@@ -156,7 +165,10 @@ impl Incoming {
             let path = self.path(&table);
             let (mut file, mut progress) = match self.writing.take() {
                 Some(writing) => writing,
-                None => (disk::create_unfinished(&path)?, Progress::default()),
+                None => {
+                    self.check_space()?;
+                    (disk::create_unfinished(&path)?, Progress::default())
+                }
             };
             let left = usize::try_from(table.size - progress.bytes).unwrap_or(usize::MAX);
             let (now, later) = bytes.split_at(left.min(bytes.len()));
@@ -196,6 +208,16 @@ impl Incoming {
         format::complete(&self.directory, Side::Receiver, self.id, &self.data)?;
         self.is_complete = true;
         Ok(())
+    }
+
+    /// Called for each table, because other snapshots may be arriving too.
+    fn check_space(&self) -> Result<()> {
+        if !self.tables.iter().any(Table::is_continuation) {
+            return Ok(());
+        }
+        let written = self.tables[..self.position].iter().map(|table| table.size).sum();
+        disk::check_space(&self.directory, self.data.file_size, written)
+            .map_err(|reason| refused(format!("snapshot {}", self.id), reason))
     }
 
     fn path(&self, table: &Table) -> PathBuf {

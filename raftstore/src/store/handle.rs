@@ -122,8 +122,11 @@ impl StoreHandle {
         let _ = self.router.environment.read_guard.set(guard);
     }
 
-    /// Starts a search for the region's middle key, to split it there.
+    /// Starts a search for the region's middle key, to split it there. Ignores an etcd tenant.
     pub fn halve(&self, region: Arc<metapb::Region>) {
+        if TenantId::of_region(&region).is_some() {
+            return;
+        }
         let size = Estimate::default();
         self.router.background.push([BackgroundTask::CheckSplit { region, halve: true, size }]);
     }

@@ -3,8 +3,8 @@
 //! 1. Increment and sync the incarnation before anything else: it keeps read contexts unique across restarts.
 //! 2. Read every region state. *Tombstone*: delete any remaining log. *Applying*: restore the raft state from its copy
 //!    if the log was not replaced yet, and install the snapshot again. *Normal*: start the replica.
-//! 3. Remove data outside all regions, and all snapshot files. Accepted snapshots are installed by then, and no others
-//!    are needed after a restart.
+//! 3. Remove data outside all regions, and all snapshot files but those that an etcd tenant has accepted. Its replica
+//!    installs them while the store runs.
 //!
 //! **Invariant.** A store whose log lacks acknowledged entries refuses to start, and names the region
 //! (`peer/log/recover.rs`). Checked by `a_start_knows_what_was_committed_and_refuses_a_log_that_has_lost_of_it`.
@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use skerry_proto::etcd::TenantId;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RaftLocalState, RegionLocalState};
 use skerry_proto::types::RegionId;
 use skerry_proto::{mergepb, metapb};
@@ -24,7 +25,7 @@ use crate::message::{NewPeer, Origin};
 use crate::planted::planted;
 use crate::region::state::hard_state;
 use crate::shared::environment::Environment;
-use crate::snapshot::SnapshotId;
+use crate::snapshot::{Side, SnapshotId};
 use crate::{Error, Result};
 
 const RAFT: ColumnFamily = ColumnFamily::Raft;
@@ -48,6 +49,18 @@ pub(crate) fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
         let region = state.region.clone().unwrap_or_default();
         match state.state() {
             PeerState::Tombstone => forget(environment, &region)?,
+            // A tenant may take minutes, for which the other regions must not wait.
+            PeerState::Applying if TenantId::of_region(&region).is_some() => {
+                let (applied, _) = stored_apply_state(environment, region.region_id())?;
+                restore_raft_state(environment, region.region_id(), applied.applied_index)?;
+                let new = new_peer(environment, region, state.merge)?;
+                environment
+                    .meta
+                    .lock()
+                    .expect("no holder panics")
+                    .accept_snapshot(new.region.clone());
+                found.push(new);
+            }
             PeerState::Applying => {
                 install_again(environment, &region)?;
                 found.push(new_peer(environment, region, state.merge)?);
@@ -61,7 +74,10 @@ pub(crate) fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
     }
     drop(meta);
     clean_range(environment, &KeyRange::default())?;
-    environment.snapshots.collect(&|_, _| false)?;
+    environment.snapshots.collect(&|id, side| {
+        let meta = environment.meta.lock().expect("no holder panics");
+        side == Side::Receiver && meta.has_accepted(RegionId::new(id.region_id))
+    })?;
     crate::apply::ingest::remove_leftovers(environment.snapshots.directory())?;
     Ok(found)
 }

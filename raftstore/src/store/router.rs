@@ -224,6 +224,8 @@ impl Router {
     pub(super) fn refuse_all(&self) {
         self.workers.iter().flat_map(Inbox::drain).for_each(raft_worker::refuse_command);
         self.appliers.iter().flat_map(Inbox::drain).for_each(apply::abandon);
+        // The engine cannot close while their views exist.
+        drop(self.builds.drain());
     }
 
     /// Closes all queues, which makes the threads exit.

@@ -51,6 +51,7 @@ mod split_check;
 mod stepped;
 mod stored;
 mod strangers;
+mod tenants;
 mod threads;
 mod voters;
 

@@ -26,6 +26,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use rocksdb::checkpoint::Checkpoint;
+use rocksdb::properties::{ESTIMATE_PENDING_COMPACTION_BYTES, PropName, num_files_at_level};
 use rocksdb::{
     BottommostLevelCompaction, ColumnFamily as Handle, ColumnFamilyDescriptor, CompactOptions, DB,
     ErrorKind, FlushOptions, Options, Range, ReadOptions, ReadTier, WriteOptions,
@@ -330,6 +331,18 @@ impl Engine for RocksEngine {
         table::ingest(&self.database, family, tables)?;
         planted!(IngestedBlobsNotSized, return Ok(()));
         ranges.iter().try_for_each(|range| self.record_blobs_in(family, range))
+    }
+
+    fn is_behind_with_compaction(&self, family: ColumnFamily) -> Result<bool> {
+        let number = |name: &PropName| {
+            let value = self.database.property_int_value_cf(handle(&self.database, family), name);
+            value.map(Option::unwrap_or_default).map_err(|error| self.failed("a property", error))
+        };
+        // With fewer than four files, no compaction of level 0 would ever come.
+        let files_max = (self.config.level0_slowdown_files / 2).max(4);
+        Ok(number(&num_files_at_level(0))? >= u64::from(files_max)
+            || number(ESTIMATE_PENDING_COMPACTION_BYTES)?
+                > self.config.pending_compaction_slowdown_size.bytes() / 2)
     }
 
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {

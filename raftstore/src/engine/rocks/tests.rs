@@ -337,6 +337,7 @@ fn expired_raw_pairs_leave_when_files_are_merged_and_no_others() {
         put(&engine, ColumnFamily::Raw, key, value);
     }
     put(&engine, FAMILY, "past", "99");
+    put(&engine, ColumnFamily::Raw, "w", "99");
     engine.settle(ColumnFamily::Raw);
     engine.settle(FAMILY);
     assert_eq!(raw(&engine, "past"), None);
@@ -344,6 +345,7 @@ fn expired_raw_pairs_leave_when_files_are_merged_and_no_others() {
     assert_eq!(raw(&engine, "later"), Some("101".into()));
     assert_eq!(raw(&engine, "never"), Some("-".into()));
     assert!(has(&engine, "past"), "other families do not expire");
+    assert!(raw(&engine, "w").is_some(), "nor do the rows of an etcd tenant");
     clock.advance_ms(1_000);
     engine.settle(ColumnFamily::Raw);
     assert_eq!(raw(&engine, "now"), None);
@@ -360,6 +362,19 @@ fn an_expired_value_does_not_bring_back_the_one_it_replaced() {
     clock.advance_ms(200_000);
     engine.settle(ColumnFamily::Raw);
     assert_eq!(raw(&engine, "key"), None);
+}
+
+#[test]
+fn compaction_is_behind_at_half_the_files_that_slow_down_writes() {
+    let (_home, engine) = holding(&[]);
+    let family = handle(&engine.database, FAMILY);
+    engine.database.set_options_cf(family, &[("disable_auto_compactions", "true")]).unwrap();
+    let files = (1..=20).find(|_| {
+        put(&engine, FAMILY, "key", "value");
+        engine.database.flush_cf(family).unwrap();
+        engine.is_behind_with_compaction(FAMILY).unwrap()
+    });
+    assert_eq!(files, Some(10));
 }
 
 // Views, closing, statistics.

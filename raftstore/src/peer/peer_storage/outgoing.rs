@@ -57,11 +57,12 @@ impl OutgoingSnapshot {
         self.build.replace(snapshot.map_or(Build::Nothing, |it| Build::Built(it, 0)));
     }
 
-    /// After a failed transfer, offers raft the same snapshot again if it still `fits`.
-    pub(crate) fn offer_again(&self, fits: impl Fn(&Snapshot) -> bool) {
+    /// After a failed transfer, offers raft the same snapshot again if it still `fits`. A large one is offered for
+    /// as long as its files are kept: a busy receiver must not cause minutes of building.
+    pub(crate) fn offer_again(&self, is_large: bool, fits: impl Fn(&Snapshot) -> bool) {
         let Some((snapshot, times)) = self.taken.take() else { return };
         let has_newer = matches!(*self.build.borrow(), Build::Building | Build::Built(..));
-        if fits(&snapshot) && times < SENT_MAX && !has_newer {
+        if fits(&snapshot) && (is_large || times < SENT_MAX) && !has_newer {
             self.build.replace(Build::Built(snapshot, times));
         }
     }

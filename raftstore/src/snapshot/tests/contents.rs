@@ -26,8 +26,8 @@ fn a_region_replaces_its_former_data_and_its_nearest_neighbours_stay() {
         let (new, old) = (neighbourhood("new"), neighbourhood("old"));
         check(kind, &region("d", "m"), &new, &old);
         let changed = expected(&region("d", "m"), &new, &old);
-        // Of the ten keys in a space four are inside, and six of the spaces belong to regions.
-        assert_eq!(changed.values().filter(|value| value.starts_with(b"new")).count(), 6 * 4);
+        // Of the ten keys in a space four are inside, and seven of the spaces belong to regions.
+        assert_eq!(changed.values().filter(|value| value.starts_with(b"new")).count(), 7 * 4);
     }
 }
 

@@ -55,7 +55,7 @@ fn a_bit_that_flipped_on_the_way_is_found_and_the_file_is_named() {
             assert_eq!(receiver.names(), BTreeSet::new(), "nothing is left");
             blamed.insert(file);
         }
-        assert_eq!(blamed.len(), 6, "every file was hit: {blamed:?}");
+        assert_eq!(blamed.len(), 7, "every file was hit: {blamed:?}");
         receive(&receiver, &data, &good).expect("a good stream");
     }
 }

@@ -18,6 +18,7 @@ use crate::engine::{ColumnFamily, Durability, Engine, KeyRange, TableWriter, Vie
 use crate::{Error, Result};
 
 mod contents;
+mod continuations;
 mod corruption;
 mod crashes;
 mod registry;
@@ -123,13 +124,13 @@ fn region(start: &'static str, end: &'static str) -> metapb::Region {
     }
 }
 
-/// Whether a pair belongs to a region, computed independently of the code under test. Family `raw` has three spaces;
+/// Whether a pair belongs to a region, computed independently of the code under test. Family `raw` has four spaces;
 /// the other data families have one.
 fn is_inside(region: &metapb::Region, family: ColumnFamily, key: &[u8]) -> bool {
     let Some((space, key)) = key.split_first() else { return false };
     let is_data = match family {
         ColumnFamily::Default | ColumnFamily::Lock | ColumnFamily::Write => *space == b'z',
-        ColumnFamily::Raw => b"xyz".contains(space),
+        ColumnFamily::Raw => b"wxyz".contains(space),
         ColumnFamily::Raft => false,
     };
     is_data && *region.start_key <= *key && (region.end_key.is_empty() || *key < *region.end_key)
@@ -148,7 +149,7 @@ fn neighbourhood(value: &str) -> Contents {
     let keys = ["", "c", "c\u{7f}", "d", "d\0", "h", "lz", "m", "m\0", "z"];
     let mut contents = Contents::new();
     for family in ColumnFamily::ALL {
-        for space in ["w", "x", "y", "z", "{"] {
+        for space in ["v", "w", "x", "y", "z", "{"] {
             for key in keys {
                 let pair =
                     (format!("{space}{key}").into(), format!("{value} {family} {key}").into());
@@ -169,6 +170,7 @@ fn names_for(prefix: &str, region: &metapb::Region, from: &Contents) -> BTreeSet
     let part = |(family, key): &(ColumnFamily, Bytes)| match (family, key[0]) {
         (ColumnFamily::Raw, b'y') => "raw_2".to_string(),
         (ColumnFamily::Raw, b'z') => "raw_3".to_string(),
+        (ColumnFamily::Raw, b'w') => "raw_4".to_string(),
         _ => family.to_string(),
     };
     let inside = from.keys().filter(|(family, key)| is_inside(region, *family, key));
