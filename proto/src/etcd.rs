@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::etcdpb::reply::Response;
+use crate::etcdserverpb::ResponseHeader;
 use crate::metapb;
 
 pub const QUOTA_BYTES_DEFAULT: u64 = 8 << 30;
@@ -79,6 +81,28 @@ pub fn common_name(name: &str, id: u32) -> String {
 pub fn parse_common_name(common_name: &str) -> Option<(&str, u32)> {
     let (name, id) = common_name.strip_prefix("etcd:")?.split_once(':')?;
     Some((name, id.parse().ok()?))
+}
+
+impl Response {
+    pub fn header_mut(&mut self) -> &mut Option<ResponseHeader> {
+        match self {
+            Response::Range(response) => &mut response.header,
+            Response::Put(response) => &mut response.header,
+            Response::DeleteRange(response) => &mut response.header,
+            Response::Txn(response) => &mut response.header,
+            Response::Compact(response) => &mut response.header,
+            Response::LeaseGrant(response) => &mut response.header,
+            Response::LeaseRevoke(response) => &mut response.header,
+            Response::LeaseKeepAlive(response) => &mut response.header,
+            Response::LeaseTimeToLive(response) => &mut response.header,
+            Response::LeaseLeases(response) => &mut response.header,
+            Response::Alarm(response) => &mut response.header,
+            Response::Status(response) => &mut response.header,
+            Response::Defragment(response) => &mut response.header,
+            Response::HashKv(response) => &mut response.header,
+            Response::Load(response) => &mut response.header,
+        }
+    }
 }
 
 impl fmt::Display for TenantId {

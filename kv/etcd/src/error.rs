@@ -55,6 +55,10 @@ impl Error {
     pub const NO_LEADER: Error = Error::new(UNAVAILABLE, "etcdserver: no leader");
     pub const TIMEOUT: Error = Error::new(UNAVAILABLE, "etcdserver: request timed out");
     pub const CORRUPT: Error = Error::new(DATA_LOSS, "etcdserver: corrupt cluster");
+    pub const STREAM_SORTED: Error =
+        Error::new(UNIMPLEMENTED, "RangeStream does not support custom sort orders");
+    pub const STREAM_FILTERED: Error =
+        Error::new(UNIMPLEMENTED, "RangeStream does not support revision filters");
 }
 
 impl Error {
@@ -64,6 +68,21 @@ impl Error {
     pub const RESPONSE_TOO_LARGE: Error = Error::new(
         RESOURCE_EXHAUSTED,
         "skerry: the response is too large: set a limit, or use RangeStream",
+    );
+    /// Defragment waits for this to end.
+    pub const COMPACTING: Error =
+        Error::new(UNAVAILABLE, "skerry: a compaction is still removing rows");
+    pub const TOO_MANY_KEYS: Error = Error::new(
+        RESOURCE_EXHAUSTED,
+        "skerry: the request visits more keys than can be read in time: use smaller ranges",
+    );
+    pub const TOO_MANY_LEASES: Error = Error::new(
+        RESOURCE_EXHAUSTED,
+        "skerry: this etcd tenant has too many leases: let keys share them",
+    );
+    pub const INVALID_LOAD: Error = Error::new(
+        FAILED_PRECONDITION,
+        "skerry: only a new etcd tenant can be loaded, with valid revisions and leases",
     );
     pub const TENANT_DELETED: Error = Error::new(NOT_FOUND, "skerry: this etcd tenant was deleted");
     pub const TENANT_LOADING: Error =
@@ -78,4 +97,8 @@ impl From<skerry_raftstore::Error> for Error {
     fn from(error: skerry_raftstore::Error) -> Error {
         Error { code: DATA_LOSS, message: format!("skerry: {error}").into() }
     }
+}
+
+pub(crate) fn require(condition: bool, error: Error) -> Result<()> {
+    if condition { Ok(()) } else { Err(error) }
 }

@@ -1,6 +1,10 @@
 //! Everything that this crate needs from the store it runs in. A server and the simulator each provide it.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::Poll;
 use std::time::Duration;
 
 use futures_channel::oneshot;
@@ -25,6 +29,8 @@ pub struct Host {
     pub replicas: Arc<dyn Replicas>,
     pub cluster: Arc<dyn Cluster>,
     pub runtime: Arc<dyn Runtime>,
+    /// The highest revision and compaction that other stores have acknowledged through this one. Empty at first.
+    pub acknowledged: Mutex<BTreeMap<TenantId, (i64, i64)>>,
 }
 
 /// Limits and times. None is a setting of its own, but tests make them small.
@@ -40,6 +46,8 @@ pub struct Config {
     pub long_lease: Duration,
     /// How long compacted rows stay, so that watches which keep up are not canceled.
     pub removal_delay: Duration,
+    /// Of one tenant. Each takes about 130 bytes of its leader's memory.
+    pub leases_max: usize,
 }
 
 impl Config {
@@ -53,7 +61,12 @@ impl Config {
             request_timeout: Duration::from_secs(5) + 2 * election_timeout,
             long_lease: Duration::from_secs(60),
             removal_delay: election_timeout,
+            leases_max: 250_000,
         }
+    }
+
+    pub(crate) fn is_long_lease(&self, ttl_s: u64) -> bool {
+        Duration::from_secs(ttl_s) >= self.long_lease
     }
 }
 
@@ -161,6 +174,24 @@ impl Host {
         receiver.await.unwrap_or(Err(Error::REFUSED))
     }
 
+    /// Returns `None` if `deadline` comes first. A future that is ready at once costs no timer.
+    pub async fn until<T>(&self, deadline: Duration, future: impl Future<Output = T>) -> Option<T> {
+        let (mut future, mut timer) = (pin!(future), None);
+        poll_fn(|context| {
+            if let Poll::Ready(value) = future.as_mut().poll(context) {
+                return Poll::Ready(Some(value));
+            }
+            let sleep = || self.runtime.sleep(deadline.saturating_sub(self.runtime.now()));
+            timer.get_or_insert_with(sleep).as_mut().poll(context).map(|()| None)
+        })
+        .await
+    }
+
+    /// When a request that begins now must have read its rows. That is early enough for its client to learn why not.
+    pub(crate) fn read_deadline(&self) -> (Arc<dyn Runtime>, Duration) {
+        (self.runtime.clone(), self.runtime.now() + self.config.request_timeout * 7 / 8)
+    }
+
     /// Whether this store's replica believes that it leads.
     pub fn leads(&self, tenant: TenantId) -> bool {
         self.replicas.status(tenant).is_some_and(|status| status.leader == Some(self.store_id))
@@ -174,4 +205,8 @@ impl Host {
             raft_term: term.get(),
         }
     }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no holder panics")
 }

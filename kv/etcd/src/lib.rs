@@ -14,17 +14,30 @@
 //! | `host` | the replicas, the other stores, time and tasks |
 //! | `rows` | the layout of a tenant's data |
 //! | `reader` | keys at a revision, and events |
+//! | `validate`, `lease` | checks that need no data; the deadlines of leases |
+//! | `txn`, `writer` | from a request to its response and steps; from steps to rows |
+//! | `reads`, `compaction` | requests that change nothing; removes old versions |
+//! | `batch` | computes one raft entry |
+//! | `sequencer` | orders the writes of a tenant |
 //! | `store` | routes requests |
 //!
 //! What it does not do: it has no runtime, no clock and no socket. A [`Host`] provides them, so the simulator runs all
 //! of this. It knows neither users and roles, nor which tenant a caller belongs to.
 
+mod batch;
+mod compaction;
 mod error;
 pub mod host;
+mod lease;
 pub mod planted;
 pub mod reader;
+mod reads;
 pub mod rows;
+mod sequencer;
 mod store;
+mod txn;
+mod validate;
+mod writer;
 
 pub use skerry_proto::etcd::TenantId;
 pub use skerry_proto::etcdpb::command::Request;
@@ -32,4 +45,5 @@ pub use skerry_proto::etcdpb::reply::Response;
 
 pub use self::error::{Error, Result};
 pub use self::host::Host;
+pub use self::reads::VERSION;
 pub use self::store::Etcd;

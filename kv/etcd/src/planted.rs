@@ -22,4 +22,22 @@ pub(crate) use planted;
 pub enum Planted {
     /// A batch is written without the term of its view.
     BatchWithoutTerm,
+    /// The sequencer takes further requests after its view.
+    ViewOlderThanRequests,
+    /// A write is sent again after its outcome was unknown.
+    UnknownWriteRetried,
+    /// A read sees the rows of a revision that is not finished.
+    StateRowIgnored,
+    /// A new leader drops the rest of a long revision.
+    PendingStepsForgotten,
+    /// Compaction removes the deletes of the compacted revision itself.
+    DeleteAtCompactionRemoved,
+    /// Compaction removes the head of a deleted key that was written again.
+    NewerHeadRemoved,
+    /// A keep-alive is answered without confirming leadership.
+    KeepAliveAtDeposedLeader,
+    /// A long lease starts anew with each leader.
+    LeaseDeadlineNotSaved,
+    /// A put leaves its key attached to the old lease.
+    KeyStaysAttached,
 }

@@ -1,25 +1,44 @@
-//! Reads one tenant from a view.
-#![allow(unused_variables)]
+//! Reads one tenant from a view: its keys at a revision, its log, and its leases.
+//!
+//! **Invariant.** Only whole revisions are visible: every read is bounded by the state row of its own view, and the
+//! chain of a key leads past newer versions. Checked by `a_long_revision_is_invisible_until_a_leader_has_finished_it`.
 
-use std::ops::ControlFlow;
+use std::cell::RefCell;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use skerry_proto::etcd::TenantId;
-use skerry_proto::etcdpb;
+use skerry_proto::etcdpb::{Lease, Tenant};
+use skerry_proto::etcdserverpb::event::EventType;
 use skerry_proto::etcdserverpb::{Event, KeyValue};
 use skerry_raftstore::engine::{KeyRange, View};
 
-use crate::error::Result;
-use crate::rows::{Position, State};
+use crate::error::{Error, Result};
+use crate::planted::planted;
+use crate::rows::{
+    CONTINUE, Kind, LeaseRow, LogRow, Position, Rows, State, Version, Visit, attachment_key,
+};
 
 /// Converts etcd's `key` and `range_end`.
-pub fn key_range(key: &bytes::Bytes, range_end: &bytes::Bytes) -> KeyRange {
-    unimplemented!()
+pub fn key_range(key: &Bytes, range_end: &Bytes) -> KeyRange {
+    let end = match &range_end[..] {
+        [] => key_after(key),
+        [0] => Bytes::new(),
+        _ => range_end.clone(),
+    };
+    KeyRange { start: key.clone(), end }
 }
 
-/// A tenant at one moment. Its methods may wait for the disk: use it inside `Host::read`. `Send`, not `Sync`.
+pub fn key_after(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+/// A tenant at one moment. Its methods may wait for the disk: use it inside [`crate::Host::read`].
 pub struct Reader {
     pub state: State,
+    pub(crate) rows: Rows,
+    /// A compare and the put after it need the same head.
+    pub(crate) last_head: RefCell<Option<(Bytes, Option<Version>)>>,
 }
 
 /// One row of the log.
@@ -27,36 +46,65 @@ pub struct Change {
     pub position: Position,
     /// For a delete, only `key` and `mod_revision` are set.
     pub kv: KeyValue,
+    version: Version,
 }
 
 impl Change {
     pub fn is_delete(&self) -> bool {
-        self.kv.version == 0
+        !self.version.is_put()
     }
+}
+
+/// A put, whose value is read only when it is needed.
+#[derive(Clone, Default)]
+pub(crate) struct Entry {
+    pub(crate) version: Version,
+    pub(crate) value: Option<Bytes>,
 }
 
 impl Reader {
     /// Reads the state row.
     pub fn new(view: Arc<dyn View>, tenant: TenantId) -> Result<Reader> {
-        unimplemented!()
+        let rows = Rows::new(view, tenant);
+        let state = rows.get(Kind::State, &[])?.unwrap_or_default();
+        Ok(Reader { state, rows, last_head: RefCell::default() })
     }
 
     /// Fails if the tenant is deleted, or not yet loaded.
-    pub fn check_open(&self, record: Option<&etcdpb::Tenant>) -> Result<()> {
-        unimplemented!()
+    pub fn check_open(&self, record: Option<&Tenant>) -> Result<()> {
+        if self.state.is_deleted || record.is_some_and(|record| record.is_deleted) {
+            return Err(Error::TENANT_DELETED);
+        }
+        if record.is_some_and(|record| record.needs_load) && !self.state.is_loaded {
+            return Err(Error::TENANT_LOADING);
+        }
+        Ok(())
+    }
+
+    /// Returns the scheduler's record as a leader last knew it.
+    pub fn record(&self) -> Result<Option<Tenant>> {
+        self.rows.get(Kind::Record, &[])
     }
 
     /// Visits the log from `from` to the end of `state.revision`. Fails with `COMPACTED` below `state.removing`.
-    pub fn changes(
-        &self,
-        from: Position,
-        visit: impl FnMut(Change) -> Result<ControlFlow<()>>,
-    ) -> Result<()> {
-        unimplemented!()
+    pub fn changes(&self, from: Position, mut visit: impl FnMut(Change) -> Visit) -> Result<()> {
+        if from.revision < self.state.removing {
+            return Err(Error::COMPACTED);
+        }
+        self.log(from, self.state.revision, |LogRow { version, key, value, .. }| {
+            visit(Change { position: version.position, kv: version.key_value(key, value), version })
+        })
     }
 
     pub fn event(&self, change: &Change, with_prev_kv: bool) -> Result<Event> {
-        unimplemented!()
+        let before = change.position.revision - 1;
+        let is_wanted = with_prev_kv && change.version.number != 1 && before >= self.state.removing;
+        let previous = if is_wanted { self.entry_at(change.version, before)? } else { None };
+        Ok(Event {
+            r#type: if change.is_delete() { EventType::Delete } else { EventType::Put }.into(),
+            kv: Some(change.kv.clone()),
+            prev_kv: previous.map(|entry| self.key_value(&change.kv.key, &entry)).transpose()?,
+        })
     }
 
     /// Visits the keys in `range` as they were at `revision`, in order.
@@ -64,12 +112,128 @@ impl Reader {
         &self,
         range: &KeyRange,
         revision: i64,
-        visit: impl FnMut(KeyValue) -> Result<ControlFlow<()>>,
+        mut visit: impl FnMut(KeyValue) -> Visit,
     ) -> Result<()> {
-        unimplemented!()
+        self.entries(range, self.resolve(revision)?, |key, entry| {
+            visit(self.key_value(key, &entry)?)
+        })
     }
 
-    pub fn leases(&self) -> Result<Vec<etcdpb::Lease>> {
-        unimplemented!()
+    /// Returns all leases, with no less time than they have left.
+    pub fn leases(&self) -> Result<Vec<Lease>> {
+        let remaining_s =
+            |deadline_ms: u64| deadline_ms.saturating_sub(self.state.clock_ms).div_ceil(1000);
+        let lease = |row: LeaseRow| Lease {
+            id: row.id,
+            ttl_s: row.ttl_s as i64,
+            remaining_s: row.deadline_ms.map_or(row.ttl_s, remaining_s) as i64,
+        };
+        Ok(self.lease_rows()?.into_iter().map(lease).collect())
+    }
+
+    /// Returns the revision that a request means, if it can be read.
+    pub(crate) fn resolve(&self, revision: i64) -> Result<i64> {
+        match revision {
+            ..=0 => Ok(self.state.revision),
+            _ if revision > self.state.revision => Err(Error::FUTURE_REVISION),
+            _ if revision < self.state.compacted => Err(Error::COMPACTED),
+            _ => Ok(revision),
+        }
+    }
+
+    /// Like [`Reader::keys`], without reading values.
+    pub(crate) fn entries(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        mut visit: impl FnMut(&[u8], Entry) -> Visit,
+    ) -> Result<()> {
+        planted!(StateRowIgnored if revision == self.state.revision, let revision = revision + 1);
+        let mut visit = |key: &[u8], head| {
+            self.entry_at(head, revision)?.map_or(CONTINUE, |entry| visit(key, entry))
+        };
+        if range.end.strip_suffix(&[0]) == Some(&range.start) {
+            return self
+                .head(&range.start)?
+                .map_or(CONTINUE, |head| visit(&range.start, head))
+                .map(drop);
+        }
+        self.rows.scan(range, revision, visit)
+    }
+
+    /// Follows a key's chain back to `revision`.
+    fn entry_at(&self, mut version: Version, revision: i64) -> Result<Option<Entry>> {
+        let mut value = None;
+        while version.position.revision > revision {
+            let skip = version.skip.filter(|skip| skip.revision > revision);
+            // A delete comes before the key's creation, and compaction may have removed it.
+            let previous =
+                version.previous.filter(|it| version.number != 1 || it.revision > revision);
+            let Some(position) = skip.or(previous) else { return Ok(None) };
+            let row = self.log_row(position)?;
+            (version, value) = (row.version, Some(row.value));
+        }
+        Ok(version.is_put().then_some(Entry { version, value }))
+    }
+
+    pub(crate) fn head(&self, key: &Bytes) -> Result<Option<Version>> {
+        let mut last = self.last_head.borrow_mut();
+        match &*last {
+            Some((last_key, head)) if last_key == key => self.rows.count_read(0).map(|()| *head),
+            _ => Ok(last.insert((key.clone(), self.rows.get(Kind::Head, key)?)).1),
+        }
+    }
+
+    pub(crate) fn value(&self, entry: &Entry) -> Result<Bytes> {
+        match &entry.value {
+            Some(value) => Ok(value.clone()),
+            None => Ok(self.log_row(entry.version.position)?.value),
+        }
+    }
+
+    pub(crate) fn key_value(&self, key: &[u8], entry: &Entry) -> Result<KeyValue> {
+        Ok(entry.version.key_value(Bytes::copy_from_slice(key), self.value(entry)?))
+    }
+
+    fn log_row(&self, position: Position) -> Result<LogRow> {
+        let row = self.rows.get(Kind::Log, &position.key())?;
+        row.ok_or_else(|| self.rows.corrupted(format!("the log lacks {position:?}")))
+    }
+
+    /// Visits the log from `from` to the end of `revision`.
+    pub(crate) fn log(
+        &self,
+        from: Position,
+        revision: i64,
+        mut visit: impl FnMut(LogRow) -> Visit,
+    ) -> Result<()> {
+        let range =
+            KeyRange::new(from.key().to_vec(), Position::first_of(revision + 1).key().to_vec());
+        self.rows.scan(&range, 0, |_, row| visit(row))
+    }
+
+    pub(crate) fn lease(&self, id: i64) -> Result<Option<LeaseRow>> {
+        self.rows.get(Kind::Lease, &id.to_be_bytes())
+    }
+
+    pub(crate) fn lease_rows(&self) -> Result<Vec<LeaseRow>> {
+        let mut leases = Vec::new();
+        self.rows.scan(&KeyRange::default(), 0, |_, row| {
+            leases.push(row);
+            CONTINUE
+        })?;
+        Ok(leases)
+    }
+
+    /// Visits the keys of a lease, from `start` on.
+    pub(crate) fn attached(
+        &self,
+        lease: i64,
+        start: &[u8],
+        mut visit: impl FnMut(&[u8]) -> Visit,
+    ) -> Result<()> {
+        let end = (lease as u64).checked_add(1).map(|next| next.to_be_bytes().to_vec());
+        let range = KeyRange::new(attachment_key(lease, start), end.unwrap_or_default());
+        self.rows.scan(&range, 0, |key, ()| visit(&key[size_of::<i64>()..]))
     }
 }

@@ -1,23 +1,455 @@
-//! The layout of a tenant's data.
+//! The layout of a tenant's data. Each key begins with the data space and the start of the tenant's region.
+//!
+//! | row | rest of the key | value |
+//! | --- | --- | --- |
+//! | attachment | `a`, lease, key | nothing |
+//! | lease | `e`, lease | [`LeaseRow`] |
+//! | head | `h`, key | the key's newest [`Version`] |
+//! | log | `l`, revision, ordinal | [`LogRow`]: one put or delete, and the only copy of its value |
+//! | pending | `p` | [`Steps`]: the rest of a revision that takes several batches |
+//! | record | `r` | a copy of the scheduler's record |
+//! | state | `s` | [`State`] |
+//!
+//! The versions of a key form a chain, from its head back through the log. An empty region is a tenant at revision 1.
+//!
+//! **Invariant.** A row on disk never changes its meaning. Checked by `scripts_give_what_they_gave`.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{BufMut as _, Bytes};
+use prost::{Message, Oneof};
+use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdpb::Lease;
+use skerry_proto::etcdserverpb::{
+    AlarmMember, AlarmType, DeleteRangeRequest, KeyValue, PutRequest,
+};
+use skerry_raftstore::engine::empty_ranges::{SkippingCursor, Subject};
+use skerry_raftstore::engine::keys::DataSpace;
+use skerry_raftstore::engine::{ColumnFamily, Cursor as _, KeyRange, View, WriteBatch, cache_only};
+
+use crate::error::{Error, Result};
+use crate::host::Runtime;
+
+const FAMILY: ColumnFamily = ColumnFamily::Raw;
+/// The data space, the region's start and the [`Kind`].
+const PREFIX_BYTES: usize = 20;
+/// What a version counts against the quota besides its key and value, and what a lease counts.
+pub(crate) const OVERHEAD_BYTES: u64 = 100;
+/// The most that a row's framing adds to a raft entry.
+const FRAMING_BYTES: usize = 24;
+/// The rows that a request may read on a network thread, and between two looks at its deadline.
+const SLICE_ROWS: usize = 512;
+/// A value of this size costs as much as a further row.
+const BYTES_PER_ROW: usize = 4 << 10;
+
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+pub(crate) enum Kind {
+    Attachment = b'a',
+    Lease = b'e',
+    Head = b'h',
+    Log = b'l',
+    Pending = b'p',
+    Record = b'r',
+    State = b's',
+}
 
 /// A place in the log: a revision, and the number of a change within it, from 0.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Position {
+    #[prost(int64, tag = 1)]
     pub revision: i64,
+    #[prost(uint64, tag = 2)]
     pub ordinal: u64,
 }
 
-/// The state row.
-#[derive(Clone, Debug, Default)]
+impl Position {
+    pub fn first_of(revision: i64) -> Position {
+        Position { revision, ordinal: 0 }
+    }
+
+    pub(crate) fn key(self) -> [u8; 16] {
+        ((self.revision as u128) << 64 | u128::from(self.ordinal)).to_be_bytes()
+    }
+}
+
+#[derive(Clone, PartialEq, Message)]
 pub struct State {
-    /// The newest whole revision; 1 at first.
+    /// The newest whole revision.
+    #[prost(int64, tag = 1, default = 1)]
     pub revision: i64,
-    /// Reads and new watches below this revision fail; -1 at first.
+    /// Reads and new watches below this revision fail.
+    #[prost(sint64, tag = 2, default = "-1")]
     pub compacted: i64,
     /// At most `compacted`. All events from this revision on are in the log, and those after it with their `prev_kv`.
+    #[prost(int64, tag = 3)]
     pub removing: i64,
-    /// What counts against the quota.
+    /// The last value of `removing` whose removal has ended.
+    #[prost(int64, tag = 4)]
+    pub removed: i64,
+    /// Where the removal goes on.
+    #[prost(message, optional, tag = 5)]
+    pub(crate) next_to_remove: Option<Position>,
+    /// What counts against the quota: the puts in the log, and the leases.
+    #[prost(uint64, tag = 6)]
     pub bytes: u64,
-    /// The tenant was deleted, and this is its only row.
+    /// Whether there is a pending row.
+    #[prost(bool, tag = 7)]
+    pub(crate) has_pending: bool,
+    /// The ordinal of the next log row.
+    #[prost(uint64, tag = 8)]
+    pub(crate) ordinal: u64,
+    /// The *tenant's clock*: each leader adds the time that it has led. It loses time when the leader changes, but
+    /// never gains any, and no wall clock moves it.
+    #[prost(uint64, tag = 9)]
+    pub(crate) clock_ms: u64,
+    /// For automatic compaction, the oldest first.
+    #[prost(message, repeated, tag = 10)]
+    pub(crate) samples: Vec<Sample>,
+    #[prost(message, repeated, tag = 11)]
+    pub alarms: Vec<AlarmMember>,
+    /// The size of the write that has raised the alarm NOSPACE, which ends once it would fit.
+    #[prost(uint64, tag = 12)]
+    pub(crate) refused_bytes: u64,
+    /// A restore or an import has ended.
+    #[prost(bool, tag = 13)]
+    pub is_loaded: bool,
+    /// The tenant was deleted, and this is its only row. It stops the stores that have not heard of that.
+    #[prost(bool, tag = 14)]
     pub is_deleted: bool,
+}
+
+impl State {
+    pub fn has_alarm(&self, alarm: AlarmType) -> bool {
+        self.alarms.iter().any(|it| it.alarm() == alarm)
+    }
+}
+
+/// The tenant had reached `revision` by this time on its clock.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Sample {
+    #[prost(uint64, tag = 1)]
+    pub(crate) clock_ms: u64,
+    #[prost(int64, tag = 2)]
+    pub(crate) revision: i64,
+}
+
+/// One put or delete of a key, without the key and the value.
+#[derive(Clone, Copy, PartialEq, Message)]
+pub(crate) struct Version {
+    #[prost(message, required, tag = 1)]
+    pub(crate) position: Position,
+    #[prost(int64, tag = 2)]
+    pub(crate) create_revision: i64,
+    /// etcd's `version`: 1 for the put that creates the key, 0 for a delete.
+    #[prost(int64, tag = 3)]
+    pub(crate) number: i64,
+    #[prost(int64, tag = 4)]
+    pub(crate) lease: i64,
+    #[prost(uint64, tag = 5)]
+    pub(crate) value_bytes: u64,
+    #[prost(message, optional, tag = 6)]
+    pub(crate) previous: Option<Position>,
+    /// An earlier version, up to [`SKIP_MAX`] back, so that old revisions of a hot key are found quickly.
+    #[prost(message, optional, tag = 7)]
+    pub(crate) skip: Option<Position>,
+    /// The versions in between.
+    #[prost(uint32, tag = 8)]
+    skipped: u32,
+}
+
+const SKIP_MAX: u32 = 255;
+
+impl Version {
+    /// Returns the delete that follows `head`.
+    pub(crate) fn delete(head: Option<Version>, position: Position) -> Version {
+        let previous = head.map(|head| head.position);
+        let (skip, skipped) = match head {
+            Some(Version { skip: Some(skip), skipped, .. }) if skipped < SKIP_MAX => {
+                (Some(skip), skipped + 1)
+            }
+            _ => (previous, 0),
+        };
+        Version { position, previous, skip, skipped, ..Version::default() }
+    }
+
+    /// Returns the put that follows `head`.
+    pub(crate) fn put(head: Option<Version>, position: Position, put: &PutRequest) -> Version {
+        let created = Version { create_revision: position.revision, ..Version::default() };
+        let old = head.filter(Version::is_put).unwrap_or(created);
+        Version {
+            create_revision: old.create_revision,
+            number: old.number + 1,
+            lease: if put.ignore_lease { old.lease } else { put.lease },
+            value_bytes: if put.ignore_value { old.value_bytes } else { put.value.len() as u64 },
+            ..Version::delete(head, position)
+        }
+    }
+
+    /// Returns the only version of a key that comes from elsewhere.
+    pub(crate) fn loaded(kv: &KeyValue, ordinal: u64) -> Version {
+        Version {
+            position: Position { revision: kv.mod_revision, ordinal },
+            create_revision: kv.create_revision,
+            number: kv.version,
+            lease: kv.lease,
+            value_bytes: kv.value.len() as u64,
+            ..Version::default()
+        }
+    }
+
+    pub(crate) fn is_put(&self) -> bool {
+        self.number > 0
+    }
+
+    /// Deletes are free, so that deleting and compacting always brings a tenant below its quota.
+    pub(crate) fn quota_bytes(&self, key: &[u8]) -> u64 {
+        if self.is_put() { OVERHEAD_BYTES + key.len() as u64 + self.value_bytes } else { 0 }
+    }
+
+    pub(crate) fn key_value(&self, key: Bytes, value: Bytes) -> KeyValue {
+        let Version { position, create_revision, number: version, lease, .. } = *self;
+        KeyValue { key, create_revision, mod_revision: position.revision, version, value, lease }
+    }
+}
+
+#[derive(Message)]
+pub(crate) struct LogRow {
+    #[prost(message, required, tag = 1)]
+    pub(crate) version: Version,
+    #[prost(bytes = "bytes", tag = 2)]
+    pub(crate) key: Bytes,
+    #[prost(bytes = "bytes", tag = 3)]
+    pub(crate) value: Bytes,
+    /// The [`Version::quota_bytes`] of the previous version, so that compaction removes it without reading it.
+    #[prost(uint64, tag = 4)]
+    pub(crate) previous_bytes: u64,
+}
+
+#[derive(Clone, Copy, Message)]
+pub(crate) struct LeaseRow {
+    #[prost(int64, tag = 1)]
+    pub(crate) id: i64,
+    #[prost(uint64, tag = 2)]
+    pub(crate) ttl_s: u64,
+    /// On the tenant's clock. Only a long lease has one, and each of its keep-alives writes it.
+    #[prost(uint64, optional, tag = 3)]
+    pub(crate) deadline_ms: Option<u64>,
+}
+
+/// A change that has passed all checks, and so cannot fail.
+#[derive(Clone, Oneof)]
+pub(crate) enum Step {
+    #[prost(message, tag = 1)]
+    Put(PutRequest),
+    #[prost(message, tag = 2)]
+    Delete(DeleteRangeRequest),
+    /// Creates or renews a lease.
+    #[prost(message, tag = 3)]
+    Grant(Lease),
+    #[prost(int64, tag = 4)]
+    Revoke(i64),
+    #[prost(message, tag = 5)]
+    Load(KeyValue),
+    /// Ends a load, at this revision.
+    #[prost(int64, tag = 6)]
+    Open(i64),
+}
+
+#[derive(Message)]
+pub(crate) struct Steps {
+    #[prost(message, repeated, tag = 1)]
+    pub(crate) steps: Vec<StoredStep>,
+}
+
+#[derive(Message)]
+pub(crate) struct StoredStep {
+    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6")]
+    pub(crate) step: Option<Step>,
+}
+
+/// The value of a row that scans visit.
+pub(crate) trait Row: Message + Default {
+    const KIND: Kind;
+
+    /// The revision from which on no read needs the row.
+    fn dead_from(&self) -> Option<i64> {
+        None
+    }
+}
+
+impl Row for Version {
+    const KIND: Kind = Kind::Head;
+
+    fn dead_from(&self) -> Option<i64> {
+        (!self.is_put()).then_some(self.position.revision)
+    }
+}
+
+impl Row for LogRow {
+    const KIND: Kind = Kind::Log;
+}
+
+impl Row for LeaseRow {
+    const KIND: Kind = Kind::Lease;
+}
+
+impl Row for () {
+    const KIND: Kind = Kind::Attachment;
+}
+
+/// What the visitor of a scan returns.
+pub(crate) type Visit = Result<ControlFlow<()>>;
+pub(crate) const CONTINUE: Visit = Ok(ControlFlow::Continue(()));
+
+pub(crate) fn stop_if(is_done: bool) -> Visit {
+    if is_done { Ok(ControlFlow::Break(())) } else { CONTINUE }
+}
+
+/// A tenant's rows in a view, and on top of them those of the batch that is being built.
+pub(crate) struct Rows {
+    view: Arc<dyn View>,
+    tenant: TenantId,
+    /// `None` for a deleted row.
+    written: BTreeMap<Bytes, Option<Bytes>>,
+    /// At least the size of their raft entry.
+    pub(crate) written_bytes: usize,
+    pub(crate) read_count: Cell<usize>,
+    /// After this time reads fail, so that no request keeps a thread for long.
+    pub(crate) deadline: Option<(Arc<dyn Runtime>, Duration)>,
+}
+
+impl Rows {
+    pub(crate) fn new(view: Arc<dyn View>, tenant: TenantId) -> Rows {
+        let (written, read_count) = Default::default();
+        Rows { view, tenant, written, written_bytes: 0, read_count, deadline: None }
+    }
+
+    pub(crate) fn get<T: Message + Default>(&self, kind: Kind, key: &[u8]) -> Result<Option<T>> {
+        let key = self.data_key(kind as u8, key);
+        let value = match self.written.get(&key) {
+            Some(value) => value.clone(),
+            None => self.view.get(FAMILY, &key)?,
+        };
+        self.count_read(value.as_ref().map_or(0, Bytes::len))?;
+        value.map(|value| self.decode(value)).transpose()
+    }
+
+    /// Visits the rows in `range` in order. It may leave out those that are dead at `revision`.
+    pub(crate) fn scan<T: Row>(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        mut visit: impl FnMut(&[u8], T) -> Visit,
+    ) -> Result<()> {
+        self.count_read(0)?;
+        if range.is_empty() {
+            return Ok(());
+        }
+        let start = self.data_key(T::KIND as u8, &range.start);
+        let end = self.data_key(T::KIND as u8 + u8::from(range.end.is_empty()), &range.end);
+        let mut written = self.written.range::<Bytes, _>(&start..&end).peekable();
+        // Locks and queues leave many deleted keys behind, which this cursor learns to skip.
+        let (subject, range) = (Subject::Keys(FAMILY), KeyRange { start, end });
+        let mut stored = SkippingCursor::new(&*self.view, subject, &range, revision as u64, false);
+        let mut is_valid = stored.begin()?;
+        loop {
+            let mut is_replaced = false;
+            while let Some((key, value)) =
+                written.next_if(|(key, _)| !is_valid || &key[..] <= stored.key())
+            {
+                self.count_read(0)?;
+                is_replaced = is_valid && key == stored.key();
+                if let Some(value) = value
+                    && visit(&key[PREFIX_BYTES..], self.decode(value.clone())?)?.is_break()
+                {
+                    return Ok(());
+                }
+            }
+            if !is_valid {
+                return Ok(());
+            }
+            self.count_read(stored.value().len())?;
+            let row: T = self.decode(stored.value())?;
+            match row.dead_from() {
+                Some(revision) => stored.dead(revision as u64),
+                None => stored.live(),
+            }
+            if !is_replaced && visit(&stored.key()[PREFIX_BYTES..], row)?.is_break() {
+                return Ok(());
+            }
+            is_valid = stored.advance()?;
+        }
+    }
+
+    pub(crate) fn put(&mut self, kind: Kind, key: &[u8], value: &impl Message) {
+        self.write(kind, key, Some(value.encode_to_vec().into()));
+    }
+
+    pub(crate) fn delete(&mut self, kind: Kind, key: &[u8]) {
+        self.write(kind, key, None);
+    }
+
+    pub(crate) fn into_batch(self, state: &State) -> WriteBatch {
+        let mut batch = WriteBatch::new();
+        let state_key = self.data_key(Kind::State as u8, &[]);
+        if state.is_deleted {
+            batch.delete_range(FAMILY, KeyRange::new(self.data_key(0, &[]), state_key.clone()));
+        }
+        for (key, value) in self.written {
+            match value {
+                Some(value) => batch.put(FAMILY, key, value),
+                None => batch.delete(FAMILY, key),
+            }
+        }
+        batch.put(FAMILY, state_key, state.encode_to_vec());
+        batch
+    }
+
+    pub(crate) fn corrupted(&self, reason: String) -> Error {
+        skerry_raftstore::Error::Corrupted { what: format!("a row of {}", self.tenant), reason }
+            .into()
+    }
+
+    /// Counts a row of this size against the limits on a request's work.
+    pub(crate) fn count_read(&self, bytes: usize) -> Result<()> {
+        let before = self.read_count.replace(self.read_count.get() + 1 + bytes / BYTES_PER_ROW);
+        if self.read_count.get() >= SLICE_ROWS && cache_only::is_on() {
+            return Err(cache_only::miss().into());
+        }
+        let is_new_slice = before / SLICE_ROWS != self.read_count.get() / SLICE_ROWS;
+        match &self.deadline {
+            Some((runtime, deadline)) if is_new_slice && runtime.now() > *deadline => {
+                Err(Error::TOO_MANY_KEYS)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn write(&mut self, kind: Kind, key: &[u8], value: Option<Bytes>) {
+        let key = self.data_key(kind as u8, key);
+        self.written_bytes += FRAMING_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+        self.written.insert(key, value);
+    }
+
+    fn data_key(&self, kind: u8, rest: &[u8]) -> Bytes {
+        let mut key = Vec::with_capacity(PREFIX_BYTES + rest.len());
+        key.put_u8(DataSpace::Etcd.prefix());
+        key.put_slice(&self.tenant.start_key());
+        key.put_u8(kind);
+        key.put_slice(rest);
+        key.into()
+    }
+
+    fn decode<T: Message + Default>(&self, value: impl bytes::Buf) -> Result<T> {
+        T::decode(value).map_err(|error| self.corrupted(error.to_string()))
+    }
+}
+
+pub(crate) fn attachment_key(lease: i64, key: &[u8]) -> Vec<u8> {
+    [&lease.to_be_bytes(), key].concat()
 }

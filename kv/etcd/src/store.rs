@@ -1,21 +1,47 @@
-//! Routes requests.
-#![allow(unused_variables)]
+//! Decides where a request runs: a read on this store's replica, a write at the sequencer, or either at the leader's
+//! store. etcd's clients do not repeat a write that has reached a server, so refusals are retried here.
+//!
+//! **Invariant.** A write whose outcome is unknown is never repeated. Checked by
+//! `a_lost_response_is_a_timeout_for_a_write_and_a_retry_for_a_read`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse};
+use futures_util::StreamExt as _;
+use futures_util::stream::{self, BoxStream};
+use prost::Message as _;
+use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdpb::command::Request;
+use skerry_proto::etcdpb::reply::Response;
+use skerry_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest, RangeResponse};
+use skerry_raftstore::message::RegionView;
 
-use crate::host::{Allowance, Host};
-use crate::{Request, Response, Result, TenantId};
+use crate::error::{Error, Result, require};
+use crate::host::{Allowance, Consistency, Host, lock};
+use crate::planted::planted;
+use crate::reader::{Reader, key_after};
+use crate::reads::{self, Counts};
+use crate::sequencer::Sequencers;
+use crate::txn::{has_filters, needs_sorting};
+use crate::validate::{self, validate};
+
+/// The pauses between attempts.
+const PAUSE_MIN: Duration = Duration::from_millis(2);
+const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// The pairs in the first chunk of a RangeStream. Later ones follow the size of the pairs.
+const FIRST_CHUNK_PAIRS: i64 = 16;
+const CHUNK_PAIRS_MAX: i64 = 4_096;
 
 /// etcd's API on one store, for all tenants.
 pub struct Etcd {
     pub host: Arc<Host>,
+    sequencers: Sequencers,
+    counts: Arc<Counts>,
 }
 
 impl Etcd {
     pub fn new(host: Arc<Host>) -> Arc<Etcd> {
-        Arc::new(Etcd { host })
+        Arc::new(Etcd { host, sequencers: Sequencers::default(), counts: Arc::default() })
     }
 
     /// Validates a client's request, serves or forwards it, and retries refusals. Fills the whole header.
@@ -25,7 +51,17 @@ impl Etcd {
         request: Request,
         allowance: Allowance,
     ) -> Result<Response> {
-        unimplemented!()
+        validate(&request, &self.host.config)?;
+        let request = Arc::new(request);
+        let response = self.retry(tenant, &request, &allowance).await?;
+        if matches!(&*request, Request::Compact(compact) if compact.physical) {
+            let removed =
+                Box::pin(self.execute(tenant, Request::Defragment(Default::default()), allowance))
+                    .await;
+            // No other error would be true: the compaction has happened.
+            removed.map_err(|_| Error::TIMEOUT)?;
+        }
+        Ok(response)
     }
 
     /// Makes one attempt on this store, for a forwarded request.
@@ -35,21 +71,220 @@ impl Etcd {
         request: Request,
         allowance: Allowance,
     ) -> Result<Response> {
-        unimplemented!()
+        validate(&request, &self.host.config)?;
+        let deadline = self.host.runtime.now() + self.host.config.request_timeout;
+        self.host
+            .until(deadline, self.serve(tenant, Arc::new(request), allowance))
+            .await
+            .ok_or(Error::TIMEOUT)?
     }
 
-    /// Serves RangeStream, in chunks of about `batch_bytes`. Each is read when it is polled for, with a new allowance.
+    /// Call it after [`crate::host::Replicas::status`] has begun or ceased to name this store as leader, has a new
+    /// term, or the tenant's record has changed. The leader then expires leases, compacts, or removes the data of a
+    /// deleted tenant. It does not block, and may be called on any thread.
+    pub fn wake(&self, tenant: TenantId) {
+        self.sequencers.wake(&self.host, tenant);
+    }
+
+    async fn retry(
+        &self,
+        tenant: TenantId,
+        request: &Arc<Request>,
+        allowance: &Allowance,
+    ) -> Result<Response> {
+        let (host, mut pause) = (&self.host, PAUSE_MIN);
+        let is_read = reads::consistency(request) != Consistency::Leader;
+        let may_repeat = is_read
+            || matches!(
+                **request,
+                Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_)
+            );
+        planted!(UnknownWriteRetried, let may_repeat = true);
+        let mut deadline = host.runtime.now() + host.config.request_timeout;
+        while host.runtime.now() < deadline {
+            let attempt = async {
+                let status = host.replicas.status(tenant);
+                let leads = status.is_some_and(|status| status.leader == Some(host.store_id));
+                if leads || (is_read && status.is_some()) {
+                    match self.serve(tenant, request.clone(), allowance.clone()).await {
+                        // This follower may be installing a snapshot for minutes.
+                        Err(error) if error == Error::REFUSED && !leads => {}
+                        result => return result,
+                    }
+                }
+                self.forward(tenant, request, allowance.clone()).await
+            };
+            match host.until(deadline, attempt).await.ok_or(Error::TIMEOUT)? {
+                Err(error)
+                    if error == Error::REFUSED || (error == Error::TIMEOUT && may_repeat) => {}
+                // That takes as long as it takes.
+                Err(error) if error == Error::COMPACTING => {
+                    deadline = host.runtime.now() + host.config.request_timeout
+                }
+                result => return result,
+            }
+            host.runtime.sleep(pause).await;
+            pause = (2 * pause).min(PAUSE_MAX);
+        }
+        Err(Error::TIMEOUT)
+    }
+
+    async fn forward(
+        &self,
+        tenant: TenantId,
+        request: &Request,
+        allowance: Allowance,
+    ) -> Result<Response> {
+        let mut response = self.host.cluster.forward(tenant, request.clone(), allowance).await?;
+        let header = response.header_mut().get_or_insert_default();
+        header.member_id = self.host.store_id.get();
+        let compacted = if let Request::Compact(compact) = request { compact.revision } else { -1 };
+        let mut acknowledged = lock(&self.host.acknowledged);
+        let known = acknowledged.entry(tenant).or_insert((0, -1));
+        *known = (known.0.max(header.revision), known.1.max(compacted));
+        Ok(response)
+    }
+
+    async fn serve(
+        &self,
+        tenant: TenantId,
+        request: Arc<Request>,
+        allowance: Allowance,
+    ) -> Result<Response> {
+        if let Request::LeaseKeepAlive(request) = &*request
+            && let Some(response) = self.keep_alive(tenant, request.id).await?
+        {
+            return Ok(Response::LeaseKeepAlive(response));
+        }
+        let view = match reads::consistency(&request) {
+            Consistency::Leader => {
+                return self.sequencers.submit(&self.host, tenant, request, allowance).await;
+            }
+            Consistency::Linearizable => {
+                self.host.replicas.view(tenant, Consistency::Linearizable).await?
+            }
+            Consistency::Serializable => self.host.recent_view(tenant).await?,
+        };
+        let (host, counts) = (self.host.clone(), self.counts.clone());
+        self.host
+            .read(tenant, move || reads::serve(&host, &counts, tenant, &view, &request, &allowance))
+            .await
+    }
+
+    /// Renews a short lease without waiting for the sequencer, which may be busy for longer than the lease lasts.
+    async fn keep_alive(
+        &self,
+        tenant: TenantId,
+        id: i64,
+    ) -> Result<Option<LeaseKeepAliveResponse>> {
+        let (host, consistency) = (&self.host, Consistency::Leader);
+        planted!(KeepAliveAtDeposedLeader, let consistency = Consistency::Serializable);
+        let Some(deadlines) = self.sequencers.deadlines(tenant) else { return Ok(None) };
+        let view = host.replicas.view(tenant, consistency).await?;
+        let renewed = lock(&deadlines).keep_alive(id, view.term, host.runtime.now(), &host.config);
+        let Some(ttl_s) = renewed else { return Ok(None) };
+        let revision = host
+            .read(tenant, move || Ok(Reader::new(view.view.clone(), tenant)?.state.revision))
+            .await?;
+        Ok(Some(LeaseKeepAliveResponse {
+            header: Some(host.header(tenant, revision, view.term)),
+            id,
+            ttl: ttl_s as i64,
+        }))
+    }
+
+    /// Serves RangeStream as pages of about `batch_bytes`, at the revision of the first. Each is read when it is polled
+    /// for, with a new allowance, so a slow client holds neither memory nor a view.
     pub fn range_stream(
         self: Arc<Self>,
         tenant: TenantId,
         request: RangeRequest,
         allowance: impl FnMut() -> Allowance + Send + 'static,
-    ) -> futures_util::stream::BoxStream<'static, Result<RangeResponse>> {
-        unimplemented!()
+    ) -> BoxStream<'static, Result<RangeResponse>> {
+        let left = if request.limit > 0 { request.limit } else { i64::MAX };
+        let page = RangeRequest { limit: FIRST_CHUNK_PAIRS, ..request };
+        let chunks = Chunks { etcd: self, tenant, page, left, first: None };
+        let next =
+            async |(mut chunks, mut allowance): (Chunks, Box<dyn FnMut() -> Allowance + Send>)| {
+                match chunks.left {
+                    0 => Ok(None),
+                    _ => Ok(Some((chunks.next(allowance()).await?, (chunks, allowance)))),
+                }
+            };
+        stream::try_unfold((chunks, Box::new(allowance) as _), next).boxed()
+    }
+}
+
+/// A RangeStream between two chunks.
+struct Chunks {
+    etcd: Arc<Etcd>,
+    tenant: TenantId,
+    page: RangeRequest,
+    /// The pairs that the client still wants.
+    left: i64,
+    /// The first page without its pairs. Its header and count go into the last chunk.
+    first: Option<RangeResponse>,
+}
+
+impl Chunks {
+    async fn next(&mut self, allowance: Allowance) -> Result<RangeResponse> {
+        validate::range(&self.page)?;
+        require(!needs_sorting(&self.page), Error::STREAM_SORTED)?;
+        require(!has_filters(&self.page), Error::STREAM_FILTERED)?;
+        self.page.limit = self.page.limit.min(self.left);
+        let mut response = self.read_page(allowance).await?;
+        let (bytes, chunk_bytes) =
+            (response.encoded_len() as i64, self.etcd.host.config.batch_bytes as i64);
+        let (kvs, more) = (std::mem::take(&mut response.kvs), response.more);
+        let first = self.first.get_or_insert(response);
+        self.left = if more { self.left - self.page.limit } else { 0 };
+        let Some(last) = kvs.last().filter(|_| self.left > 0) else {
+            return Ok(RangeResponse { kvs, more, ..*first });
+        };
+        if self.page.revision <= 0 {
+            self.page.revision = first.header.unwrap_or_default().revision;
+        }
+        self.page.key = key_after(&last.key);
+        self.page.limit = (self.page.limit * chunk_bytes / bytes)
+            .clamp(1, (4 * self.page.limit).min(CHUNK_PAIRS_MAX));
+        Ok(RangeResponse { kvs, ..RangeResponse::default() })
     }
 
-    /// Call it after `Replicas::status` has begun or ceased to name this store as leader, has a new term, or the
-    /// tenant's record has changed. The leader then expires leases, compacts, or removes the data of a deleted tenant.
-    /// It does not block, and may be called on any thread.
-    pub fn wake(&self, tenant: TenantId) {}
+    /// Lowers the page's limit if its pairs are much larger than those before.
+    async fn read_page(&mut self, allowance: Allowance) -> Result<RangeResponse> {
+        loop {
+            let is_least = self.page.limit == 1;
+            let (allowance, bytes_max) = (allowance.clone(), 3 * self.etcd.host.config.batch_bytes);
+            let allowance =
+                Arc::new(move |bytes| (is_least || bytes <= bytes_max) && allowance(bytes));
+            match self.etcd.execute(self.tenant, Request::Range(self.page.clone()), allowance).await
+            {
+                Ok(Response::Range(response)) => return Ok(response),
+                Ok(_) => return Err(Error::CORRUPT),
+                Err(error) if error == Error::RESPONSE_TOO_LARGE && !is_least => {
+                    self.page.limit = (self.page.limit / 4).max(1)
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+}
+
+impl Host {
+    /// Returns a local view. A forwarded write is acknowledged before this replica has applied it, whereas etcd's
+    /// clients expect to find their writes on the same member. So it waits for those, unless there is no leader.
+    pub async fn recent_view(&self, tenant: TenantId) -> Result<RegionView> {
+        let acknowledged = lock(&self.acknowledged).get(&tenant).copied();
+        let local = self.replicas.view(tenant, Consistency::Serializable).await?;
+        let Some((revision, compacted)) = acknowledged else { return Ok(local) };
+        let view = local.view.clone();
+        let state = self.read(tenant, move || Ok(Reader::new(view.clone(), tenant)?.state)).await?;
+        if state.revision >= revision && state.compacted >= compacted {
+            return Ok(local);
+        }
+        let deadline = self.runtime.now() + self.config.election_timeout;
+        let confirmed =
+            self.until(deadline, self.replicas.view(tenant, Consistency::Linearizable)).await;
+        Ok(confirmed.and_then(Result::ok).unwrap_or(local))
+    }
 }

@@ -1,0 +1,109 @@
+//! Compaction: when a tenant forgets its history, and how the rows go.
+//!
+//! 1. A client's Compact, or the tenant's retention, raises `compacted` in the state row. Older reads fail at once.
+//! 2. A moment later, when the watches of all replicas have passed that revision, the sequencer raises `removing`.
+//! 3. It walks the log up to there, a little in each batch. Each row removes the put that it has replaced, and a
+//!    delete removes itself. So the work follows the changes, not the data, and nothing is left to defragment.
+//!
+//! **Invariant.** No read at `removing` or later needs a removed row, nor does a watch from there on. Checked by
+//! `scripts_give_what_they_gave`, and by the simulator's model.
+
+use skerry_proto::etcdpb::Tenant;
+
+use crate::error::Result;
+use crate::planted::planted;
+use crate::reader::Reader;
+use crate::rows::{Kind, LogRow, Position, Sample, State, Version, stop_if};
+use crate::writer::Writer;
+
+/// Automatic compaction runs this often in one retention, and so keeps a tenth more than it must.
+const STEPS_PER_RETENTION: u64 = 10;
+/// The most that the removals for one log row add to a batch, besides its key.
+const REMOVAL_BYTES: usize = 170;
+
+/// Step 1, by retention. Call it after the last change of each batch.
+pub(crate) fn apply_retention(state: &mut State, record: &Tenant) {
+    let mut target = 0;
+    if record.retention_revisions > 0 {
+        let step = (record.retention_revisions / STEPS_PER_RETENTION).max(1);
+        target = ((state.revision as u64).saturating_sub(record.retention_revisions) / step * step)
+            as i64;
+    }
+    if record.retention_ms == 0 {
+        state.samples.clear();
+    } else {
+        take_sample(state, record.retention_ms.div_ceil(STEPS_PER_RETENTION));
+    }
+    while retention_due_ms(state, record).is_some_and(|due_ms| due_ms <= state.clock_ms) {
+        target = target.max(state.samples.remove(0).revision);
+    }
+    if target > 0 {
+        state.compacted = state.compacted.max(target);
+    }
+}
+
+/// A sample lies up to `step_ms` ahead, and follows the revision until then. So a quiet tenant takes none.
+fn take_sample(state: &mut State, step_ms: u64) {
+    let new = Sample { clock_ms: state.clock_ms + step_ms, revision: state.revision };
+    match state.samples.last_mut() {
+        Some(last) if last.clock_ms > state.clock_ms => {
+            // The retention may have been lowered.
+            *last = Sample { clock_ms: last.clock_ms.min(new.clock_ms), ..new };
+        }
+        Some(last) if last.revision == state.revision => {}
+        _ if state.revision > state.compacted.max(1) => state.samples.push(new),
+        _ => {}
+    }
+}
+
+/// The time of the next automatic compaction, on the tenant's clock.
+pub(crate) fn retention_due_ms(state: &State, record: &Tenant) -> Option<u64> {
+    Some(state.samples.first()?.clock_ms.saturating_add(record.retention_ms))
+}
+
+/// Step 3, for about `rows_max` rows, in at most half of the batch.
+pub(crate) fn remove(writer: &mut Writer, rows_max: usize) -> Result<()> {
+    let mut room_bytes = writer.room_bytes().div_ceil(2);
+    let reader = &mut writer.reader;
+    let from = reader.state.next_to_remove.unwrap_or(Position::first_of(reader.state.removed));
+    let (mut walked, mut next) = (Vec::new(), None);
+    reader.log(from, reader.state.removing, |row| {
+        if room_bytes == 0 || (reader.rows.read_count.get() > rows_max && !walked.is_empty()) {
+            next = Some(row.version.position);
+        } else {
+            room_bytes = room_bytes.saturating_sub(row.key.len() + REMOVAL_BYTES);
+            walked.push(row);
+        }
+        stop_if(next.is_some())
+    })?;
+    walked.iter().try_for_each(|row| remove_for(reader, row))?;
+    reader.state.next_to_remove = next;
+    if next.is_none() {
+        reader.state.removed = reader.state.removing;
+    }
+    Ok(())
+}
+
+fn remove_for(Reader { state, rows, last_head }: &mut Reader, row: &LogRow) -> Result<()> {
+    // The rows of `removing` itself stay for watches. So the next walk visits them again, and must repeat nothing.
+    let (due, position) = (state.removed + 1..=state.removing, row.version.position);
+    if let Some(previous) = row.version.previous
+        && row.previous_bytes > 0
+        && due.contains(&position.revision.max(previous.revision + 1))
+    {
+        rows.delete(Kind::Log, &previous.key());
+        state.bytes = state.bytes.saturating_sub(row.previous_bytes);
+    }
+    let is_past = position.revision < state.removing;
+    planted!(DeleteAtCompactionRemoved, let is_past = true);
+    if is_past && !row.version.is_put() {
+        rows.delete(Kind::Log, &position.key());
+        let is_newest = rows.get::<Version>(Kind::Head, &row.key)? == Some(row.version);
+        planted!(NewerHeadRemoved, let is_newest = true);
+        if is_newest {
+            rows.delete(Kind::Head, &row.key);
+            last_head.take();
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,100 @@
+//! The deadlines of a tenant's leases, in its leader's memory and on that store's monotonic clock.
+//!
+//! * A keep-alive of a *short* lease changes only this memory. So a new leader gives it its whole TTL, as etcd does.
+//! * A *long* lease also has its deadline in its row, on the tenant's clock. Otherwise a balancer that moves leaders
+//!   would keep Kubernetes' one-hour leases alive for ever.
+//! * A lease that has expired leaves this memory first, and is then revoked in the same term.
+//!
+//! **Invariant.** No lease ends early. A leader sees all keep-alives of its term. Those of earlier terms were answered
+//! after a leader's view, and so were sent before it began to count. Checked by `scripts_give_what_they_gave`, and by
+//! the simulator's model.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skerry_proto::types::Term;
+
+use crate::host::Config;
+use crate::rows::LeaseRow;
+
+#[derive(Default)]
+pub(crate) struct Deadlines {
+    /// The term in which they were loaded, and are valid.
+    term: Option<Term>,
+    /// Each lease's TTL in seconds, and its deadline.
+    by_id: BTreeMap<i64, (u64, Duration)>,
+    by_time: BTreeSet<(Duration, i64)>,
+}
+
+impl Deadlines {
+    /// Every lease gets at least an election timeout, in which its holder finds the new leader.
+    pub(crate) fn load(
+        rows: &[LeaseRow],
+        term: Term,
+        clock_ms: u64,
+        now: Duration,
+        config: &Config,
+    ) -> Deadlines {
+        let mut deadlines = Deadlines { term: Some(term), ..Deadlines::default() };
+        for row in rows {
+            let left = match row.deadline_ms {
+                Some(deadline_ms) if deadline_ms <= clock_ms => Duration::ZERO,
+                Some(deadline_ms) => {
+                    Duration::from_millis(deadline_ms - clock_ms).max(config.election_timeout)
+                }
+                None => Duration::from_secs(row.ttl_s) + config.election_timeout,
+            };
+            deadlines.set(row.id, row.ttl_s, now + left);
+        }
+        deadlines
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_id.len()
+    }
+
+    pub(crate) fn get(&self, id: i64) -> Option<Duration> {
+        Some(self.by_id.get(&id)?.1)
+    }
+
+    pub(crate) fn first(&self) -> Option<Duration> {
+        Some(self.by_time.first()?.0)
+    }
+
+    pub(crate) fn renew(&mut self, id: i64, ttl_s: u64, now: Duration) {
+        self.set(id, ttl_s, now + Duration::from_secs(ttl_s));
+    }
+
+    /// Renews a short lease after a leader's view of `term`, and returns its TTL. On `None` the sequencer must decide.
+    pub(crate) fn keep_alive(
+        &mut self,
+        id: i64,
+        term: Term,
+        now: Duration,
+        config: &Config,
+    ) -> Option<u64> {
+        let (ttl_s, _) = *self.by_id.get(&id)?;
+        (self.term == Some(term) && !config.is_long_lease(ttl_s)).then(|| {
+            self.renew(id, ttl_s, now);
+            ttl_s
+        })
+    }
+
+    pub(crate) fn remove(&mut self, id: i64) {
+        if let Some((_, deadline)) = self.by_id.remove(&id) {
+            self.by_time.remove(&(deadline, id));
+        }
+    }
+
+    pub(crate) fn take_expired(&mut self, now: Duration) -> Option<i64> {
+        let (_, id) = *self.by_time.first().filter(|(deadline, _)| *deadline <= now)?;
+        self.remove(id);
+        Some(id)
+    }
+
+    fn set(&mut self, id: i64, ttl_s: u64, deadline: Duration) {
+        self.remove(id);
+        self.by_id.insert(id, (ttl_s, deadline));
+        self.by_time.insert((deadline, id));
+    }
+}

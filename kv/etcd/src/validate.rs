@@ -1,0 +1,158 @@
+//! The checks of a request that need no data, with etcd's limits and errors. `store` runs them first.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Included, Unbounded};
+
+use bytes::Bytes;
+use skerry_proto::etcdpb::Load;
+use skerry_proto::etcdpb::command::Request;
+use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use skerry_proto::etcdserverpb::request_op::Request as Op;
+use skerry_proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use skerry_raftstore::engine::KeyRange;
+
+use crate::error::{Error, Result, require};
+use crate::host::Config;
+use crate::reader::key_range;
+
+/// The longest list of a transaction, together with those of the transactions around it.
+const OPS_MAX: usize = 128;
+const TTL_S_MAX: i64 = 9_000_000_000;
+/// Leaves room to count on.
+const REVISION_MAX: i64 = 1 << 62;
+/// A key that a put could write must fit into a load, with its revisions and its lease.
+const LOAD_EXTRA_BYTES: usize = 128;
+
+pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
+    let mut bytes_max = config.request_bytes_max;
+    match request {
+        Request::Range(request) => return range(request),
+        Request::Put(request) => put(request)?,
+        Request::DeleteRange(request) => key(&request.key)?,
+        Request::Txn(request) => {
+            txn(request, OPS_MAX)?;
+            Writes::of(&request.success)?;
+            Writes::of(&request.failure)?;
+        }
+        Request::LeaseGrant(request) => {
+            require(request.ttl <= TTL_S_MAX, Error::LEASE_TTL_TOO_LARGE)?
+        }
+        Request::Load(request) => {
+            load(request)?;
+            bytes_max += LOAD_EXTRA_BYTES;
+        }
+        _ => {}
+    }
+    require(request.encoded_len() <= bytes_max, Error::REQUEST_TOO_LARGE)
+}
+
+fn key(key: &[u8]) -> Result<()> {
+    require(!key.is_empty(), Error::EMPTY_KEY)
+}
+
+pub(crate) fn range(request: &RangeRequest) -> Result<()> {
+    key(&request.key)?;
+    let is_known =
+        SortOrder::is_valid(request.sort_order) && SortTarget::is_valid(request.sort_target);
+    require(is_known, Error::INVALID_SORT_OPTION)
+}
+
+fn put(request: &PutRequest) -> Result<()> {
+    key(&request.key)?;
+    require(!request.ignore_value || request.value.is_empty(), Error::VALUE_PROVIDED)?;
+    require(!request.ignore_lease || request.lease == 0, Error::LEASE_PROVIDED)
+}
+
+fn txn(TxnRequest { compare, success, failure }: &TxnRequest, ops_max: usize) -> Result<()> {
+    let longest = compare.len().max(success.len()).max(failure.len());
+    require(longest <= ops_max, Error::TOO_MANY_OPS)?;
+    compare.iter().try_for_each(|compare| key(&compare.key))?;
+    success.iter().chain(failure).try_for_each(|op| match &op.request {
+        Some(Op::RequestRange(request)) => range(request),
+        Some(Op::RequestPut(request)) => put(request),
+        Some(Op::RequestDeleteRange(request)) => key(&request.key),
+        Some(Op::RequestTxn(request)) => txn(request, ops_max - longest),
+        None => Err(Error::KEY_NOT_FOUND),
+    })
+}
+
+fn load(Load { leases, kvs, revision }: &Load) -> Result<()> {
+    kvs.iter().try_for_each(|kv| key(&kv.key))?;
+    let mut numbers = kvs.iter().flat_map(|kv| [kv.create_revision, kv.mod_revision, kv.version]);
+    let is_valid = numbers.all(|number| (1..REVISION_MAX).contains(&number))
+        && (0..REVISION_MAX).contains(revision)
+        && leases.iter().all(|lease| lease.id != 0 && (1..=TTL_S_MAX).contains(&lease.ttl_s));
+    require(is_valid, Error::INVALID_LOAD)
+}
+
+/// What a branch of a transaction may write.
+#[derive(Default)]
+struct Writes<'a> {
+    puts: BTreeSet<&'a Bytes>,
+    deletes: RangeSet,
+}
+
+impl<'a> Writes<'a> {
+    /// Fails if a key may be put twice, or put and deleted. Like etcd, it allows a delete without an end, and one in a
+    /// later nested transaction.
+    fn of(branch: &'a [RequestOp]) -> Result<Writes<'a>> {
+        let (mut writes, mut nested, mut puts) = (Writes::default(), Vec::new(), Vec::new());
+        for op in branch.iter().flat_map(|op| &op.request) {
+            match op {
+                Op::RequestDeleteRange(delete) if delete.range_end[..] != [0] => {
+                    writes.deletes.insert(key_range(&delete.key, &delete.range_end));
+                }
+                Op::RequestTxn(txn) => {
+                    nested.push([Writes::of(&txn.success)?, Writes::of(&txn.failure)?])
+                }
+                Op::RequestPut(put) => puts.push(&put.key),
+                _ => {}
+            }
+        }
+        for [success, failure] in nested {
+            // Only one of the two runs.
+            success.puts.union(&failure.puts).try_for_each(|key| writes.put(key))?;
+            let deletes = success.deletes.0.into_values().chain(failure.deletes.0.into_values());
+            deletes.for_each(|range| writes.deletes.insert(range));
+        }
+        puts.into_iter().try_for_each(|key| writes.put(key))?;
+        Ok(writes)
+    }
+
+    fn put(&mut self, key: &'a Bytes) -> Result<()> {
+        require(!self.deletes.contains(key) && self.puts.insert(key), Error::DUPLICATE_KEY)
+    }
+}
+
+/// Disjoint ranges, by their starts. With nesting, a transaction can have a hundred thousand.
+#[derive(Default)]
+pub(crate) struct RangeSet(BTreeMap<Bytes, KeyRange>);
+
+impl RangeSet {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.around(key).is_some()
+    }
+
+    pub(crate) fn insert(&mut self, mut new: KeyRange) {
+        if new.is_empty() {
+            return;
+        }
+        if let Some(old) = self.around(&new.start) {
+            new.start = old.start.clone();
+        }
+        while let Some(old) = self.0.range(new.start.clone()..).next().map(|(_, old)| old.clone())
+            && new.contains(&old.start)
+        {
+            self.0.remove(&old.start);
+            if old.end.is_empty() || !new.contains(&old.end) {
+                new.end = old.end;
+            }
+        }
+        self.0.insert(new.start.clone(), new);
+    }
+
+    fn around(&self, key: &[u8]) -> Option<&KeyRange> {
+        let (_, range) = self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()?;
+        range.contains(key).then_some(range)
+    }
+}

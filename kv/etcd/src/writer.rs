@@ -1,0 +1,225 @@
+//! Turns the [`Step`]s of one request into rows.
+//!
+//! A range delete or a revoke may change more keys than a raft entry holds, and yet must be one revision. So:
+//!
+//! 1. Log rows are written at the revision after the state row's, where no reader looks.
+//! 2. If the batch fills up, the remaining steps go into the pending row. Later batches do nothing but continue them,
+//!    on whichever replica leads by then.
+//! 3. The batch with the last step raises the revision.
+//!
+//! **Invariant.** A batch exceeds [`Config::batch_bytes`] by little more than four times the size of a request, so
+//! raft never refuses the rest of a revision. Checked by `the_largest_keys_fit_into_raft_entries`.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use skerry_proto::etcdpb::Lease;
+use skerry_proto::etcdserverpb::{KeyValue, PutRequest};
+use skerry_raftstore::engine::KeyRange;
+
+use crate::error::Result;
+use crate::host::Config;
+use crate::planted::planted;
+use crate::reader::{Entry, Reader, key_range};
+use crate::rows::{
+    Kind, LeaseRow, LogRow, OVERHEAD_BYTES, Position, Step, Steps, StoredStep, Version,
+    attachment_key, stop_if,
+};
+
+/// Builds one batch. Its reader sees what it has written.
+pub(crate) struct Writer {
+    pub(crate) reader: Reader,
+    pub(crate) config: Config,
+    /// The first pending step has deleted all its keys below this one. That only saves work, so it is not stored.
+    pub(crate) resume_key: Bytes,
+}
+
+impl Writer {
+    pub(crate) fn is_full(&self) -> bool {
+        self.reader.state.has_pending || self.room_bytes() == 0
+    }
+
+    pub(crate) fn room_bytes(&self) -> usize {
+        self.config.batch_bytes.saturating_sub(self.reader.rows.written_bytes)
+    }
+
+    pub(crate) fn resume(&mut self) -> Result<()> {
+        let Reader { rows, state, .. } = &mut self.reader;
+        let pending: Option<Steps> = rows.get(Kind::Pending, &[])?;
+        let pending = pending.ok_or_else(|| rows.corrupted("the pending row is missing".into()))?;
+        planted!(PendingStepsForgotten if self.resume_key.is_empty(), let pending = Steps::default());
+        state.has_pending = false;
+        self.write(pending.steps.into_iter().flat_map(|stored| stored.step).collect())?;
+        if !self.reader.state.has_pending {
+            self.reader.rows.delete(Kind::Pending, &[]);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn write(&mut self, mut steps: VecDeque<Step>) -> Result<()> {
+        // The keys of a load have their own revisions.
+        let takes_revision =
+            matches!(steps.front(), Some(Step::Put(_) | Step::Delete(_) | Step::Revoke(_)));
+        while let Some(step) = steps.front() {
+            if self.is_full() {
+                let steps = steps.into_iter().map(|step| StoredStep { step: Some(step) }).collect();
+                self.reader.rows.put(Kind::Pending, &[], &Steps { steps });
+                self.reader.state.has_pending = true;
+                return Ok(());
+            }
+            if self.step(step)? {
+                steps.pop_front();
+                self.resume_key.clear();
+            }
+        }
+        let state = &mut self.reader.state;
+        if takes_revision && state.ordinal > 0 {
+            (state.revision, state.ordinal) = (state.revision + 1, 0);
+        }
+        Ok(())
+    }
+
+    /// Does as much of `step` as fits, and returns whether that was all.
+    fn step(&mut self, step: &Step) -> Result<bool> {
+        match step {
+            Step::Put(put) => self.put(put)?,
+            Step::Delete(delete) => {
+                return self.delete_range(key_range(&delete.key, &delete.range_end));
+            }
+            Step::Grant(lease) => self.grant(lease)?,
+            Step::Revoke(lease) => return self.revoke(*lease),
+            Step::Load(kv) => self.load(kv)?,
+            Step::Open(revision) => {
+                let state = &mut self.reader.state;
+                [state.revision, state.compacted, state.removing, state.removed] = [*revision; 4];
+                (state.ordinal, state.is_loaded) = (0, true);
+            }
+        }
+        Ok(true)
+    }
+
+    fn put(&mut self, put: &PutRequest) -> Result<()> {
+        let head = self.reader.head(&put.key)?;
+        let value = match head.filter(|_| put.ignore_value) {
+            Some(version) => self.reader.value(&Entry { version, value: None })?,
+            None => put.value.clone(),
+        };
+        self.append(put.key.clone(), head, Version::put(head, self.next_position(), put), value);
+        Ok(())
+    }
+
+    fn load(&mut self, kv: &KeyValue) -> Result<()> {
+        // A part of a load may come twice.
+        if self.reader.head(&kv.key)?.is_none() {
+            let state = &mut self.reader.state;
+            state.revision = state.revision.max(kv.mod_revision);
+            let version = Version::loaded(kv, state.ordinal);
+            self.append(kv.key.clone(), None, version, kv.value.clone());
+        }
+        Ok(())
+    }
+
+    fn delete_range(&mut self, mut range: KeyRange) -> Result<bool> {
+        range.start = range.start.max(self.resume_key.clone());
+        let mut keys = KeysToDelete::new(self.room_bytes());
+        self.reader.entries(&range, self.next_position().revision, |key, entry| {
+            stop_if(!keys.add(key, Some(entry.version)))
+        })?;
+        Ok(self.delete(keys))
+    }
+
+    fn grant(&mut self, lease: &Lease) -> Result<()> {
+        if self.reader.lease(lease.id)?.is_none() {
+            self.reader.state.bytes += OVERHEAD_BYTES;
+        }
+        let (ttl_s, remaining_s) =
+            (lease.ttl_s as u64, lease.remaining_s.clamp(0, lease.ttl_s) as u64);
+        let deadline_ms = self
+            .config
+            .is_long_lease(ttl_s)
+            .then_some(self.reader.state.clock_ms + 1000 * remaining_s);
+        planted!(LeaseDeadlineNotSaved, let deadline_ms = None);
+        self.reader.rows.put(
+            Kind::Lease,
+            &lease.id.to_be_bytes(),
+            &LeaseRow { id: lease.id, ttl_s, deadline_ms },
+        );
+        Ok(())
+    }
+
+    fn revoke(&mut self, lease: i64) -> Result<bool> {
+        let mut keys = KeysToDelete::new(self.room_bytes());
+        self.reader.attached(lease, &self.resume_key, |key| {
+            stop_if(!keys.add(key, self.reader.rows.get(Kind::Head, key)?))
+        })?;
+        let is_done = self.delete(keys);
+        // Last, so that every visible key has its lease.
+        if is_done {
+            self.reader.rows.delete(Kind::Lease, &lease.to_be_bytes());
+            self.reader.state.bytes = self.reader.state.bytes.saturating_sub(OVERHEAD_BYTES);
+        }
+        Ok(is_done)
+    }
+
+    /// Returns whether no key is left.
+    fn delete(&mut self, keys: KeysToDelete) -> bool {
+        for (key, head) in keys.heads {
+            self.append(key, head, Version::delete(head, self.next_position()), Bytes::new());
+        }
+        self.resume_key = keys.next.unwrap_or_default();
+        self.resume_key.is_empty()
+    }
+
+    /// Adds `version` to the log, and makes it the key's head.
+    fn append(&mut self, key: Bytes, head: Option<Version>, version: Version, value: Bytes) {
+        let Reader { state, rows, last_head } = &mut self.reader;
+        let head = head.unwrap_or_default();
+        let old_lease = head.lease;
+        planted!(KeyStaysAttached if version.is_put(), let old_lease = 0);
+        if old_lease != version.lease && old_lease != 0 {
+            rows.delete(Kind::Attachment, &attachment_key(old_lease, &key));
+        }
+        if old_lease != version.lease && version.lease != 0 {
+            rows.put(Kind::Attachment, &attachment_key(version.lease, &key), &());
+        }
+        state.ordinal += 1;
+        state.bytes += version.quota_bytes(&key);
+        last_head.take();
+        rows.put(Kind::Head, &key, &version);
+        let row = LogRow { version, previous_bytes: head.quota_bytes(&key), key, value };
+        rows.put(Kind::Log, &version.position.key(), &row);
+    }
+
+    fn next_position(&self) -> Position {
+        Position { revision: self.reader.state.revision + 1, ordinal: self.reader.state.ordinal }
+    }
+}
+
+/// As many keys as there is room to delete.
+struct KeysToDelete {
+    heads: Vec<(Bytes, Option<Version>)>,
+    room_bytes: usize,
+    /// The first key without room.
+    next: Option<Bytes>,
+}
+
+impl KeysToDelete {
+    /// A delete writes up to three rows. Each has the key, and on average less than this.
+    const ROW_BYTES: usize = 96;
+
+    fn new(room_bytes: usize) -> KeysToDelete {
+        KeysToDelete { heads: Vec::new(), room_bytes, next: None }
+    }
+
+    /// Returns whether there was room.
+    fn add(&mut self, key: &[u8], head: Option<Version>) -> bool {
+        let key = Bytes::copy_from_slice(key);
+        if self.room_bytes == 0 {
+            self.next = Some(key);
+            return false;
+        }
+        self.room_bytes = self.room_bytes.saturating_sub(3 * (key.len() + Self::ROW_BYTES));
+        self.heads.push((key, head));
+        true
+    }
+}
