@@ -337,7 +337,7 @@ fn every_golden_script_is_reached_by_a_test() {
         let folder = folder.to_str().expect("paths are UTF-8");
         // Tests name the folder from the root of their crate.
         let from_crate = folder.split_once('/').map_or(folder, |(_, rest)| rest);
-        let from_crate = from_crate.trim_start_matches("cli/");
+        let from_crate = from_crate.trim_start_matches("cli/").trim_start_matches("etcd/");
         if !sources.iter().any(|source| source.text.contains(from_crate)) {
             broken.push(script.path.clone());
         }

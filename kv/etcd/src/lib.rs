@@ -35,6 +35,8 @@ mod reads;
 pub mod rows;
 mod sequencer;
 mod store;
+#[cfg(test)]
+mod tests;
 mod txn;
 mod validate;
 mod writer;

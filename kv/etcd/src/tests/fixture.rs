@@ -1,0 +1,265 @@
+//! One store with one tenant on the memory engine. Its tasks run on the test's thread, and its time passes only when
+//! all of them wait.
+
+use std::cell::RefCell;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::{BoxFuture, ready};
+use futures_util::stream::FuturesUnordered;
+use futures_util::task::SpawnExt as _;
+use futures_util::{FutureExt as _, StreamExt as _};
+use skerry_proto::etcdpb::Tenant;
+use skerry_proto::etcdserverpb::PutRequest;
+use skerry_proto::metapb::Region;
+use skerry_proto::types::{StoreId, Term};
+use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::engine::{Durability, Engine as _, WriteBatch};
+use skerry_raftstore::message::RegionView;
+
+use crate::error::require;
+use crate::host::{Allowance, Cluster, Config, Consistency, RaftStatus, Replicas, Runtime, lock};
+use crate::reader::Reader;
+use crate::{Error, Etcd, Host, Request, Response, Result, TenantId};
+
+pub(crate) const TENANT: TenantId = TenantId(1);
+pub(crate) const ENTRY_BYTES_MAX: usize = 64 << 10;
+const HERE: StoreId = StoreId::new(1);
+
+/// What a test may change, and look at.
+#[derive(Default)]
+pub(crate) struct World {
+    pub(crate) record: Tenant,
+    pub(crate) term: u64,
+    pub(crate) is_follower: bool,
+    /// No view is given at all.
+    pub(crate) has_no_views: bool,
+    pub(crate) is_disk_full: bool,
+    /// The outcomes of the next writes. One that fails is not applied.
+    pub(crate) writes: VecDeque<Result<()>>,
+    pub(crate) write_count: usize,
+    /// The outcomes of the next forwarded requests.
+    pub(crate) forwards: VecDeque<Result<Response>>,
+    pub(crate) linearizable_views: usize,
+    pub(crate) blocking_reads: usize,
+    /// The time that passes whenever the clock is read.
+    pub(crate) tick: Duration,
+    pub(crate) on_apply: Option<Arc<dyn Fn() + Send + Sync>>,
+    now: Duration,
+    draws: u64,
+    timers: Vec<(Duration, oneshot::Sender<()>)>,
+    spawned: Vec<BoxFuture<'static, ()>>,
+}
+
+struct Store {
+    engine: MemoryEngine,
+    world: Mutex<World>,
+}
+
+pub(crate) struct Fixture {
+    pub(crate) etcd: Arc<Etcd>,
+    store: Arc<Store>,
+    pool: RefCell<futures_executor::LocalPool>,
+}
+
+pub(crate) fn unlimited() -> Allowance {
+    Arc::new(|_| true)
+}
+
+pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
+    PutRequest { key: key.into(), value: value.into(), ..Default::default() }
+}
+
+impl Fixture {
+    pub(crate) fn new() -> Fixture {
+        let record = Tenant { id: TENANT.0, quota_bytes: 1 << 30, ..Default::default() };
+        let world = Mutex::new(World { record, term: 1, ..Default::default() });
+        let store = Arc::new(Store { engine: MemoryEngine::new(), world });
+        let host = Host {
+            store_id: HERE,
+            config: Config {
+                leases_max: 5,
+                ..Config::new(ENTRY_BYTES_MAX, Duration::from_secs(1))
+            },
+            replicas: store.clone(),
+            cluster: store.clone(),
+            runtime: store.clone(),
+            acknowledged: Default::default(),
+        };
+        Fixture { etcd: Etcd::new(Arc::new(host)), store, pool: RefCell::default() }
+    }
+
+    pub(crate) fn world(&self) -> MutexGuard<'_, World> {
+        lock(&self.store.world)
+    }
+
+    pub(crate) fn engine(&self) -> &MemoryEngine {
+        &self.store.engine
+    }
+
+    pub(crate) fn reader(&self) -> Reader {
+        Reader::new(self.engine().view(), TENANT).unwrap()
+    }
+
+    pub(crate) fn execute(&self, request: Request) -> Result<Response> {
+        self.run(self.etcd.execute(TENANT, request, unlimited()))
+    }
+
+    /// Submits all requests before the sequencer runs.
+    pub(crate) fn execute_all(
+        &self,
+        requests: impl IntoIterator<Item = Request>,
+    ) -> Vec<Result<Response>> {
+        let execute = |(index, request)| {
+            self.etcd.execute(TENANT, request, unlimited()).map(move |result| (index, result))
+        };
+        let running = FuturesUnordered::from_iter(requests.into_iter().enumerate().map(execute));
+        let mut results: Vec<(usize, _)> = self.run(running.collect());
+        results.sort_by_key(|(index, _)| *index);
+        results.into_iter().map(|(_, result)| result).collect()
+    }
+
+    /// This store leads in a new term.
+    pub(crate) fn elect(&self) {
+        self.world().term += 1;
+        self.etcd.wake(TENANT);
+        self.wait(Duration::ZERO);
+    }
+
+    pub(crate) fn wait(&self, duration: Duration) {
+        self.run(self.store.sleep(duration + Duration::from_nanos(1)));
+    }
+
+    pub(crate) fn has_timers(&self) -> bool {
+        self.world().timers.iter().any(|(_, sender)| !sender.is_canceled())
+    }
+
+    /// Runs all tasks until `future` is ready.
+    pub(crate) fn run<T>(&self, future: impl Future<Output = T>) -> T {
+        let mut pool = self.pool.borrow_mut();
+        let (mut future, woken) = (std::pin::pin!(future), Arc::new(Woken(true.into())));
+        let waker = Waker::from(woken.clone());
+        loop {
+            if woken.0.swap(false, Relaxed)
+                && let Poll::Ready(value) = future.as_mut().poll(&mut Context::from_waker(&waker))
+            {
+                return value;
+            }
+            let spawned = std::mem::take(&mut self.world().spawned);
+            spawned.into_iter().for_each(|task| pool.spawner().spawn(task).unwrap());
+            pool.run_until_stalled();
+            let mut world = self.world();
+            if !woken.0.load(Relaxed) && world.spawned.is_empty() {
+                world.timers.retain(|(_, sender)| !sender.is_canceled());
+                let now = world
+                    .timers
+                    .iter()
+                    .map(|(due, _)| *due)
+                    .min()
+                    .expect("it waits for ever")
+                    .max(world.now);
+                world.now = now;
+                world.timers.retain(|(due, _)| *due > now);
+            }
+        }
+    }
+}
+
+struct Woken(AtomicBool);
+
+impl Wake for Woken {
+    fn wake(self: Arc<Self>) {
+        self.0.store(true, Relaxed);
+    }
+}
+
+impl Replicas for Store {
+    fn status(&self, _: TenantId) -> Option<RaftStatus> {
+        let world = lock(&self.world);
+        let leader = Some(if world.is_follower { StoreId::new(2) } else { HERE });
+        Some(RaftStatus {
+            leader,
+            term: Term::new(world.term),
+            applied_index: world.write_count as u64,
+        })
+    }
+
+    fn view(&self, _: TenantId, consistency: Consistency) -> BoxFuture<'_, Result<RegionView>> {
+        let mut world = lock(&self.world);
+        world.linearizable_views += usize::from(consistency == Consistency::Linearizable);
+        let is_refused =
+            world.has_no_views || (world.is_follower && consistency == Consistency::Leader);
+        let (region, reads) = Default::default();
+        let view =
+            RegionView { view: self.engine.view(), region, term: Term::new(world.term), reads };
+        ready(require(!is_refused, Error::REFUSED).map(|()| view)).boxed()
+    }
+
+    fn write(
+        &self,
+        _: &Region,
+        term: Option<Term>,
+        batch: WriteBatch,
+    ) -> BoxFuture<'_, Result<()>> {
+        assert!(batch.byte_size() + 24 * batch.operations().len() <= ENTRY_BYTES_MAX);
+        let mut world = lock(&self.world);
+        assert_eq!(term, Some(Term::new(world.term)));
+        world.write_count += 1;
+        let (outcome, on_apply) =
+            (world.writes.pop_front().unwrap_or(Ok(())), world.on_apply.clone());
+        drop(world);
+        if outcome.is_ok() {
+            self.engine.write(batch, Durability::Synced).unwrap();
+            on_apply.inspect(|notify| notify());
+        }
+        ready(outcome).boxed()
+    }
+
+    fn has_space(&self, _: &Region) -> bool {
+        !lock(&self.world).is_disk_full
+    }
+}
+
+impl Cluster for Store {
+    fn tenant(&self, _: TenantId) -> Option<Arc<Tenant>> {
+        Some(Arc::new(lock(&self.world).record.clone()))
+    }
+
+    fn forward(&self, _: TenantId, _: Request, _: Allowance) -> BoxFuture<'_, Result<Response>> {
+        ready(lock(&self.world).forwards.pop_front().unwrap_or(Err(Error::REFUSED))).boxed()
+    }
+}
+
+impl Runtime for Store {
+    fn now(&self) -> Duration {
+        let world = &mut *lock(&self.world);
+        world.now += world.tick;
+        world.now
+    }
+
+    fn random(&self) -> u64 {
+        let mut world = lock(&self.world);
+        world.draws += 2_000;
+        world.draws
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let ((sender, receiver), world) = (oneshot::channel(), &mut *lock(&self.world));
+        world.timers.push((world.now + duration, sender));
+        receiver.map(drop).boxed()
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        lock(&self.world).spawned.push(task);
+    }
+
+    fn spawn_blocking(&self, _: TenantId, work: Box<dyn FnOnce() + Send>) {
+        lock(&self.world).blocking_reads += 1;
+        self.spawn(async { work() }.boxed());
+    }
+}

@@ -1,0 +1,329 @@
+//! What scripts cannot say: failed writes, long revisions, limits and costs.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use prost::Message as _;
+use skerry_proto::etcdpb::{Lease, Load};
+use skerry_proto::etcdserverpb::request_op::Request as Op;
+use skerry_proto::etcdserverpb::*;
+use skerry_raftstore::engine::KeyRange;
+
+use self::fixture::{Fixture, TENANT, put, unlimited};
+use crate::rows::{CONTINUE, Position};
+use crate::sequencer::QUEUE_MAX;
+use crate::validate::RangeSet;
+use crate::{Error, Request, Response};
+
+pub(crate) mod fixture;
+mod scripts;
+
+fn everything() -> RangeRequest {
+    RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
+}
+
+fn delete_everything() -> DeleteRangeRequest {
+    DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false }
+}
+
+fn txn(ops: impl IntoIterator<Item = Op>) -> Request {
+    let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+    Request::Txn(TxnRequest { success, ..Default::default() })
+}
+
+impl Fixture {
+    /// Has `count` keys of lease 1.
+    fn filled(count: usize) -> Fixture {
+        let fixture = Fixture::new();
+        fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 50 })).unwrap();
+        let puts = (0..count)
+            .map(|it| Request::Put(PutRequest { lease: 1, ..put(format!("{it:04}"), "v") }));
+        assert!(fixture.execute_all(puts).iter().all(Result::is_ok));
+        fixture
+    }
+
+    fn range(&self, request: RangeRequest) -> RangeResponse {
+        let Response::Range(response) = self.execute(Request::Range(request)).unwrap() else {
+            unreachable!()
+        };
+        response
+    }
+
+    fn revision_of(&self, request: Request) -> crate::Result<i64> {
+        Ok(self.execute(request)?.header_mut().unwrap().revision)
+    }
+
+    fn count_changes(&self, revision: i64) -> usize {
+        let mut count = 0;
+        let visit = |_| {
+            count += 1;
+            CONTINUE
+        };
+        self.reader().changes(Position::first_of(revision), visit).unwrap();
+        count
+    }
+}
+
+#[test]
+fn waiting_requests_share_a_batch_and_see_each_other() {
+    let fixture = Fixture::new();
+    let requests = [
+        Request::Put(put("a", "")),
+        Request::Put(put("b", "")),
+        Request::DeleteRange(delete_everything()),
+    ];
+    let Ok(Response::DeleteRange(last)) = fixture.execute_all(requests).remove(2) else {
+        unreachable!()
+    };
+    assert_eq!(
+        (last.deleted, last.header.unwrap().revision, fixture.world().write_count),
+        (2, 4, 1)
+    );
+}
+
+#[test]
+fn a_long_revision_is_invisible_until_a_leader_has_finished_it() {
+    for request in [
+        Request::DeleteRange(delete_everything()),
+        Request::LeaseRevoke(LeaseRevokeRequest { id: 1 }),
+    ] {
+        let fixture = Fixture::filled(200);
+        fixture.world().writes = [Ok(()), Ok(()), Err(Error::TIMEOUT)].into();
+        assert_eq!(fixture.execute(request.clone()), Err(Error::TIMEOUT));
+        assert!(fixture.reader().state.has_pending);
+        assert_eq!((fixture.range(everything()).kvs.len(), fixture.count_changes(202)), (200, 0));
+        fixture.elect();
+        assert_eq!((fixture.range(everything()).kvs.len(), fixture.count_changes(202)), (0, 200));
+        assert_eq!(fixture.reader().state.revision, 202);
+
+        assert_eq!(Fixture::filled(200).revision_of(request), Ok(202));
+    }
+}
+
+#[test]
+fn after_an_unknown_outcome_nothing_is_written_in_that_term() {
+    let fixture = Fixture::new();
+    fixture.world().writes = [Err(Error::TIMEOUT)].into();
+    let write = || fixture.revision_of(Request::Put(put("a", "")));
+    assert_eq!((write(), write()), (Err(Error::TIMEOUT), Err(Error::TIMEOUT)));
+    assert_eq!(fixture.world().write_count, 1);
+    fixture.elect();
+    assert_eq!(write(), Ok(2));
+}
+
+#[test]
+fn refused_batches_reach_no_client_and_a_few_do_not_renew_leases() {
+    let fixture = Fixture::filled(1);
+    fixture.wait(Duration::from_secs(45));
+    fixture.world().writes = vec![Err(Error::REFUSED); 3].into();
+    assert_eq!(fixture.revision_of(Request::Put(put("a", ""))), Ok(3));
+    fixture.wait(Duration::from_secs(6));
+    fixture.world().writes = vec![Err(Error::REFUSED); 50].into();
+    assert_eq!(fixture.revision_of(Request::Put(put("a", ""))), Ok(5));
+}
+
+#[test]
+fn a_lost_response_is_a_timeout_for_a_write_and_a_retry_for_a_read() {
+    for (request, is_retried) in
+        [(Request::Put(put("a", "")), false), (Request::Range(everything()), true)]
+    {
+        let fixture = Fixture::new();
+        fixture.world().is_follower = true;
+        fixture.world().has_no_views = true;
+        fixture.world().forwards =
+            [Err(Error::REFUSED), Err(Error::TIMEOUT), Ok(Response::Range(Default::default()))]
+                .into();
+        assert_eq!(fixture.execute(request).err(), (!is_retried).then_some(Error::TIMEOUT));
+    }
+}
+
+#[test]
+fn a_follower_catches_up_with_the_writes_that_it_has_forwarded() {
+    let fixture = Fixture::filled(1);
+    fixture.world().is_follower = true;
+    for (revision, waits) in [(2, 0), (3, 1)] {
+        let header = Some(ResponseHeader { revision, ..Default::default() });
+        fixture.world().forwards =
+            [Ok(Response::Put(PutResponse { header, prev_kv: None }))].into();
+        fixture.execute(Request::Put(put("a", ""))).unwrap();
+        fixture.range(RangeRequest { serializable: true, ..everything() });
+        assert_eq!(fixture.world().linearizable_views, waits);
+    }
+}
+
+/// The fixture asserts the size of each batch.
+#[test]
+fn the_largest_keys_fit_into_raft_entries() {
+    let fixture = Fixture::filled(0);
+    fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 2, ttl: 50 })).unwrap();
+    let config = fixture.etcd.host.config;
+    let large = |byte| vec![byte; config.request_bytes_max - 40];
+    let nearly_full = Request::Put(put("z", vec![0; config.batch_bytes - 200]));
+    let puts = [(1, 1), (2, 1), (1, 2)]
+        .map(|(byte, lease)| Request::Put(PutRequest { lease, ..put(large(byte), "") }));
+    let last =
+        txn([Op::RequestDeleteRange(delete_everything()), Op::RequestPut(put("y", large(0)))]);
+    for request in puts.into_iter().chain([last]) {
+        assert!(fixture.execute_all([nearly_full.clone(), request]).iter().all(Result::is_ok));
+    }
+    assert_eq!(
+        fixture.execute(Request::Put(put(large(1), vec![0; 40]))),
+        Err(Error::REQUEST_TOO_LARGE)
+    );
+}
+
+#[test]
+fn a_full_queue_refuses() {
+    let request = Request::LeaseRevoke(Default::default());
+    let results = Fixture::new().execute_all(vec![request; QUEUE_MAX + 2]);
+    assert_eq!(results[QUEUE_MAX..], [Err(Error::LEASE_NOT_FOUND), Err(Error::TOO_MANY_REQUESTS)]);
+}
+
+#[test]
+fn a_request_that_needs_too_much_memory_or_time_changes_nothing() {
+    let fixture = Fixture::filled(1_100);
+    let within = |request| {
+        fixture.run(fixture.etcd.execute(TENANT, request, Arc::new(|bytes| bytes < 5_000))).err()
+    };
+    let delete = Request::DeleteRange(DeleteRangeRequest { prev_kv: true, ..delete_everything() });
+    let keys = Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id: 1, keys: true });
+    for request in [delete, keys, Request::Range(everything())] {
+        assert_eq!(within(request), Some(Error::RESPONSE_TOO_LARGE));
+    }
+    assert_eq!(
+        within(Request::Range(RangeRequest {
+            limit: 1,
+            sort_order: 2,
+            sort_target: 2,
+            ..everything()
+        })),
+        None
+    );
+
+    fixture.world().tick = Duration::from_millis(400);
+    let count = Op::RequestRange(RangeRequest { count_only: true, ..everything() });
+    for first in [count.clone(), Op::RequestPut(put("a", ""))] {
+        assert_eq!(
+            within(txn([first].into_iter().chain(vec![count.clone(); 20]))),
+            Some(Error::TOO_MANY_KEYS)
+        );
+    }
+    assert_eq!(fixture.reader().state.revision, 1_101);
+}
+
+#[test]
+fn only_the_first_page_of_a_listing_counts_all_keys() {
+    let fixture = Fixture::filled(700);
+    let page = |key: &'static str, revision| {
+        fixture.world().blocking_reads = 0;
+        let count = fixture
+            .range(RangeRequest { key: key.into(), limit: 10, revision, ..everything() })
+            .count;
+        (count, fixture.world().blocking_reads)
+    };
+    assert_eq!(page("0", 0), (700, 1));
+    fixture.execute(Request::Put(put("z", ""))).unwrap();
+    assert_eq!(
+        [page("0009\0", 0), page("0009\0", 701), page("0019\0", 701)],
+        [(691, 1), (690, 0), (680, 0)]
+    );
+}
+
+#[test]
+fn an_old_version_of_a_hot_key_takes_few_reads() {
+    let fixture = Fixture::new();
+    fixture.execute_all((2..1_500).map(|revision| Request::Put(put("a", revision.to_string()))));
+    fixture.execute(Request::Compact(CompactionRequest { revision: 100, physical: true })).unwrap();
+    for revision in [100, 257, 258, 259, 1_000] {
+        let (reader, mut values) = (fixture.reader(), Vec::new());
+        let visit = |kv: KeyValue| {
+            values.push(kv.value);
+            CONTINUE
+        };
+        reader.keys(&KeyRange::default(), revision, visit).unwrap();
+        assert!(values == [revision.to_string()] && reader.rows.read_count.get() < 270);
+    }
+}
+
+#[test]
+fn the_chunks_of_a_stream_are_small_and_add_up_to_the_range() {
+    let fixture = Fixture::filled(100);
+    fixture.execute_all((0..30).map(|it| Request::Put(put(format!("large{it}"), vec![0; 5_000]))));
+    for limit in [0, 1, 16, 110, 130, 500] {
+        let request = RangeRequest { limit, ..everything() };
+        let whole = fixture.range(request.clone());
+        let mut chunks = fixture.etcd.clone().range_stream(TENANT, request, unlimited);
+        let mut merged = RangeResponse::default();
+        while let Some(chunk) = fixture.run(chunks.try_next()).unwrap() {
+            assert!(
+                merged.header.is_none()
+                    && chunk.encoded_len() <= 3 * fixture.etcd.host.config.batch_bytes
+            );
+            merged.merge(&*chunk.encode_to_vec()).unwrap();
+            fixture.execute(Request::Put(put("0099", "changed"))).unwrap();
+        }
+        assert!(merged == whole, "limit {limit}");
+    }
+}
+
+#[test]
+fn a_load_keeps_revisions_and_leases_and_is_served_only_whole() {
+    let fixture = Fixture::new();
+    let load = |load: &Load| fixture.execute(Request::Load(load.clone())).err();
+    let kv = |it: i64| KeyValue {
+        key: format!("{it:03}").into(),
+        create_revision: 5,
+        mod_revision: 7 + it % 2,
+        version: 2,
+        value: "v".into(),
+        lease: it % 2,
+    };
+    let leases = vec![Lease { id: 1, ttl_s: 3_600, remaining_s: 30 }];
+    let part = Load { leases, kvs: (0..400).map(kv).collect(), revision: 0 };
+    assert_eq!(Fixture::new().execute(Request::Load(part.clone())), Err(Error::INVALID_LOAD));
+
+    fixture.world().record.needs_load = true;
+    assert_eq!(load(&Load { leases: Vec::new(), ..part.clone() }), Some(Error::LEASE_NOT_FOUND));
+    assert_eq!(
+        load(&Load { kvs: vec![KeyValue { version: 0, ..kv(0) }], ..part.clone() }),
+        Some(Error::INVALID_LOAD)
+    );
+    assert_eq!([load(&part), load(&part)], [None, None]);
+    fixture.wait(Duration::from_secs(100));
+    for request in [Request::Range(everything()), Request::Put(put("a", ""))] {
+        assert_eq!(fixture.execute(request), Err(Error::TENANT_LOADING));
+    }
+    let ends = [8, 9, 9].map(|revision| load(&Load { revision, ..Load::default() }));
+    assert_eq!(
+        (ends, load(&part)),
+        ([Some(Error::INVALID_LOAD), None, None], Some(Error::INVALID_LOAD))
+    );
+    assert_eq!(
+        fixture.execute(Request::Range(RangeRequest { revision: 8, ..everything() })),
+        Err(Error::COMPACTED)
+    );
+
+    fixture.wait(Duration::from_secs(29));
+    assert!(fixture.range(everything()).kvs == part.kvs);
+    fixture.wait(Duration::from_secs(2));
+    assert_eq!(fixture.revision_of(Request::DeleteRange(delete_everything())), Ok(11));
+    fixture.execute(Request::Compact(CompactionRequest { revision: 11, physical: true })).unwrap();
+    assert_eq!(fixture.reader().state.bytes, 0);
+}
+
+#[test]
+fn a_range_set_holds_the_keys_of_its_ranges() {
+    let mut random = skerry_base::random::Rng::new(1);
+    for _ in 0..300 {
+        let mut bound = || Vec::from_iter(Some(random.below(12) as u8).filter(|it| *it > 0));
+        let (ranges, mut set) =
+            ([(); 5].map(|()| KeyRange::new(bound(), bound())), RangeSet::default());
+        ranges.iter().for_each(|range| set.insert(range.clone()));
+        assert!(
+            (0..13).all(
+                |key| set.contains(&[key]) == ranges.iter().any(|range| range.contains(&[key]))
+            )
+        );
+    }
+}

@@ -1,0 +1,283 @@
+//! Runs the golden scripts in `src/scripts/`. A pair is shown as `key=value@created,modified#version+lease`.
+
+use std::ops::ControlFlow;
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use skerry_proto::etcdserverpb::request_op::Request as Op;
+use skerry_proto::etcdserverpb::response_op::Response as OpResponse;
+use skerry_proto::etcdserverpb::*;
+use skerry_raftstore::engine::{ColumnFamily, Engine as _, KeyRange};
+
+use super::fixture::{Fixture, TENANT};
+use crate::rows::Position;
+use crate::{Request, Response};
+
+/// The arguments of a command. Flags are written `name=1`.
+struct Words<'a>(&'a goldenscript::Command);
+
+impl Words<'_> {
+    fn at(&self, index: usize) -> &str {
+        let mut arguments = self.0.consume_args();
+        std::iter::from_fn(|| arguments.next_pos()).nth(index).unwrap_or_default()
+    }
+
+    fn bytes(&self, index: usize) -> Bytes {
+        self.at(index).to_string().into()
+    }
+
+    fn text(&self, name: &str) -> String {
+        self.0.consume_args().take_key(name).unwrap_or_default().to_string()
+    }
+
+    fn number(&self, name: &str) -> i64 {
+        self.text(name).parse().unwrap_or(0)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.number(name) != 0
+    }
+
+    fn op(&self) -> Option<Op> {
+        let (key, range_end, prev_kv) = (self.bytes(0), self.bytes(1), self.has("prev_kv"));
+        Some(match &*self.0.name {
+            "put" => Op::RequestPut(PutRequest {
+                key,
+                value: self.bytes(1),
+                lease: self.number("lease"),
+                prev_kv,
+                ignore_value: self.has("ignore_value"),
+                ignore_lease: self.has("ignore_lease"),
+            }),
+            "delete" => Op::RequestDeleteRange(DeleteRangeRequest { key, range_end, prev_kv }),
+            "get" => Op::RequestRange(RangeRequest {
+                key,
+                range_end,
+                limit: self.number("limit"),
+                revision: self.number("rev"),
+                sort_order: SortOrder::from_str_name(&self.text("order"))
+                    .map_or(self.number("order") as i32, i32::from),
+                sort_target: SortTarget::from_str_name(&self.text("sort"))
+                    .unwrap_or_default()
+                    .into(),
+                serializable: false,
+                keys_only: self.has("keys_only"),
+                count_only: self.has("count_only"),
+                min_mod_revision: self.number("min_mod"),
+                max_mod_revision: self.number("max_mod"),
+                min_create_revision: self.number("min_create"),
+                max_create_revision: self.number("max_create"),
+            }),
+            _ => return None,
+        })
+    }
+
+    /// `if KEY TARGET RESULT OPERAND [end=KEY]`
+    fn compare(&self) -> Compare {
+        let (target, number) =
+            (CompareTarget::from_str_name(self.at(1)).unwrap(), self.at(3).parse().unwrap_or(0));
+        Compare {
+            key: self.bytes(0),
+            range_end: self.text("end").into(),
+            target: target.into(),
+            result: CompareResult::from_str_name(self.at(2)).unwrap().into(),
+            target_union: Some(match target {
+                CompareTarget::Version => TargetUnion::Version(number),
+                CompareTarget::Create => TargetUnion::CreateRevision(number),
+                CompareTarget::Mod => TargetUnion::ModRevision(number),
+                CompareTarget::Value => TargetUnion::Value(self.bytes(3)),
+                CompareTarget::Lease => TargetUnion::Lease(number),
+            }),
+        }
+    }
+
+    fn request(&self) -> Option<Request> {
+        let id = self.at(0).parse().unwrap_or(0);
+        Some(match &*self.0.name {
+            "compact" => {
+                Request::Compact(CompactionRequest { revision: id, physical: self.has("physical") })
+            }
+            "grant" => Request::LeaseGrant(LeaseGrantRequest { id, ttl: self.number("ttl") }),
+            "revoke" => Request::LeaseRevoke(LeaseRevokeRequest { id }),
+            "keep_alive" => Request::LeaseKeepAlive(LeaseKeepAliveRequest { id }),
+            "ttl" => Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id, keys: true }),
+            "leases" => Request::LeaseLeases(Default::default()),
+            "status" => Request::Status(Default::default()),
+            "alarm" => Request::Alarm(AlarmRequest {
+                action: alarm_request::AlarmAction::from_str_name(self.at(0)).unwrap().into(),
+                alarm: AlarmType::from_str_name(self.at(1)).unwrap_or_default().into(),
+                member_id: 1,
+            }),
+            _ => return None,
+        })
+    }
+}
+
+struct Runner {
+    fixture: Fixture,
+    /// The transactions between `txn` and `end`, each with whether its `else` has come.
+    open: Vec<(TxnRequest, bool)>,
+}
+
+impl goldenscript::Runner for Runner {
+    type Command = goldenscript::Command;
+
+    fn run(
+        &mut self,
+        command: &Self::Command,
+        _: &goldenscript::Context,
+    ) -> Result<String, Box<dyn std::error::Error>> {
+        let words = Words(command);
+        let ended = self.open.pop_if(|_| command.name == "end").map(|(txn, _)| Op::RequestTxn(txn));
+        let request = match (ended.or(words.op()), self.open.last_mut()) {
+            (Some(op), Some((txn, is_else))) => {
+                let branch = if *is_else { &mut txn.failure } else { &mut txn.success };
+                branch.extend(vec![
+                    RequestOp { request: Some(op) };
+                    words.number("times").max(1) as usize
+                ]);
+                return Ok(String::new());
+            }
+            (Some(Op::RequestRange(request)), _) => Request::Range(request),
+            (Some(Op::RequestPut(request)), _) => Request::Put(request),
+            (Some(Op::RequestDeleteRange(request)), _) => Request::DeleteRange(request),
+            (Some(Op::RequestTxn(request)), _) => Request::Txn(request),
+            (None, _) => match words.request() {
+                Some(request) => request,
+                None => return Ok(self.other(&words)),
+            },
+        };
+        Ok(self.fixture.execute(request).map_or_else(|error| error.to_string(), show))
+    }
+}
+
+impl Runner {
+    fn other(&mut self, words: &Words) -> String {
+        let (fixture, number) = (&self.fixture, words.at(0).parse().unwrap_or(0));
+        match &*words.0.name {
+            "txn" => self.open.push(Default::default()),
+            "if" => self.open.last_mut().unwrap().0.compare.push(words.compare()),
+            "else" => self.open.last_mut().unwrap().1 = true,
+            "wait" => fixture.wait(Duration::from_secs(number)),
+            "elect" => (0..number.max(1)).for_each(|_| {
+                fixture.wait(Duration::from_secs(words.number("every") as u64));
+                fixture.elect();
+            }),
+            "set" => {
+                let (mut world, number) = (fixture.world(), words.at(1).parse().unwrap());
+                match words.at(0) {
+                    "quota" => world.record.quota_bytes = number,
+                    "retention_s" => world.record.retention_ms = 1000 * number,
+                    "retention_revisions" => world.record.retention_revisions = number,
+                    "deleted" => world.record.is_deleted = number != 0,
+                    "disk_full" => world.is_disk_full = number != 0,
+                    other => panic!("no setting {other}"),
+                }
+                drop(world);
+                fixture.etcd.wake(TENANT);
+                fixture.wait(Duration::ZERO);
+            }
+            "state" => {
+                let (state, has_timers) = (fixture.reader().state, fixture.has_timers());
+                return format!(
+                    "compacted={} bytes={} timers={has_timers}",
+                    state.compacted, state.bytes
+                );
+            }
+            "events" => return self.events(number as i64),
+            "rows" => return self.rows(words.has("hex")),
+            other => panic!("no command {other}"),
+        }
+        String::new()
+    }
+
+    fn events(&self, revision: i64) -> String {
+        let (reader, mut lines) = (self.fixture.reader(), Vec::new());
+        let read = reader.changes(Position::first_of(revision), |change| {
+            let event = reader.event(&change, true)?;
+            lines.push(format!(
+                "{:?} {} was {}",
+                event.r#type(),
+                pairs(&event.kv),
+                pairs(&event.prev_kv)
+            ));
+            Ok(ControlFlow::Continue(()))
+        });
+        read.map_or_else(|error| error.to_string(), |()| lines.join("\n"))
+    }
+
+    /// Returns all bytes, or the kind of each row.
+    fn rows(&self, in_full: bool) -> String {
+        let (view, mut text) = (self.fixture.engine().view(), String::new());
+        let hex = |bytes: &[u8]| String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")));
+        let mut cursor = view.cursor(ColumnFamily::Raw, &KeyRange::default()).unwrap();
+        let mut is_valid = cursor.seek_to_first().unwrap();
+        while is_valid {
+            match in_full {
+                true => text += &format!("{}\n  0x{}\n", hex(cursor.key()), hex(cursor.value())),
+                false => text.push(cursor.key()[19].into()),
+            }
+            is_valid = cursor.next().unwrap();
+        }
+        text
+    }
+}
+
+fn pairs<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> String {
+    let show =
+        |KeyValue { key, value, create_revision, mod_revision, version, lease }: &KeyValue| {
+            let lease = if *lease == 0 { String::new() } else { format!("+{lease}") };
+            format!(
+                "{}={}@{create_revision},{mod_revision}#{version}{lease}",
+                key.escape_ascii(),
+                value.escape_ascii()
+            )
+        };
+    format!("[{}]", Vec::from_iter(kvs.into_iter().map(show)).join(" "))
+}
+
+fn show(mut response: Response) -> String {
+    let revision = response.header_mut().unwrap().revision;
+    let text = match response {
+        Response::Range(it) => {
+            format!("{} of {}{}", pairs(&it.kvs), it.count, if it.more { ", more" } else { "" })
+        }
+        Response::Put(it) => format!("put {}", pairs(&it.prev_kv)),
+        Response::DeleteRange(it) => format!("deleted {} {}", it.deleted, pairs(&it.prev_kvs)),
+        Response::Txn(it) => it.responses.into_iter().fold(it.succeeded.to_string(), |text, op| {
+            let line = show(match op.response.unwrap() {
+                OpResponse::ResponseRange(it) => Response::Range(it),
+                OpResponse::ResponsePut(it) => Response::Put(it),
+                OpResponse::ResponseDeleteRange(it) => Response::DeleteRange(it),
+                OpResponse::ResponseTxn(it) => Response::Txn(it),
+            });
+            text + &format!("\n{line}").replace('\n', "\n  ")
+        }),
+        Response::LeaseGrant(it) => format!("lease {} for {} s", it.id, it.ttl),
+        Response::LeaseKeepAlive(it) => format!("lease {} for {} s", it.id, it.ttl),
+        Response::LeaseTimeToLive(it) => {
+            format!("{} of {} s {:?}", it.ttl, it.granted_ttl, it.keys)
+        }
+        Response::LeaseLeases(it) => {
+            format!("{:?}", Vec::from_iter(it.leases.iter().map(|it| it.id)))
+        }
+        Response::Alarm(it) => {
+            format!("{:?}", Vec::from_iter(it.alarms.iter().map(AlarmMember::alarm)))
+        }
+        Response::Status(it) => {
+            format!("{} of {} bytes {:?}", it.db_size, it.db_size_quota, it.errors)
+        }
+        _ => "done".to_string(),
+    };
+    format!("{revision}: {text}")
+}
+
+#[test]
+fn scripts_give_what_they_gave() {
+    for name in ["keys", "txn", "leases", "compaction", "quota", "rows"] {
+        let mut runner = Runner { fixture: Fixture::new(), open: Vec::new() };
+        goldenscript::run(&mut runner, format!("src/scripts/{name}")).unwrap();
+    }
+}
