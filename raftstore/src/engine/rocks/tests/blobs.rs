@@ -184,9 +184,14 @@ fn many_small_files_do_not_make_a_step_move_more() {
 #[test]
 fn a_destroyed_range_of_whole_tables_frees_their_blobs() {
     let (_home, engine) = filled(true);
-    // Values that stay in the tables, so that there are several.
-    for number in 0..COUNT {
-        age::write(&engine, |batch| batch.put(VALUES, key(number) + "+", vec![0; 30 << 10]));
+    // RocksDB drops no table that it is compacting.
+    let values = engine.database.cf_handle(VALUES.name()).unwrap();
+    engine.database.set_options_cf(values, &[("disable_auto_compactions", "true")]).unwrap();
+    // Values that stay in the tables, so that there are many. The blobs of the one that crosses the range's end must be
+    // too few to start a collection by themselves, wherever compactions have cut it.
+    for number in 0..90 * 6 {
+        let key = format!("{}+{number}", key(number / 6));
+        age::write(&engine, |batch| batch.put(VALUES, key, vec![0; 30 << 10]));
     }
     engine.settle(VALUES);
     engine.destroy_range(VALUES, &KeyRange::new(key(0), key(90))).unwrap();
