@@ -134,7 +134,7 @@ impl LabelFlag {
     }
 }
 
-/// Sizes a store for this machine.
+/// Sizes a server for this machine.
 pub(crate) fn fit(loaded: &mut Loaded) {
     loaded.fit(limits::memory(), cores());
 }

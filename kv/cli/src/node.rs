@@ -91,6 +91,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let opened = block_in_place(|| {
             member::Opened::open(
                 &config.scheduler,
+                config.http_budget(),
                 &data.join("scheduler"),
                 &security,
                 logger.clone(),

@@ -86,9 +86,11 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
     let (ports, members) = bind(&mut plan, &place.data, &security, &logger).await?;
     let opening = spawn_blocking({
         let (configs, data, logger) = (plan.schedulers.clone(), place.data.clone(), logger.clone());
+        let http_budget = plan.first().http_budget();
         let open = move |(config, number)| {
             member::Opened::open(
                 &config,
+                http_budget,
                 &data.join(plan::scheduler_directory(number)),
                 &security,
                 logger.clone(),

@@ -56,7 +56,9 @@ pub(super) struct Arguments {
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
-    let mut config = arguments.common.load()?.config;
+    let mut loaded = arguments.common.load()?;
+    crate::flags::fit(&mut loaded);
+    let mut config = loaded.config;
     set(&mut config.scheduler.addr, arguments.addr);
     set(&mut config.scheduler.advertise_addr, arguments.advertise_addr);
     set(
@@ -81,7 +83,8 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             let witnesses = recover::ask(&arguments.recover).await?;
             member::recover::from_stores(&witnesses, &lost, &config.scheduler, &directory)?;
         }
-        let opened = Opened::open(&config.scheduler, &directory, &security, logger)?;
+        let opened =
+            Opened::open(&config.scheduler, config.http_budget(), &directory, &security, logger)?;
         let reserve = opened.keep_reserve(&config.storage);
         let scheduler = config.scheduler.advertised().to_string();
         let ready = format!("Ready: scheduler {scheduler}\n");

@@ -1,7 +1,8 @@
 //! Derives the sizes of caches, buffers and pools from one memory budget and the cores (`docs/operate/sizing.md`).
 //!
-//! The shares add up to at most five sixths of the budget. The rest is for regions, connections, threads, compactions
-//! and the allocator. Queues stop growing once they keep the cores busy, because a longer one only adds latency.
+//! The shares add up to at most 85 % of the budget, and with keys over HTTP to seven eighths. The rest is for regions,
+//! connections, threads, compactions and the allocator. Queues stop growing once they keep the cores busy, because a
+//! longer one only adds latency.
 //!
 //! **Invariant.** A key that the file sets is never changed, and the derived ones stay valid beside it. Checked by
 //! `a_file_that_is_valid_is_so_on_any_machine_and_is_obeyed`.
@@ -32,6 +33,17 @@ impl Loaded {
         sizing.threads(&mut self.config);
         sizing.engine(&mut self.config);
         sizing.queues(&mut self.config);
+    }
+}
+
+impl Config {
+    /// Returns the size of each of the three budgets for keys over HTTP. The smallest still holds the copies of the
+    /// largest body. A playground without a memory budget gets the largest.
+    pub fn http_budget(&self) -> ByteSize {
+        ByteSize::mib(match self.storage.memory_usage_limit.bytes() {
+            0 => 128,
+            budget => (budget / 128 / MIB).clamp(32, 128),
+        })
     }
 }
 
@@ -166,8 +178,8 @@ mod tests {
     fn the_shares_fit_into_the_budget_on_any_machine() {
         for memory_mib in (6..24).map(|power| 1 << power) {
             for cores in [1, 2, 4, 16, 64, 512] {
-                let Config { server, storage, rocksdb, raftstore: raft, .. } =
-                    fitted("", memory_mib, cores);
+                let config = fitted("", memory_mib, cores);
+                let Config { server, storage, rocksdb, raftstore: raft, .. } = &config;
                 let queues = raft.messages_waiting_size_max.0
                     + raft.log_waiting_size_max.0
                     + raft.apply_waiting_size_max.0;
@@ -177,8 +189,10 @@ mod tests {
                     + storage.pending_writes_size_max.0
                     + raft.entry_caches_size_max.0
                     + queues * raft.workers as u64;
+                let (budget, of_node) =
+                    (storage.memory_usage_limit.0, sum + 3 * config.http_budget().0);
                 assert!(
-                    sum < storage.memory_usage_limit.0 / 100 * 85,
+                    sum < budget / 100 * 85 && of_node <= budget / 8 * 7,
                     "{memory_mib} MiB, {cores} cores"
                 );
             }

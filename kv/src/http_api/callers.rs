@@ -1,4 +1,4 @@
-//! The clients with which the HTTP API calls the cluster: one for each caller, with connections of its own. So the
+//! The clients with which the HTTP API calls the cluster. Each caller has its own, with their connections. So the
 //! requests of all of a caller's connections travel in batches, and one that a store holds back delays no other caller.
 
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub(super) struct Callers {
     dialer: Dialer,
     /// With the default keyspace.
     cluster: OnceCell<(Arc<SchedulerClient>, Option<KeyspaceId>)>,
-    clients: Mutex<ByCaller<Client>>,
+    clients: Mutex<ByCaller<[Client; 2]>>,
     /// With the time of the lookup.
     keyspaces: Mutex<BTreeMap<String, (KeyspaceId, Duration)>>,
 }
@@ -55,8 +55,9 @@ impl Callers {
         }
     }
 
-    /// Returns a client with the rights of `peer`. It retries until its deadline, which the caller must set.
-    pub(super) async fn client(&self, peer: &Peer, keyspace: Option<&str>) -> Result<Client> {
+    /// Returns two clients with the rights of `peer`: one uses streams, the other single calls. They retry until their
+    /// deadlines, which the caller must set.
+    pub(super) async fn clients(&self, peer: &Peer, keyspace: Option<&str>) -> Result<[Client; 2]> {
         let (scheduler, default) =
             self.cluster.get_or_try_init(|| Box::pin(self.connect())).await?;
         let keyspace = match (keyspace, default) {
@@ -67,14 +68,16 @@ impl Callers {
                 return Err(Refusal::new(StatusCode::FORBIDDEN, sentence));
             }
         };
-        let new = |identity| {
-            let transport =
-                Grpc::new(scheduler.clone(), GrpcOptions::STREAM).on_behalf_of(identity);
-            let options = Options { timeout: Duration::MAX, ..Options::default() };
-            Client::new(Arc::new(transport), None).with_options(options)
+        let new = |identity: AsciiMetadataValue| {
+            [GrpcOptions::STREAM, GrpcOptions::CALLS].map(|way| {
+                let transport = Grpc::new(scheduler.clone(), way).on_behalf_of(identity.clone());
+                let options = Options { timeout: Duration::MAX, ..Options::default() };
+                Client::new(Arc::new(transport), None).with_options(options)
+            })
         };
         let mut clients = self.clients.lock().expect("no holder panics");
-        Ok(clients.get(peer, peer.ip(), SystemClock.monotonic(), new).in_keyspace(keyspace))
+        let both = clients.get(peer, peer.ip(), SystemClock.monotonic(), new);
+        Ok(both.each_ref().map(|client| client.in_keyspace(keyspace)))
     }
 
     async fn connect(&self) -> Result<(Arc<SchedulerClient>, Option<KeyspaceId>)> {

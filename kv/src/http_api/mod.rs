@@ -22,6 +22,8 @@ mod operations;
 mod plan;
 mod reply;
 mod request;
+#[cfg(test)]
+mod tests;
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -34,6 +36,7 @@ use axum::response::Response;
 use bytes::Bytes;
 use prometheus::core::Collector as _;
 use prometheus::{HistogramOpts, HistogramVec};
+use skerry_base::config::ByteSize;
 use skerry_base::metrics::render;
 use skerry_base::time::{Clock as _, SystemClock, cores};
 use skerry_scheduler::config::SchedulerConfig;
@@ -48,12 +51,13 @@ use self::reply::{Refusal, Reply, Result};
 use self::request::{Request, Route};
 
 const BODY_BYTES_MAX: usize = 4 << 20;
-/// The size of each of [`Admission`]'s budgets.
-const BUDGET_BYTES: usize = 128 << 20;
+/// A stream keeps the buffer of its largest message, outside any budget. So larger requests are calls of their own.
+const STREAMED_BYTES_MAX: usize = 128 << 10;
 /// What a request may read in its first attempt and in the following ones. A scan starts with a page.
 const READ_LIMITS: [usize; 5] = [8 << 10, 128 << 10, operations::PAGE_BYTES, 4 << 20, 16 << 20];
 /// The memory for each byte that is read or written: in a message, as a value, and twice as JSON.
 const COPIES: usize = 4;
+const COPIES_WITHOUT_JSON: usize = 2;
 const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0];
 
 /// See the module docs.
@@ -66,7 +70,8 @@ pub(crate) struct HttpApi {
 }
 
 impl HttpApi {
-    pub(crate) fn new(config: &SchedulerConfig, security: &Security) -> HttpApi {
+    /// `budget` is the size of each of [`Admission`]'s budgets.
+    pub(crate) fn new(config: &SchedulerConfig, budget: ByteSize, security: &Security) -> HttpApi {
         let options = HistogramOpts::new(
             "skerry_http_request_seconds",
             "Time to serve a request for keys over HTTP.",
@@ -74,7 +79,7 @@ impl HttpApi {
         let durations =
             HistogramVec::new(options.buckets(BUCKETS_S.into()), &["operation", "code"]);
         HttpApi {
-            admission: Admission::new(BODY_BYTES_MAX, BUDGET_BYTES, "the 128 MiB for HTTP"),
+            admission: Admission::new(BODY_BYTES_MAX, budget.length(), "the memory for HTTP"),
             callers: Arc::new(Callers::new(config, security)),
             runtime: OnceLock::new(),
             durations: durations.expect("the names are well formed"),
@@ -172,20 +177,24 @@ async fn serve(
     let left = || deadline.saturating_sub(SystemClock.monotonic());
     let tree_bytes = if route == Route::Transaction { plan::tree_bytes(&body)? } else { 0 };
     let _decoded = in_time(left(), call.reserve_decoded(COPIES * body.len() + tree_bytes)).await?;
+    let body_bytes = body.len();
     operation.take_body(body)?;
 
-    let client = timeout(left(), callers.client(peer, keyspace.as_deref())).await;
-    let client = client
+    let clients = timeout(left(), callers.clients(peer, keyspace.as_deref())).await;
+    let [on_streams, by_calls] = clients
         .map_err(|_| Refusal::unavailable("no scheduler leads, or it cannot be reached"))??;
     // A store checks this too, but its refusal would end the stream that the caller's other requests share.
-    if peer.scope().is_some_and(|scope| !operation.is_within(scope, &client)) {
+    if peer.scope().is_some_and(|scope| !operation.is_within(scope, &by_calls)) {
         return Err(peer.refuse_keys().into());
     }
 
     let mut memory = call.response_memory();
     let least = if matches!(route, Route::Scan(_)) { operations::PAGE_BYTES } else { 0 };
+    let copies = if matches!(route, Route::Get(_)) { COPIES_WITHOUT_JSON } else { COPIES };
     for limit in READ_LIMITS.into_iter().filter(|limit| *limit >= least) {
-        memory = in_time(left(), memory.resized(COPIES * limit)).await?;
+        memory = in_time(left(), memory.resized(copies * limit)).await?;
+        let client =
+            if limit.max(body_bytes) > STREAMED_BYTES_MAX { &by_calls } else { &on_streams };
         match operation.run(&client.with_deadline(left()), limit).await {
             Err(Refusal::ReadsTooMuch) => {}
             reply => {

@@ -1,14 +1,20 @@
 //! Reads the body of a plain HTTP request within its reservation, for the HTTP API for keys.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use hyper::body::Body as _;
 use hyper::{HeaderMap, header};
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 
 use super::backlog::Reader;
 use super::requests::in_time;
 use super::{Admitted, FREE_BYTES, Reservation, holding};
+
+/// How long a body waits for memory. Unlike a gRPC call it has no deadline, and its connection is not read meanwhile.
+const WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Admitted {
     /// Returns the whole body. One of unknown length counts as the largest until it has arrived.
@@ -22,8 +28,9 @@ impl Admitted {
         }
         let mut reader = Reader::new(&self.client, body);
         let length = if length > limit { 0 } else { length };
+        let full = |_| self.admission.refusal("this body");
         let reserved = match length > FREE_BYTES {
-            true => Some(self.reserve_arrival(length).await?),
+            true => Some(timeout(WAIT_MAX, self.reserve_arrival(length)).await.map_err(full)??),
             false => None,
         };
         let (mut bytes, mut received) = (Vec::with_capacity(length), 0);

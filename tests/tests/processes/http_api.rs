@@ -238,6 +238,29 @@ async fn a_write_outlives_its_caller_but_half_a_body_writes_nothing() {
 }
 
 #[tokio::test]
+async fn the_smallest_memory_budget_holds_seven_of_the_largest_bodies() {
+    let ground = Ground::new();
+    let file = ground.file("small.toml", "storage.memory-usage-limit = '512MiB'");
+    let cluster = ground.playground().with("--config", file).start();
+    let announce = async || {
+        let mut http = Http::plain(cluster.addresses().scheduler).await;
+        http.send("PUT /kv/raw/k\nContent-Length: 4194304\nExpect: 100-continue", b"")
+            .await
+            .unwrap();
+        assert_eq!(http.receive_head().await.unwrap().status, 100);
+        http
+    };
+    let stalled = join_all((0..7).map(|_| announce())).await;
+    let put = async || connect(&cluster).await.0.must(204, "PUT /kv/raw/k", vec![7; 4 * MIB]).await;
+    let waits = async || tokio::time::timeout(std::time::Duration::from_secs(2), put()).await.err();
+    until_async("the eighth waits", waits).await;
+    drop(stalled);
+    put().await;
+    let (mut http, _) = connect(&cluster).await;
+    assert_eq!(http.must(200, "GET /kv/raw/k", "").await.body.len(), 4 * MIB);
+}
+
+#[tokio::test]
 async fn keyspaces_are_chosen_by_name_while_they_are_enabled() {
     let ground = Ground::new();
     let cluster = ground.playground().with("--api-version", "2").start();

@@ -22,6 +22,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use skerry_base::config::ByteSize;
 use skerry_base::time::{SystemClock, entropy};
 use skerry_proto::memberpb::MemberIdentity;
 use skerry_proto::memberpb::members_server::MembersServer;
@@ -67,6 +68,8 @@ const RAFT_BYTES_MAX: usize = 64 << 20;
 /// A scheduler with its data. See the module docs.
 pub struct Member {
     config: SchedulerConfig,
+    /// See [`crate::config::Config::http_budget`].
+    http_budget: ByteSize,
     security: Security,
     gateway: Arc<Gateway>,
     clock: Arc<MajorityClock>,
@@ -100,6 +103,7 @@ impl Opened {
     /// Opens or creates the data in `path`. Blocks on the disk.
     pub fn open(
         config: &SchedulerConfig,
+        http_budget: ByteSize,
         path: &Path,
         security: &Security,
         logger: Logger,
@@ -108,6 +112,7 @@ impl Opened {
         let (directory, engine) = open_data(path)?;
         let member = Arc::new(Member {
             config: config.clone(),
+            http_budget,
             security: security.clone(),
             gateway: Gateway::new(
                 config.clone(),
@@ -174,7 +179,7 @@ impl Opened {
             info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised());
             let raft =
                 TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
-            let keys = HttpApi::new(&member.config, &member.security);
+            let keys = HttpApi::new(&member.config, member.http_budget, &member.security);
             member.gateway.show_metrics(keys.metrics());
             let routes = Routes::from(keys.router())
                 .add_service(MembersServer::from_arc(member.clone()))

@@ -1,0 +1,23 @@
+//! The limits that take a minute to reach, with a paused clock. `tests/tests/processes/http_api.rs` has all else.
+
+use axum::body::Body;
+use futures_util::future::join_all;
+use futures_util::stream;
+use skerry_security::SecurityConfig;
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn a_body_gets_408_if_it_does_not_arrive_and_429_if_there_is_no_memory_for_it() {
+    let api = HttpApi::new(&SchedulerConfig::default(), ByteSize::mib(32), &Security::default());
+    let put = async |_| {
+        let peer = Peer::named("skerry-client", &SecurityConfig::default()).unwrap();
+        let body = Body::from_stream(stream::pending::<std::io::Result<Bytes>>());
+        let request = hyper::Request::put("/kv/raw/k").extension(peer).body(body).unwrap();
+        api.handle(request).await.status().as_u16()
+    };
+    // A tenant's two thirds hold five of the largest bodies. The second round shows that they were released.
+    for _ in 0..2 {
+        assert_eq!(join_all((0..7).map(put)).await, [408, 408, 408, 408, 408, 429, 429]);
+    }
+}
