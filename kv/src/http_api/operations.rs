@@ -23,6 +23,8 @@ use crate::storage::account::PAIR_BYTES;
 
 /// A page of a scan is no larger, unless it has a single pair.
 pub(super) const PAGE_BYTES: usize = 1 << 20;
+/// SHA-256 in base64.
+const TAG_CHARS: usize = 43;
 
 pub(super) enum Operation {
     Get(KeyMode, Get),
@@ -118,7 +120,18 @@ impl Preconditions {
     }
 }
 
-/// The quotes are optional, because a shell easily removes them.
+/// Our own tags need no quotes, because a shell easily removes them.
+pub(super) fn is_tag(text: &str) -> bool {
+    let text = text.strip_prefix("W/").unwrap_or(text);
+    match text.strip_prefix('"').and_then(|it| it.strip_suffix('"')) {
+        Some(tag) => tag.bytes().all(|it| it.is_ascii_graphic() && it != b'"'),
+        None => {
+            text.len() == TAG_CHARS
+                && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+        }
+    }
+}
+
 fn is_listed(list: &str, tag: &str) -> bool {
     list.split(',')
         .any(|listed| ["*", tag.trim_matches('"')].contains(&listed.trim().trim_matches('"')))

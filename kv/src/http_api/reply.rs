@@ -19,6 +19,8 @@ const INERT: [(&str, &str); 4] = [
     ("cache-control", "no-store"),
 ];
 
+pub(super) const KEY_HINT: &str = "for one key, add /KEY or /?key=KEY, with the slash";
+
 pub(super) type Result<T> = std::result::Result<T, Refusal>;
 
 #[derive(Debug)]
@@ -27,6 +29,8 @@ pub(super) enum Refusal {
     ReadsTooMuch,
     /// The path has only these methods.
     Method(&'static str),
+    /// The same, for a method that the path of a key has.
+    Keyless(&'static str),
     Other(StatusCode, String),
 }
 
@@ -138,6 +142,10 @@ impl From<Refusal> for Reply {
             }
             Refusal::Method(allowed) => {
                 let sentence = format!("this path takes only {allowed}");
+                error(StatusCode::METHOD_NOT_ALLOWED, &sentence).with(header::ALLOW, allowed)
+            }
+            Refusal::Keyless(allowed) => {
+                let sentence = format!("this path takes only {allowed}; {KEY_HINT}");
                 error(StatusCode::METHOD_NOT_ALLOWED, &sentence).with(header::ALLOW, allowed)
             }
             Refusal::Other(status, sentence) => error(status, &sentence),

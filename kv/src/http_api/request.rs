@@ -12,8 +12,8 @@ use skerry_client::Scan;
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::region::compare_ends;
 
-use super::operations::{Get, Operation, Preconditions, Write};
-use super::reply::{Refusal, Result, quoted};
+use super::operations::{Get, Operation, Preconditions, Write, is_tag};
+use super::reply::{KEY_HINT, Refusal, Result, quoted};
 
 const TIMEOUT_S: u64 = 10;
 /// Stores end every call after a minute.
@@ -45,6 +45,8 @@ impl Route {
             ("raw" | "txn", true, _) => Err(Refusal::Method("GET, HEAD, PUT, DELETE")),
             ("raw" | "txn", false, "GET" | "HEAD") => Ok(Route::Scan(mode)),
             ("txn", false, "POST") => Ok(Route::Transaction),
+            ("raw", false, "PUT" | "DELETE") => Err(Refusal::Keyless("GET, HEAD")),
+            ("txn", false, "PUT" | "DELETE") => Err(Refusal::Keyless("GET, HEAD, POST")),
             ("txn", false, _) => Err(Refusal::Method("GET, HEAD, POST")),
             ("openapi.json", false, "GET" | "HEAD") => Ok(Route::Description),
             ("raw" | "openapi.json", false, _) => Err(Refusal::Method("GET, HEAD")),
@@ -84,8 +86,8 @@ impl Request {
     pub(super) fn parse(route: Route, head: &Parts) -> Result<Request> {
         let mut query = Query::parse(head.uri.query().unwrap_or_default())?;
         let conditions = Preconditions {
-            if_match: tags(&head.headers, "If-Match"),
-            if_none_match: tags(&head.headers, "If-None-Match"),
+            if_match: tags(&head.headers, "If-Match")?,
+            if_none_match: tags(&head.headers, "If-None-Match")?,
         };
         let operation = match route {
             Route::Get(mode) => {
@@ -112,6 +114,9 @@ impl Request {
                     "If-Match and If-None-Match are only for a single key",
                 ));
             }
+            Route::Scan(_) if query.given.contains_key("key") => {
+                return Err(Refusal::malformed(format!("this path scans; {KEY_HINT}")));
+            }
             Route::Scan(mode) => Operation::Scan(mode, query.scan()?),
             Route::Transaction | Route::Description => Operation::Transaction(Default::default()),
         };
@@ -122,11 +127,16 @@ impl Request {
     }
 }
 
-/// Returns the value of a header that lists entity tags.
-fn tags(headers: &HeaderMap, name: &str) -> Option<String> {
+/// Returns the value of a header that lists entity tags. A mistyped `If-None-Match` would let every write pass.
+fn tags(headers: &HeaderMap, name: &str) -> Result<Option<String>> {
     let lines =
         headers.get_all(name).iter().map(|line| line.to_str().unwrap_or_default().to_string());
-    lines.reduce(|list, line| list + "," + &line)
+    match lines.reduce(|list, line| list + "," + &line) {
+        Some(list) if !list.split(',').map(str::trim).all(|it| it == "*" || is_tag(it)) => {
+            Err(Refusal::malformed(format!("{name} must be *, or the ETag of a response")))
+        }
+        list => Ok(list),
+    }
 }
 
 /// Unlike the usual decoders, this refuses a stray `%`, which would otherwise name an unintended key.
