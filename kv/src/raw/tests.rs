@@ -421,6 +421,7 @@ impl goldenscript::Runner for Runner {
 fn scripts_with_both_versions() -> std::io::Result<()> {
     for script in [
         "put_get_delete",
+        "empty_key",
         "batches",
         "scan",
         "scan_reverse",

@@ -2,6 +2,7 @@
 
 use skerry_proto::kvrpcpb::{ApiVersion, Mutation, Op, PessimisticLockRequest};
 use skerry_tests::client::{Leader, RawClient, http, http_with_body};
+use skerry_tests::http::Http;
 use skerry_tests::members::Members;
 use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait::{until, until_async};
@@ -263,8 +264,8 @@ fn background_work_starts_and_changes_its_pace() {
     until_metric(&process, "skerry_gc_dropped_records_total", |count| count > 0);
 }
 
-#[test]
-fn a_disk_counts_as_full_by_the_new_limit() {
+#[tokio::test]
+async fn a_disk_counts_as_full_by_the_new_limit_and_http_says_507() {
     if !skerry_tests::root::goes_on_as_root() {
         return;
     }
@@ -276,8 +277,17 @@ fn a_disk_counts_as_full_by_the_new_limit() {
     let process = configured(&ground, launch, "storage.disk-free-min = 0").start();
     let filler = metric(&process, "skerry_disk_free_bytes") - (15 << 20);
     std::fs::write(disk.path().join("filler"), vec![0; filler as usize]).expect("it fits");
-    for (size, state) in [("20MiB", 2), ("1MiB", 0)] {
+    let mut http = Http::plain(process.addresses().scheduler).await;
+    for (size, state, status) in [("20MiB", 2, 507), ("1MiB", 0, 204)] {
         set(&process, &format!("disk-free-min {size}"));
         until_metric(&process, "skerry_disk_space_state", |it| it == state);
+        for mode in ["raw", "txn"] {
+            let put = format!("PUT /kv/{mode}/k?timeout=1");
+            until_async(&put, async || {
+                (http.patiently(&put, b"v").await.status == status).then_some(())
+            })
+            .await;
+            http.must(204, &format!("DELETE /kv/{mode}/k"), "").await;
+        }
     }
 }
