@@ -14,7 +14,7 @@
 //! What it does not do: it does not inspect the machine (files, memory); that happens at startup.
 
 use serde::{Deserialize, Serialize};
-use skerry_base::config::Section;
+use skerry_base::config::{ByteSize, Section};
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_security::SecurityConfig;
@@ -49,6 +49,9 @@ pub struct Config {
     pub scheduler: SchedulerConfig,
 }
 
+/// At this rate a region takes about half an hour. The raftstore itself allows less, with which tests hold a transfer.
+const SNAPSHOT_RATE_MIN: ByteSize = ByteSize::kib(64);
+
 impl Config {
     /// Validates the values. Returns one sentence per problem, naming the key.
     pub fn problems(&self) -> Vec<String> {
@@ -56,6 +59,12 @@ impl Config {
         problems.extend(self.server.problems());
         problems.extend(self.security.problems());
         problems.extend(self.storage.problems());
+        let rate = self.raftstore.snapshot_bytes_per_second;
+        if rate.bytes() > 0 && rate < SNAPSHOT_RATE_MIN {
+            problems.push(format!(
+                "raftstore.snapshot-bytes-per-second is {rate}; it must be 0 or at least {SNAPSHOT_RATE_MIN}"
+            ));
+        }
         problems.extend(self.gc.problems());
         problems.extend(self.relations());
         problems.extend(self.rocksdb.problems());

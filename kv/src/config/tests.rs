@@ -20,6 +20,11 @@ enum Command {
         #[arg(many)]
         lines: Vec<String>,
     },
+    /// Overrides the defaults while a store runs, each as `section.key value`; shows what changes and what is refused.
+    Override {
+        #[arg(many)]
+        lines: Vec<String>,
+    },
 }
 
 impl goldenscript::Runner for Runner {
@@ -32,6 +37,7 @@ impl goldenscript::Runner for Runner {
     ) -> std::result::Result<String, Box<dyn Error>> {
         let lines = match command {
             Command::File { lines } => lines,
+            Command::Override { lines } => return Ok(overridden(lines)),
             Command::Check { lines } => {
                 let problems = load::problems("skerry.toml", &lines.join("\n"));
                 return Ok(problems.iter().map(|problem| format!("{problem}\n")).collect());
@@ -50,6 +56,15 @@ impl goldenscript::Runner for Runner {
         let given: Vec<String> = loaded.given.into_iter().collect();
         Ok(format!("given: {}\n{}", given.join(", "), changed.collect::<String>()))
     }
+}
+
+fn overridden(lines: &[String]) -> String {
+    let pairs = lines.iter().map(|line| line.split_once(' ').expect("a key and a value"));
+    let overrides = pairs.map(|(key, value)| (key.into(), value.into())).collect();
+    let (config, refused) = Config::default().overridden(&overrides);
+    let changed = &settings(&config) - &settings(&Config::default());
+    let refused = refused.iter().map(|(key, reason)| format!("refused {key}: {reason}"));
+    changed.into_iter().chain(refused).map(|line| line + "\n").collect()
 }
 
 /// Every setting as `section.key = value`.
@@ -77,9 +92,15 @@ fn a_wildcard_status_address_is_not_advertised() {
 
 #[test]
 fn scripts() -> std::io::Result<()> {
-    for script in
-        ["unknown_keys", "wrong_values", "limits", "settings", "all_at_once", "other_names"]
-    {
+    for script in [
+        "unknown_keys",
+        "wrong_values",
+        "limits",
+        "settings",
+        "all_at_once",
+        "other_names",
+        "online",
+    ] {
         goldenscript::run(&mut Runner, format!("src/config/scripts/{script}"))?;
     }
     Ok(())

@@ -99,7 +99,7 @@ skerry_base::section! {
         snapshot_receiving_max: usize = 8,
         /// Snapshots that are loaded into the data engine at once.
         snapshot_applying_max: usize = 2,
-        /// Bytes per second for each of building, sending and receiving snapshots. `0B` is no limit.
+        /// Bytes per second for each of building, sending and receiving snapshots: at least 64 KiB. `0B` is no limit.
         snapshot_bytes_per_second: ByteSize = ByteSize::mib(100),
         /// Ticks between sweeps for unneeded snapshot files.
         snapshot_collect_ticks: u64 = 300,
