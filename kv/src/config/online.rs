@@ -73,6 +73,10 @@ impl Config {
             if let Some(slot) = tree.pointer_mut(&format!("/{}", key.replace('.', "/"))) {
                 let parsed =
                     text.parse::<Value>().ok().filter(|it| it.is_string() || !slot.is_string());
+                // serde's error would name a type of Rust.
+                if slot.is_u64() && !parsed.as_ref().is_some_and(Value::is_u64) {
+                    return Err(format!("{text:?} is not a whole number from 0"));
+                }
                 *slot = parsed.unwrap_or_else(|| json!(text));
             }
         }

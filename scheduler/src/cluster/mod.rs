@@ -394,11 +394,8 @@ impl Cluster {
         if settings.id != known.id {
             return Err(invalid(format!("settings of another cluster, {}", settings.id)));
         }
-        if settings.max_peer_count == 0 {
-            return Err(invalid("max_peer_count is 0"));
-        }
-        if settings.max_peer_count > REPLICAS_LIMIT {
-            let count = settings.max_peer_count;
+        let count = settings.max_peer_count;
+        if !(1..=REPLICAS_LIMIT).contains(&count) {
             let reason = format!("max-replicas is {count}; it must be from 1 to {REPLICAS_LIMIT}");
             return Err(invalid(reason));
         }

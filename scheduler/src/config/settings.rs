@@ -57,13 +57,21 @@ impl Settings {
         &self,
         change: impl IntoIterator<Item = (&'a String, &'a Value)>,
     ) -> Result<Settings> {
-        let mut all = self.by_name();
+        let mut settings = self.clone();
         for (name, value) in change {
+            let mut all = settings.by_name();
             let unknown = || Error::InvalidValue(format!("no setting is called {name:?}"));
-            *all.get_mut(name).ok_or_else(unknown)? = value.clone();
+            let wanted = match all.insert(name.clone(), value.clone()).ok_or_else(unknown)? {
+                Value::Bool(_) => "true or false",
+                Value::Number(old) if old.is_f64() => "a number",
+                Value::Number(_) if value.is_number() => "a whole number in its range",
+                Value::Number(_) => "a whole number",
+                Value::Array(_) => "a list of names",
+                _ => "a name",
+            };
+            settings = serde_json::from_value(all.into())
+                .map_err(|_| Error::InvalidValue(format!("{name} is {value}, not {wanted}")))?;
         }
-        let settings: Settings = serde_json::from_value(all.into())
-            .map_err(|error| Error::InvalidValue(format!("not allowed: {error}")))?;
         settings.validate()?;
         Ok(settings)
     }

@@ -314,9 +314,9 @@ async fn settings_are_changed_whole_or_not_at_all() {
     assert_eq!(whole, expected);
 
     let refusals = [
-        (r#"{"leader-schedule-limit": 9, "max-replicas": 0}"#, "max_peer_count is 0"),
+        (r#"{"leader-schedule-limit": 9, "max-replicas": 0}"#, "max-replicas is 0"),
         (r#"{"leader-schedule-limit": 9, "low-space-ratio": 7}"#, "low-space-ratio is 7"),
-        (r#"{"leader-schedule-limit": "nine"}"#, "invalid type"),
+        (r#"{"leader-schedule-limit": "nine"}"#, "leader-schedule-limit is"),
         (r#"{"max-replicas": "three"}"#, "not a number"),
         (r#"{"max-store-down-time": "soon"}"#, "not a time"),
         (r#"{"max-store-down-time": 10}"#, "not a time"),

@@ -198,7 +198,7 @@ async fn splits_and_settings_that_cannot_be_are_refused() {
     let changes = [
         (None, "no settings"),
         (settings(served.cluster_id + 1, 5), "settings of another cluster"),
-        (settings(served.cluster_id, 0), "max_peer_count is 0"),
+        (settings(served.cluster_id, 0), "max-replicas is 0"),
     ];
     for (cluster, words) in changes {
         let request = PutClusterConfigRequest { header: served.header(), cluster };

@@ -72,7 +72,7 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         ("block-cache-size 1KiB", "from 1MiB"),
         ("block-cache-size 1GB", "not a size"),
         ("log.level loud", "debug"),
-        ("lock-wait-ms -1", "storage.lock-wait-ms"),
+        ("lock-wait-ms -1", r#"storage.lock-wait-ms: "-1" is not a whole number"#),
         ("log-level debug", "did you mean log.level?"),
         ("tick-ms 50", "needs a restart"),
         ("security.mode accept", "needs a restart"),
