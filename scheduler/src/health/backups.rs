@@ -42,6 +42,8 @@ pub struct Schedule {
 #[serde(default)]
 pub struct Status {
     pub url: String,
+    /// That of its schedule. An older release records none.
+    pub set_ms: Option<u64>,
     pub began_ms: u64,
     pub ended_ms: u64,
     pub error: Option<String>,
@@ -88,6 +90,8 @@ impl Schedule {
 
     /// Returns when the next backup should begin.
     pub fn due_ms(&self, status: Option<&Status>, now_ms: u64) -> u64 {
+        // A schedule that was set again may have another key, so it is tried at once.
+        let status = status.filter(|it| it.set_ms.is_none_or(|set_ms| set_ms == self.set_ms));
         let Some(status) =
             status.filter(|it| it.began_ms.max(it.ended_ms) <= now_ms + CLOCK_TOLERANCE_MS)
         else {
@@ -150,9 +154,10 @@ mod tests {
         let made = Status { began_ms: 1_000, ended_ms: 9_000, ..Status::default() };
         let failed = Status { error: Some("no".to_string()), ..made.clone() };
         let in_future = Status { began_ms: 900_000, ..made.clone() };
-        let due = [None, Some(&made), Some(&failed), Some(&in_future)]
+        let of_another = Status { set_ms: Some(7), ..made.clone() };
+        let due = [None, Some(&made), Some(&failed), Some(&in_future), Some(&of_another)]
             .map(|status| schedule.due_ms(status, 10_000));
-        assert_eq!(due, [0, 301_000, 69_000, 0]);
+        assert_eq!(due, [0, 301_000, 69_000, 0, 0]);
         let cases = [
             (Some(&failed), 0),
             (None, 4_000_000),

@@ -32,6 +32,8 @@ use crate::security::dialer;
 
 /// How often a scheduler looks at the two keys.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+/// How long `ctl` waits for the first attempt. Wrong credentials, keys or folders fail at its beginning.
+const FIRST_ATTEMPT_WAIT: Duration = Duration::from_secs(10);
 /// Old versions are kept for this many intervals, so that a late backup is still incremental.
 const INTERVALS_KEPT: u32 = 3;
 /// Each old file is verified once in this time.
@@ -48,6 +50,24 @@ pub(crate) async fn get(scheduler: &SchedulerClient) -> Result<Option<(Schedule,
 /// Replaces the cluster's schedule. `None` ends it.
 pub(crate) async fn set(scheduler: &SchedulerClient, schedule: Option<&Schedule>) -> Result<()> {
     Ok(scheduler.etcd_put(SCHEDULE_KEY, serde_json::to_vec(&schedule)?.into()).await?)
+}
+
+/// Returns the error of the first attempt under `schedule`, if that fails soon.
+pub(crate) async fn early_failure(
+    scheduler: &SchedulerClient,
+    schedule: &Schedule,
+) -> Option<String> {
+    let outcome = async {
+        loop {
+            tokio::time::sleep(LOOK_INTERVAL / 5).await;
+            if let Ok(Some((_, Some(status)))) = get(scheduler).await
+                && status.set_ms == Some(schedule.set_ms)
+            {
+                return status.error;
+            }
+        }
+    };
+    tokio::time::timeout(FIRST_ATTEMPT_WAIT, outcome).await.ok()?
 }
 
 /// Makes a backup, deletes old ones, and records the outcome.
@@ -121,7 +141,8 @@ pub(crate) async fn keep(
         if began_ms < schedule.due_ms(status.as_ref(), began_ms) {
             continue;
         }
-        let status = Status { url: schedule.url.clone(), began_ms, ..status.unwrap_or_default() };
+        let (url, set_ms) = (schedule.url.clone(), Some(schedule.set_ms));
+        let status = Status { url, set_ms, began_ms, ..status.unwrap_or_default() };
         let mut attempt = on_own_thread(schedule.clone(), address.clone(), status, logger.clone());
         while current().is_some_and(|(current, ..)| current == schedule) {
             let Ok(ended) = tokio::time::timeout(LOOK_INTERVAL, &mut attempt).await else {

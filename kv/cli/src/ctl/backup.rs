@@ -119,22 +119,23 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
     match command {
         Command::Create { place, rate, next_within, full } => {
             let next_within = next_within.unwrap_or_default();
-            let options = Options { is_full: full, next_within, is_scheduled: false, verified_within: VERIFIED_WITHIN };
+            let options = Options {
+                is_full: full,
+                next_within,
+                is_scheduled: false,
+                verified_within: VERIFIED_WITHIN,
+            };
             make(&cluster().await?, place, rate, options, is_json).await
         }
         Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
         Command::List(place) => list(&place.open()?).await,
-        Command::Describe { place, number } => {
-            Ok(described(&place.open()?.find(number).await?))
-        }
-        Command::Verify { place, number } => {
-            check(&place.open()?, number, is_json).await
-        }
+        Command::Describe { place, number } => Ok(described(&place.open()?.find(number).await?)),
+        Command::Verify { place, number } => check(&place.open()?, number, is_json).await,
         Command::Expire { place, keep } => {
             let repository = place.open()?;
-// Either clock may be wrong, so take the one that deletes less.
-let newest = Ts::from(repository.newest_whole(u64::MAX).await?.map_or(0, |it| it.ts));
-let now_ms = SystemClock.wall_ms().min(newest.physical_ms());
+            // Either clock may be wrong, so take the one that deletes less.
+            let newest = Ts::from(repository.newest_whole(u64::MAX).await?.map_or(0, |it| it.ts));
+            let now_ms = SystemClock.wall_ms().min(newest.physical_ms());
             let Expired { backups, files, oldest } =
                 expire(&repository, ts_before(now_ms, keep), 1).await?;
             Ok(Answer {
@@ -145,15 +146,16 @@ let now_ms = SystemClock.wall_ms().min(newest.physical_ms());
             })
         }
         Command::Every { interval, place, rate, keep } => {
-            let (schedule, cluster) = (schedule_of(interval, place, &rate, keep)?, cluster().await?);
-if schedule.key_file.is_some() && cluster.format < format::HISTORY {
-let reason = "an older scheduler would ignore the key; run `skerry ctl upgrade finish` first";
-return Err(Error(reason.to_string())); }
-let schedule = Schedule { set_ms: cluster.clock.wall_ms(), ..schedule };
-schedule::set(&cluster.scheduler, Some(&schedule)).await?;
-status(&cluster).await}
-        Command::Keygen { file } => Ok(passed_through(format!("wrote key {} to {}; keep a copy elsewhere, because its backups are lost without it", Key::create(&file)?.fingerprint(), file.display()).into())),
-Command::Status => status(&cluster().await?).await,
+            let schedule = schedule_of(interval, place, &rate, keep)?;
+            every(&cluster().await?, schedule).await
+        }
+        Command::Keygen { file } => {
+            let key = Key::create(&file)?;
+            let (key, file) = (key.fingerprint(), file.display());
+            let advice = "keep a copy elsewhere, because its backups are lost without it";
+            Ok(passed_through(format!("wrote key {key} to {file}; {advice}").into()))
+        }
+        Command::Status => status(&cluster().await?).await,
         Command::Stop => {
             schedule::set(&cluster().await?.scheduler, None).await?;
             Ok(passed_through("the cluster makes no more backups".into()))
@@ -331,6 +333,24 @@ fn schedule_of(
         bytes_per_second: rate.bytes_per_second(),
         set_ms: 0,
     })
+}
+
+/// Sets the schedule. Only a scheduler has the credentials that count, so its first attempt is their test.
+async fn every(cluster: &Connected, schedule: Schedule) -> Result<Answer> {
+    if schedule.key_file.is_some() && cluster.format < format::HISTORY {
+        let reason =
+            "an older scheduler would ignore the key; run `skerry ctl upgrade finish` first";
+        return Err(Error(reason.to_string()));
+    }
+    let schedule = Schedule { set_ms: cluster.clock.wall_ms(), ..schedule };
+    schedule::set(&cluster.scheduler, Some(&schedule)).await?;
+    match schedule::early_failure(&cluster.scheduler, &schedule).await {
+        None => status(cluster).await,
+        Some(error) => Err(Error(format!(
+            "the first backup failed: {error}. The schedule is saved, and the scheduler keeps trying with its own \
+             credentials and files; `skerry ctl backup stop` ends that"
+        ))),
+    }
 }
 
 async fn status(cluster: &Connected) -> Result<Answer> {

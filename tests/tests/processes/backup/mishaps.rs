@@ -83,7 +83,7 @@ fn a_mistyped_setting_of_an_object_store_does_not_end_the_scheduler() {
     for (endpoint, reason) in [("minio:9000", "must begin with"), ("http://a b", "failed")] {
         let launch = ground.playground().with("--data-dir", ground.path(reason)).environment(keys);
         let (mut process, at) = started(launch.environment([("AWS_ENDPOINT", endpoint)]));
-        run(at, "backup every 1h s3://bucket");
+        ctl(at, "backup every 1h s3://bucket");
         until("the failure is shown", || run(at, "backup status").contains(reason).then_some(()));
         assert!(process.is_running());
     }
@@ -114,10 +114,15 @@ fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
     assert!(members.ctl("backup status").stdout.contains("makes no backups"));
 
     let blocked = ground.file("no-folder", "");
-    members.ctl(&format!("backup every 1h {}", blocked.display())).assert_clean();
+    let every = || members.ctl(&format!("backup every 1h {}", blocked.display()));
+    until("it fails while `ctl` waits", || Some(every()).filter(|it| !it.status.success()))
+        .assert_failed(&["the first backup failed", "cannot create"]);
     until("the failure is shown", || {
         members.ctl("backup status").stdout.contains("FAILED").then_some(())
     });
     let health = members.ctl("health").stdout;
     assert!(health.contains("the backup to") && health.contains("cannot create"), "{health}");
+    // The old failure does not count against the same command after a repair.
+    std::fs::remove_file(&blocked).expect("it is ours");
+    every().assert_clean();
 }
