@@ -248,6 +248,12 @@ impl Authority {
         Ok(lines.filter(|(_, it)| *it == file).filter_map(|(it, _)| from_hexadecimal(it)).collect())
     }
 
+    /// Whether `file` has a certificate that is on the revocation list.
+    pub fn has_revoked(&self, file: &Path) -> Result<bool> {
+        let serial = certificate(file).ok().and_then(|it| Some(parsed(&it)?.raw_serial().to_vec()));
+        Ok(self.revoked()?.into_iter().any(|it| Some(it) == serial))
+    }
+
     /// Adds the certificate in `file` to the revocation list, with those that it has replaced.
     pub fn revoke(&self, file: &Path) -> Result<()> {
         let (revoked, own) = (certificate(file)?, certificate(&self.folder.authority().ca())?);

@@ -182,6 +182,11 @@ impl AsyncRead for Connection {
         }
         let before = buffer.filled().len();
         let read = Pin::new(&mut self.io).poll_read(context, buffer);
+        if let (Poll::Ready(Err(error)), Some(standing), None) =
+            (&read, &self.standing, &self.accepted)
+        {
+            standing.log_refusal(error);
+        }
         let Some(accepted) = &mut self.accepted else { return read };
         accepted.check_backlog(&buffer.filled()[before..], context)?;
         let Some((missing, deadline)) = &mut accepted.opening else { return read };

@@ -4,7 +4,7 @@ use std::fmt::{Display, Write as _};
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-use slog::{Logger, warn};
+use slog::{Logger, error, warn};
 
 use crate::now_s;
 
@@ -50,6 +50,7 @@ pub(crate) struct Reading {
 pub(crate) struct Counters {
     refusals: [AtomicU64; LABELS.len()],
     logged_at_s: [AtomicU64; LABELS.len()],
+    refused_at_s: AtomicU64,
     pub(crate) reloads: AtomicU64,
     pub(crate) failed_reloads: AtomicU64,
     pub(crate) logger: Logger,
@@ -57,8 +58,8 @@ pub(crate) struct Counters {
 
 impl Counters {
     pub(crate) fn new(logger: Logger) -> Counters {
-        let (refusals, logged_at_s) = Default::default();
-        Counters { refusals, logged_at_s, reloads: 0.into(), failed_reloads: 0.into(), logger }
+        let (refusals, logged_at_s, refused_at_s, reloads, failed_reloads) = Default::default();
+        Counters { refusals, logged_at_s, refused_at_s, reloads, failed_reloads, logger }
     }
 
     /// Returns the new count.
@@ -67,10 +68,16 @@ impl Counters {
     }
 
     pub(crate) fn refuse(&self, reason: Reason, peer: SocketAddr, detail: &dyn Display) {
-        let (count, period) = (self.count(reason), now_s() / QUIET_S * QUIET_S);
-        if self.logged_at_s[reason as usize].swap(period, Relaxed) != period {
+        let count = self.count(reason);
+        if is_due(&self.logged_at_s[reason as usize]) {
             warn!(self.logger, "a peer was refused"; "reason" => LABELS[reason as usize],
                 "peer" => %peer, "detail" => %detail, "so_far" => count);
+        }
+    }
+
+    pub(crate) fn refused_by(&self, peer: SocketAddr, reason: &str) {
+        if is_due(&self.refused_at_s) {
+            error!(self.logger, "another node refuses this node's certificate"; "reason" => reason, "peer" => %peer);
         }
     }
 
@@ -99,6 +106,12 @@ impl Counters {
         }
         readings
     }
+}
+
+/// Returns true once in each period.
+fn is_due(logged_at_s: &AtomicU64) -> bool {
+    let period = now_s() / QUIET_S * QUIET_S;
+    logged_at_s.swap(period, Relaxed) != period
 }
 
 pub(crate) fn text(readings: &[Reading]) -> String {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
+use rustls::AlertDescription;
 use slog::{error, info};
 use tokio::task::{JoinHandle, spawn_blocking};
 
@@ -37,6 +38,23 @@ pub(crate) struct Standing {
     pub(crate) is_lost: AtomicBool,
     /// Wakes the connection's reader when the standing is lost.
     pub(crate) reader: AtomicWaker,
+    counters: Arc<Counters>,
+}
+
+impl Standing {
+    /// Logs a read error that says why a server refuses this node. With TLS 1.3 that follows the client's handshake.
+    pub(crate) fn log_refusal(&self, error: &std::io::Error) {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+        let Some(rustls::Error::AlertReceived(alert)) = cause else { return };
+        let reason = match alert {
+            AlertDescription::CertificateRevoked => "it is revoked",
+            AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
+            AlertDescription::UnknownCA => "its authority is not trusted there",
+            AlertDescription::CertificateUnknown => "its name may have no role there",
+            _ => return,
+        };
+        self.counters.refused_by(self.address, reason);
+    }
 }
 
 impl Credentials {
@@ -122,6 +140,7 @@ impl Credentials {
             address,
             is_lost: false.into(),
             reader: AtomicWaker::new(),
+            counters: self.counters.clone(),
         });
         let mut standings = locked(&self.standings);
         if standings.len() == standings.capacity() {

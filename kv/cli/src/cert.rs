@@ -105,7 +105,7 @@ pub(crate) fn create(path: &Path, hosts: &[&str], days: u64) -> Result<Folder> {
     Ok(folder)
 }
 
-/// Issues the certificates of all roles and of all machines, earlier and `added`. Returns the machines.
+/// Issues the certificates of all roles and of all machines: `added`, or earlier and not revoked. Returns the machines.
 fn issue_all(
     folder: &Folder,
     added: &[String],
@@ -117,9 +117,16 @@ fn issue_all(
     let (hosts, authority) =
         (merged(folder, added.concat(), removed)?, Authority::open_or_create(folder)?);
     authority.issue_roles(&hosts, days)?;
-    let earlier = folder.machines().into_iter().map(|host| vec![host]);
-    let mut machines =
-        BTreeMap::from_iter(earlier.chain(added).map(|names| (names[0].clone(), names)));
+    let mut earlier = Vec::new();
+    for host in folder.machines() {
+        // The script that copies renewed keys may still reach a stolen machine.
+        if !authority.has_revoked(&folder.machine(&host).cert(NODE.file))? {
+            earlier.push(vec![host]);
+        }
+    }
+    let mut machines = BTreeMap::from_iter(
+        earlier.into_iter().chain(added).map(|names| (names[0].clone(), names)),
+    );
     // A removed machine keeps its folder, so that it can still be revoked. A wildcard is no machine.
     machines.retain(|machine, _| hosts.contains(machine) && !machine.starts_with('*'));
     for (machine, names) in &machines {

@@ -231,3 +231,23 @@ fn a_machine_is_revoked_alone_and_with_its_earlier_keys() {
         create(host).assert_refused(&["is not a host name"]);
     }
 }
+
+#[test]
+fn a_revoked_machine_logs_why_it_is_cut_off_and_is_not_renewed() {
+    let ground = Ground::new();
+    let certs = Certs::create(&ground, "certs");
+    let create = || Launch::of("cert").argument("create").with("--dir", certs.folder.path());
+    create().argument("db4").run_to_end().assert_clean();
+    let (scheduler, own) =
+        (certs.secure(ground.scheduler(), QUICK).start(), certs.folder.machine("db4"));
+    let store = ground.server(scheduler.addresses().scheduler).with("--certs", own.path()).start();
+    certs.authority.revoke(&own.cert("node")).expect("a new list");
+    let says_why =
+        |line: &str| line.contains("refuses this node's") && line.contains("it is revoked");
+    skerry_tests::wait::until("it says why", || store.stderr().lines().any(says_why).then_some(()));
+
+    for (launch, is_revoked) in [(create(), true), (create().argument("db4"), false)] {
+        launch.run_to_end().assert_clean();
+        assert_eq!(certs.authority.has_revoked(&own.cert("node")).expect("a list"), is_revoked);
+    }
+}
