@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-use skerry_benches::value;
+use skerry_benches::{load_runtime, value};
 use skerry_client::Client;
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_tests::http::Http;
@@ -122,12 +122,6 @@ fn main() {
         launch = launch.program(program.as_ref());
     }
     let process = launch.start();
-    let yielding = || assert!(rustix::process::nice(19).is_ok());
-    let other = Builder::new_multi_thread()
-        .worker_threads(1)
-        .on_thread_start(yielding)
-        .enable_all()
-        .build();
     let own = Builder::new_current_thread().enable_all().build().expect("a runtime");
-    own.block_on(compare(process.addresses(), &other.expect("a runtime")));
+    own.block_on(compare(process.addresses(), &load_runtime()));
 }

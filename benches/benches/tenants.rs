@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_benches::value;
+use skerry_benches::{load_runtime, value};
 use skerry_proto::kvrpcpb::{RawGetRequest, RawScanRequest};
 use skerry_proto::pdpb::{RequestHeader, TsoRequest};
 use skerry_proto::tikvpb::BatchCommandsRequest;
@@ -139,13 +139,7 @@ fn main() {
             .file("whole.toml", "[raftstore]\nregion-size-max = '64GiB'\nsplit-size = '32GiB'");
         let process = ground.playground().with("--config", config).start();
         let addresses = process.addresses();
-        let yielding = || assert!(rustix::process::nice(19).is_ok());
-        let other = Builder::new_multi_thread()
-            .worker_threads(1)
-            .on_thread_start(yielding)
-            .enable_all()
-            .build();
-        let other = other.expect("a runtime");
+        let other = load_runtime();
         own.block_on(async {
             let raw = connect(addresses.scheduler).await;
             for first in (0..PAIRS).step_by(1_000) {

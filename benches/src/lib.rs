@@ -23,9 +23,17 @@ use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::message::reply::Reply;
 use skerry_raftstore::message::{Command, CommandKind, RequestContext, Written};
+use tokio::runtime::{Builder, Runtime};
 
 /// The default value size.
 pub const VALUE_BYTES: usize = 100;
+
+/// Returns a runtime of one thread with the lowest priority, as a stand-in for clients on another machine.
+pub fn load_runtime() -> Runtime {
+    let yielding = || assert!(rustix::process::nice(19).is_ok());
+    let mut builder = Builder::new_multi_thread();
+    builder.worker_threads(1).on_thread_start(yielding).enable_all().build().expect("a runtime")
+}
 
 /// The key of pair `number`: short, fixed-length and uniformly spread.
 pub fn key(number: u64) -> Vec<u8> {
