@@ -1,10 +1,8 @@
 //! Old versions go from a database of one server, when no transaction can read them and not before. Time is moved by
 //! hand; the collector is waited for.
 
-use std::time::Duration;
-
 use skerry_base::config::ByteSize;
-use skerry_base::time::{Clock, ManualClock, SystemClock};
+use skerry_base::time::ManualClock;
 use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 
@@ -32,12 +30,8 @@ fn clock() -> ManualClock {
 }
 
 /// Waits for the collector.
-fn until(what: &str, mut is_so: impl FnMut() -> bool) {
-    let deadline = SystemClock.monotonic() + Duration::from_secs(20);
-    while !is_so() {
-        assert!(SystemClock.monotonic() < deadline, "in vain: {what}");
-        block_on(async { tokio::time::sleep(Duration::from_millis(5)).await });
-    }
+fn until(what: &str, is_so: impl FnMut() -> bool) {
+    block_on(crate::fixtures::until(what, is_so));
 }
 
 /// Everything that the engine has of a key.
