@@ -20,12 +20,15 @@
 //! | `batch` | computes one raft entry |
 //! | `sequencer` | orders the writes of a tenant |
 //! | `store` | routes requests |
+//! | `watch` | streams of events |
+//! | `concurrency` | locks and elections |
 //!
 //! What it does not do: it has no runtime, no clock and no socket. A [`Host`] provides them, so the simulator runs all
 //! of this. It knows neither users and roles, nor which tenant a caller belongs to.
 
 mod batch;
 mod compaction;
+pub mod concurrency;
 mod error;
 pub mod host;
 mod lease;
@@ -39,6 +42,7 @@ mod store;
 mod tests;
 mod txn;
 mod validate;
+pub mod watch;
 mod writer;
 
 pub use skerry_proto::etcd::TenantId;

@@ -40,4 +40,8 @@ pub enum Planted {
     LeaseDeadlineNotSaved,
     /// A put leaves its key attached to the old lease.
     KeyStaysAttached,
+    /// A progress request is answered while a watcher of the stream still lacks events.
+    ProgressOvertakesEvents,
+    /// A watcher that has read the log on its own goes on one revision too late.
+    WatcherRejoinsLate,
 }

@@ -1,0 +1,280 @@
+//! etcd's Lock and Election services, made of requests and watches. The keys are those of clientv3's package
+//! `concurrency`, so its locks and elections and these exclude each other.
+//!
+//! 1. A candidate puts the key `NAME/LEASE`, attached to its lease.
+//! 2. The oldest key under `NAME/` is the owner's. Each other candidate waits for the one just before it to go.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::{Either, select};
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use prost::Message as _;
+use skerry_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use skerry_proto::etcdserverpb::event::EventType;
+use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use skerry_proto::etcdserverpb::request_op::Request as Op;
+use skerry_proto::etcdserverpb::response_op::Response::ResponseRange;
+use skerry_proto::etcdserverpb::watch_request::RequestUnion;
+use skerry_proto::etcdserverpb::{
+    Compare, DeleteRangeRequest, Event, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
+    ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+};
+use skerry_proto::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
+};
+use skerry_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
+
+use crate::watch::{Allowances, Watches};
+use crate::{Error, Etcd, Request, Response, Result, TenantId};
+
+/// gRPC's code for all of etcd's errors here.
+const UNKNOWN: i32 = 2;
+const EXPIRED: Error = Error::new(UNKNOWN, "mutex: session is expired");
+const NOT_LEADER: Error = Error::new(UNKNOWN, "election: not leader");
+const NO_LEADER: Error = Error::new(UNKNOWN, "election: no leader");
+const NO_LEADER_KEY: Error = Error::new(UNKNOWN, "\"leader\" field must be provided");
+/// Of the lease for a candidate that brings none. Nothing renews it.
+const TTL_DEFAULT_S: i64 = 60;
+
+/// Executes a request, and returns the response of the same kind.
+macro_rules! execute {
+    ($this:expr, $kind:ident($request:expr)) => {
+        match Box::pin($this.execute(Request::$kind($request))).await? {
+            Response::$kind(response) => response,
+            _ => return Err(Error::CORRUPT),
+        }
+    };
+}
+
+/// Serves one call.
+#[derive(Clone)]
+pub struct Concurrency {
+    pub etcd: Arc<Etcd>,
+    pub watches: Arc<Watches>,
+    pub tenant: TenantId,
+    pub allowances: Allowances,
+}
+
+type Caller = oneshot::Sender<Result<CampaignResponse>>;
+/// Ends with [`Error::COMPACTED`] if it has fallen that far behind.
+type Events = BoxStream<'static, Result<Event>>;
+
+impl Concurrency {
+    pub async fn lock(self, LockRequest { name, lease }: LockRequest) -> Result<LockResponse> {
+        let won = self.campaign(CampaignRequest { name, lease, value: Bytes::new() }).await;
+        let won = won.map_err(|error| if error == NOT_LEADER { EXPIRED } else { error })?;
+        Ok(LockResponse { header: won.header, key: won.leader.unwrap_or_default().key })
+    }
+
+    pub async fn unlock(self, request: UnlockRequest) -> Result<UnlockResponse> {
+        Ok(UnlockResponse { header: execute!(self, DeleteRange(delete(request.key))).header })
+    }
+
+    /// Fails as soon as the candidate's key is gone. Dropping the future removes the key.
+    pub async fn campaign(self, request: CampaignRequest) -> Result<CampaignResponse> {
+        let (mut caller, outcome) = oneshot::channel();
+        // In a task, so that the removal cannot overtake a put that is in flight.
+        self.etcd.host.runtime.clone().spawn(Box::pin(async move {
+            let mut to_remove = None;
+            let outcome = self.compete(request, &mut caller, &mut to_remove).await;
+            let has_won = outcome.is_ok();
+            let is_owner = caller.send(outcome).is_ok() && has_won;
+            if let Some((key, revision)) = to_remove.filter(|_| !is_owner) {
+                let unchanged = (CompareTarget::Mod, TargetUnion::ModRevision(revision));
+                let removal = Op::RequestDeleteRange(delete(key.clone()));
+                // If this fails, the key ends with its lease.
+                let _removed = self.only_if(&key, unchanged, removal).await;
+            }
+        }));
+        match outcome.await.unwrap_or(Err(Error::TIMEOUT)) {
+            Err(error) if error == Error::LEASE_NOT_FOUND => Err(Error { code: UNKNOWN, ..error }),
+            outcome => outcome,
+        }
+    }
+
+    /// Sets `to_remove` to the key and its revision, unless an earlier call may have won with that key.
+    async fn compete(
+        &self,
+        CampaignRequest { name, mut lease, value }: CampaignRequest,
+        caller: &mut Caller,
+        to_remove: &mut Option<(Bytes, i64)>,
+    ) -> Result<CampaignResponse> {
+        if lease == 0 {
+            lease = execute!(self, LeaseGrant(LeaseGrantRequest { ttl: TTL_DEFAULT_S, id: 0 })).id;
+        }
+        let suffix = format!("/{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs());
+        let key = Bytes::from([&name, suffix.as_bytes()].concat());
+        // A repeated call keeps its place. It writes too, so that the call it replaces can no longer remove the key.
+        let put =
+            PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
+        let put = execute!(self, Put(put));
+        let written = revision_of(put.header);
+        let rev = put.prev_kv.map_or(written, |kv| kv.create_revision);
+        *to_remove = (rev == written).then(|| (key.clone(), written));
+        loop {
+            let older = RangeRequest {
+                max_create_revision: rev - 1,
+                keys_only: true,
+                ..first_candidate(&name, SortOrder::Descend)
+            };
+            let mut read = self.only_if(&key, created_at(rev), Op::RequestRange(older)).await?;
+            let Some(ResponseRange(mut older)) = read.responses.pop().and_then(|op| op.response)
+            else {
+                return Err(NOT_LEADER);
+            };
+            let Some(older) = older.kvs.pop() else {
+                let leader = Some(LeaderKey { name, key, rev, lease });
+                return Ok(CampaignResponse { header: read.header, leader });
+            };
+            *to_remove = Some((key.clone(), written));
+            let keys = [older.key, key.clone()].map(|key| (key, Bytes::new()));
+            let mut events = self.events(keys.into(), revision_of(read.header));
+            match select(events.try_next(), caller.cancellation()).await {
+                Either::Left((Err(error), _)) if error != Error::COMPACTED => return Err(error),
+                Either::Left(_) => {}
+                Either::Right(_) => return Err(NOT_LEADER),
+            }
+        }
+    }
+
+    pub async fn proclaim(self, request: ProclaimRequest) -> Result<ProclaimResponse> {
+        let LeaderKey { key, rev, lease, .. } = request.leader.ok_or(NO_LEADER_KEY)?;
+        let (value, ignore_lease) = (request.value, lease == 0);
+        let put = PutRequest { key: key.clone(), value, lease, ignore_lease, ..Default::default() };
+        let done = self.only_if(&key, created_at(rev), Op::RequestPut(put)).await?;
+        done.succeeded.then_some(ProclaimResponse { header: done.header }).ok_or(NOT_LEADER)
+    }
+
+    pub async fn resign(self, request: ResignRequest) -> Result<ResignResponse> {
+        let LeaderKey { key, rev, .. } = request.leader.ok_or(NO_LEADER_KEY)?;
+        let removal = Op::RequestDeleteRange(delete(key.clone()));
+        Ok(ResignResponse { header: self.only_if(&key, created_at(rev), removal).await?.header })
+    }
+
+    pub async fn leader(self, request: LeaderRequest) -> Result<LeaderResponse> {
+        Some(self.leader_at(&request.name, 0).await?).filter(|it| it.kv.is_some()).ok_or(NO_LEADER)
+    }
+
+    /// Returns the present leader, and then each new leader and each proclamation.
+    pub fn observe(self, request: LeaderRequest) -> BoxStream<'static, Result<LeaderResponse>> {
+        // Starts like an observer that has fallen behind.
+        let events = stream::iter([Err(Error::COMPACTED)]).boxed();
+        let observer = Observer { call: self, name: request.name, events, last: None };
+        Box::pin(stream::try_unfold(observer, |mut observer| async {
+            Ok(Some((observer.next().await?, observer)))
+        }))
+    }
+
+    async fn leader_at(&self, name: &Bytes, revision: i64) -> Result<LeaderResponse> {
+        let oldest = RangeRequest { revision, ..first_candidate(name, SortOrder::Ascend) };
+        let mut range = execute!(self, Range(oldest));
+        Ok(LeaderResponse { header: range.header, kv: range.kvs.pop() })
+    }
+
+    async fn execute(&self, request: Request) -> Result<Response> {
+        self.etcd.execute(self.tenant, request, (self.allowances)()).await
+    }
+
+    async fn only_if(
+        &self,
+        key: &Bytes,
+        (target, equals): (CompareTarget, TargetUnion),
+        request: Op,
+    ) -> Result<TxnResponse> {
+        let (key, target, target_union) = (key.clone(), target.into(), Some(equals));
+        let compare = vec![Compare { key, target, target_union, ..Compare::default() }];
+        let success = vec![RequestOp { request: Some(request) }];
+        Ok(execute!(self, Txn(TxnRequest { compare, success, failure: Vec::new() })))
+    }
+
+    fn events(&self, ranges: Vec<(Bytes, Bytes)>, after: i64) -> Events {
+        let requests = stream::iter(ranges).map(move |(key, range_end)| {
+            let (start_revision, fragment) = (after + 1, true);
+            let create = WatchCreateRequest {
+                key,
+                range_end,
+                start_revision,
+                fragment,
+                ..Default::default()
+            };
+            Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
+        });
+        let responses = self.watches.open(self.tenant, self.allowances.clone(), requests.boxed());
+        let events = responses.map(|response| match response? {
+            WatchResponse { compact_revision: 1.., .. } => Err(Error::COMPACTED),
+            WatchResponse { canceled: true, cancel_reason, .. } => {
+                Err(Error { message: cancel_reason.into(), ..Error::TOO_MANY_REQUESTS })
+            }
+            WatchResponse { events, .. } => {
+                Ok(stream::iter(events).map(|it| Event::decode(it).map_err(|_| Error::CORRUPT)))
+            }
+        });
+        events.try_flatten().boxed()
+    }
+}
+
+struct Observer {
+    call: Concurrency,
+    name: Bytes,
+    /// Of all candidates.
+    events: Events,
+    /// The leader's key, and the revision of its value.
+    last: Option<(Bytes, i64)>,
+}
+
+impl Observer {
+    async fn next(&mut self) -> Result<LeaderResponse> {
+        loop {
+            let leader = match self.after_next_event().await {
+                Err(error) if error == Error::COMPACTED => {
+                    let leader = self.call.leader_at(&self.name, 0).await?;
+                    self.events =
+                        self.call.events(vec![candidates(&self.name)], revision_of(leader.header));
+                    leader
+                }
+                leader => leader?,
+            };
+            let now = leader.kv.as_ref().map(|kv| (kv.key.to_vec().into(), kv.mod_revision));
+            if std::mem::replace(&mut self.last, now) != self.last && self.last.is_some() {
+                return Ok(leader);
+            }
+        }
+    }
+
+    /// Waits for an event that concerns the leader. Returns the leader at that revision, so none is skipped.
+    async fn after_next_event(&mut self) -> Result<LeaderResponse> {
+        loop {
+            let event = self.events.try_next().await?.ok_or(Error::COMPACTED)?;
+            let (is_put, kv) = (event.r#type() == EventType::Put, event.kv.unwrap_or_default());
+            if self.last.as_ref().map_or(is_put, |(key, _)| *key == kv.key) {
+                return self.call.leader_at(&self.name, kv.mod_revision).await;
+            }
+        }
+    }
+}
+
+fn candidates(name: &[u8]) -> (Bytes, Bytes) {
+    ([name, b"/"].concat().into(), [name, b"0"].concat().into())
+}
+
+fn first_candidate(name: &[u8], order: SortOrder) -> RangeRequest {
+    let (key, range_end) = candidates(name);
+    let (sort_order, sort_target) = (order.into(), SortTarget::Create.into());
+    RangeRequest { key, range_end, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
+}
+
+fn created_at(revision: i64) -> (CompareTarget, TargetUnion) {
+    (CompareTarget::Create, TargetUnion::CreateRevision(revision))
+}
+
+fn delete(key: Bytes) -> DeleteRangeRequest {
+    DeleteRangeRequest { key, ..DeleteRangeRequest::default() }
+}
+
+fn revision_of(header: Option<ResponseHeader>) -> i64 {
+    header.unwrap_or_default().revision
+}

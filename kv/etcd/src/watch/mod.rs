@@ -1,0 +1,128 @@
+//! Watches, served by any replica. A watcher is a cursor in the tenant's log, not a queue.
+//!
+//! 1. The store calls [`Watches::notify`] after a replica has applied something.
+//! 2. One task for each watched tenant (`follow`) reads the new rows of the log, and encodes each event once.
+//! 3. The tenant's `group` finds the event's watchers in an `index`. It notes which part of the log each has yet to
+//!    get, and keeps the event in a `cache` of bounded size.
+//! 4. A `stream` builds a response (`batch`) only when it is polled: from the cache, or else from the log itself.
+//!
+//! So a slow client holds no queue, and elections and snapshots need no code here.
+//!
+//! **Invariant.** A watcher gets its events in order, all of them, and each once. Checked by
+//! `slow_and_fast_streams_get_every_event_once_and_progress_never_lies`.
+//!
+//! **Invariant.** A watcher has got all its events up to the revision in the header of a response, once that response
+//! is complete. Only `created` and `canceled` are exempt. Checked by
+//! `slow_and_fast_streams_get_every_event_once_and_progress_never_lies`.
+//!
+//! What it does not do: it serves no tenant without a replica on this store, and does not care about leaders.
+
+mod batch;
+mod cache;
+mod follow;
+mod group;
+mod index;
+mod stream;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicUsize;
+use std::sync::{Arc, Mutex};
+
+use futures_channel::mpsc;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{BoxStream, try_unfold};
+use skerry_proto::etcdserverpb::{WatchRequest, WatchResponse};
+
+use self::cache::Cache;
+use self::group::{Group, StreamId};
+use self::stream::Stream;
+use crate::error::UNAVAILABLE;
+use crate::host::{Allowance, Host, lock};
+use crate::{Error, Result, TenantId};
+
+/// Clients resume their watches after these two.
+const NO_REPLICA: Error =
+    Error::new(UNAVAILABLE, "skerry: this store no longer has a replica of the etcd tenant");
+const WENT_BACK: Error = Error::new(UNAVAILABLE, "skerry: the replica's revision has gone back");
+
+/// The watches of all tenants on one store.
+pub struct Watches {
+    host: Arc<Host>,
+    /// Only tenants with a stream.
+    groups: Mutex<BTreeMap<TenantId, Watched>>,
+    cached_bytes: Arc<AtomicUsize>,
+}
+
+struct Watched {
+    group: Arc<Mutex<Group>>,
+    streams: usize,
+    /// Full means that the task has a notice already. Dropping it ends the task.
+    notices: mpsc::Sender<()>,
+}
+
+/// Returns a new allowance. A stream keeps one for its watchers, and takes another while it builds a large response.
+pub type Allowances = Arc<dyn Fn() -> Allowance + Send + Sync>;
+
+impl Watches {
+    pub fn new(host: Arc<Host>) -> Arc<Watches> {
+        Arc::new(Watches { host, groups: Mutex::default(), cached_bytes: Arc::default() })
+    }
+
+    /// Call it after the tenant's replica has applied something or was removed. It does not block, on any thread.
+    pub fn notify(&self, tenant: TenantId) {
+        if let Some(watched) = lock(&self.groups).get_mut(&tenant) {
+            let _full = watched.notices.try_send(());
+        }
+    }
+
+    /// Returns the responses to `requests`. As in etcd, they go on after the last request, and end only with an error.
+    pub fn open(
+        self: &Arc<Self>,
+        tenant: TenantId,
+        allowances: Allowances,
+        requests: BoxStream<'static, Result<WatchRequest>>,
+    ) -> BoxStream<'static, Result<WatchResponse>> {
+        let stream = Box::new(Stream::new(self.clone(), tenant, allowances, requests));
+        Box::pin(try_unfold(stream, |mut stream| async {
+            Ok(Some((stream.next().await?, stream)))
+        }))
+    }
+
+    /// Returns how many watchers the tenant has on this store.
+    pub fn watchers(&self, tenant: TenantId) -> usize {
+        let group = lock(&self.groups).get(&tenant).map(|watched| watched.group.clone());
+        group.map_or(0, |group| lock(&group).len())
+    }
+
+    fn join(&self, tenant: TenantId) -> (Arc<Mutex<Group>>, StreamId) {
+        let (mut groups, mut task) = (lock(&self.groups), None);
+        let watched = groups.entry(tenant).or_insert_with(|| {
+            let cache = Cache::new(&self.host.config, self.cached_bytes.clone());
+            let (group, (notices, noticed)) =
+                (Arc::new(Mutex::new(Group::new(cache))), mpsc::channel(0));
+            task = Some(Box::pin(follow::run(self.host.clone(), tenant, group.clone(), noticed)));
+            Watched { group, streams: 0, notices }
+        });
+        watched.streams += 1;
+        let group = watched.group.clone();
+        // `notify` must not wait for a group.
+        drop(groups);
+        task.into_iter().for_each(|task| self.host.runtime.spawn(task));
+        let id = lock(&group).add_stream();
+        (group, id)
+    }
+
+    fn leave(&self, tenant: TenantId) {
+        let mut groups = lock(&self.groups);
+        let watched = groups.get_mut(&tenant).expect("the stream has joined");
+        watched.streams -= 1;
+        if watched.streams == 0 {
+            groups.remove(&tenant);
+        }
+    }
+}
+
+/// Waits between attempts, while a replica installs a snapshot or memory is short.
+fn pause(host: &Host) -> BoxFuture<'static, ()> {
+    host.runtime.sleep(host.config.election_timeout / 10)
+}
