@@ -278,3 +278,88 @@ fn delete(key: Bytes) -> DeleteRangeRequest {
 fn revision_of(header: Option<ResponseHeader>) -> i64 {
     header.unwrap_or_default().revision
 }
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use skerry_proto::etcdserverpb::LeaseRevokeRequest;
+
+    use super::*;
+    use crate::tests::fixture::{Fixture, TENANT, put, unlimited};
+
+    /// Has the leases 10 to 13.
+    fn start() -> (Fixture, Concurrency) {
+        let (fixture, watches) = Fixture::watched();
+        fixture
+            .execute_all((10..14).map(|id| Request::LeaseGrant(LeaseGrantRequest { id, ttl: 50 })));
+        let (etcd, allowances) = (fixture.etcd.clone(), Arc::new(unlimited));
+        (fixture, Concurrency { etcd, watches, tenant: TENANT, allowances })
+    }
+
+    #[test]
+    fn a_lock_passes_in_order_over_waiters_that_gave_up_or_lost_their_lease() {
+        let (fixture, call) = start();
+        let lock = |lease| call.clone().lock(LockRequest { name: "l".into(), lease }).boxed();
+        let waiting = |lease| {
+            let mut lock = lock(lease);
+            assert_eq!(fixture.at_once(&mut lock), None);
+            lock
+        };
+        let unlock = |key| fixture.run(call.clone().unlock(UnlockRequest { key })).unwrap();
+        let held = fixture.run(lock(10)).unwrap().key;
+        // The owner asks again and gives up, which must not release the lock.
+        assert_eq!(lock(10).now_or_never(), None);
+        let [gives_up, expires, replaced, mut last, mut repeated] =
+            [11, 12, 13, 0, 13].map(waiting);
+        drop((gives_up, replaced));
+        fixture.execute(Request::LeaseRevoke(LeaseRevokeRequest { id: 12 })).unwrap();
+        assert_eq!(
+            (fixture.at_once(expires), fixture.at_once(&mut repeated)),
+            (Some(Err(EXPIRED)), None)
+        );
+        unlock(held);
+        let held = fixture.at_once(repeated).unwrap().unwrap().key;
+        assert!(held == "l/d" && fixture.at_once(&mut last).is_none());
+        unlock(held);
+        unlock(fixture.at_once(last).unwrap().unwrap().key);
+        // This call wins after its caller has gone.
+        assert_eq!(lock(10).now_or_never(), None);
+        assert!(fixture.at_once(lock(11)).unwrap().is_ok());
+    }
+
+    #[test]
+    fn an_observer_sees_each_leader_and_proclamation_and_outlives_a_compaction() {
+        let (fixture, call) = start();
+        let name = || LeaderRequest { name: "e".into() };
+        let mut observer = call.clone().observe(name());
+        let mut observed = || {
+            let next = || Some(fixture.at_once(observer.next())??.unwrap().kv?.value);
+            Vec::from_iter(std::iter::from_fn(next))
+        };
+        let campaign = |lease, value| {
+            call.clone().campaign(CampaignRequest { name: "e".into(), lease, value }).boxed()
+        };
+        let proclaim = |leader, value| {
+            fixture.run(call.clone().proclaim(ProclaimRequest { leader, value })).err()
+        };
+        assert_eq!(
+            (observed().len(), fixture.run(call.clone().leader(name()))),
+            (0, Err(NO_LEADER))
+        );
+        let first = fixture.run(campaign(11, "a".into())).unwrap().leader;
+        let mut second = campaign(10, "c".into());
+        assert_eq!(
+            (fixture.at_once(&mut second), proclaim(first.clone(), "b".into())),
+            (None, None)
+        );
+        fixture.run(call.clone().resign(ResignRequest { leader: first.clone() })).unwrap();
+        let proclaimed =
+            [None, first, fixture.run(second).unwrap().leader].map(|it| proclaim(it, "d".into()));
+        assert_eq!(proclaimed, [Some(NO_LEADER_KEY), Some(NOT_LEADER), None]);
+        assert_eq!(observed(), ["a", "b", "c", "d"]);
+
+        fixture.execute_all(["e", "f"].map(|value| Request::Put(put("e/a", value))));
+        fixture.compact(fixture.reader().state.revision, true);
+        assert_eq!(observed(), ["f"]);
+    }
+}

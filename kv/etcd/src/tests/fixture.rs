@@ -37,6 +37,7 @@ pub(crate) struct World {
     pub(crate) record: Tenant,
     pub(crate) term: u64,
     pub(crate) is_follower: bool,
+    pub(crate) has_no_replica: bool,
     /// No view is given at all.
     pub(crate) has_no_views: bool,
     pub(crate) is_disk_full: bool,
@@ -182,7 +183,7 @@ impl Replicas for Store {
     fn status(&self, _: TenantId) -> Option<RaftStatus> {
         let world = lock(&self.world);
         let leader = Some(if world.is_follower { StoreId::new(2) } else { HERE });
-        Some(RaftStatus {
+        (!world.has_no_replica).then_some(RaftStatus {
             leader,
             term: Term::new(world.term),
             applied_index: world.write_count as u64,

@@ -23,6 +23,8 @@ mod follow;
 mod group;
 mod index;
 mod stream;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicUsize;

@@ -1,0 +1,419 @@
+//! Watches on one store. A response is shown as `id@revision`, its flags and its events.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::mpsc;
+use futures_util::stream::BoxStream;
+use futures_util::{FutureExt as _, StreamExt as _};
+use prost::Message as _;
+use skerry_base::random::Rng;
+use skerry_proto::etcdserverpb::watch_request::RequestUnion;
+use skerry_proto::etcdserverpb::{WatchCreateRequest as Create, *};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
+
+use super::index::Index;
+use super::stream::WATCHERS_MAX;
+use super::{NO_REPLICA, WENT_BACK, Watches};
+use crate::reader::key_range;
+use crate::rows::{CONTINUE, Position};
+use crate::tests::fixture::{Fixture, TENANT, put};
+use crate::{Error, Request, Result};
+
+const NOTHING: [&str; 0] = [];
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Client<'a> {
+    fixture: &'a Fixture,
+    requests: mpsc::Sender<Result<WatchRequest>>,
+    responses: BoxStream<'static, Result<WatchResponse>>,
+    allowed_bytes: Arc<AtomicUsize>,
+}
+
+impl Fixture {
+    pub(crate) fn watched() -> (Fixture, Arc<Watches>) {
+        let fixture = Fixture::new();
+        let watches = Watches::new(fixture.etcd.host.clone());
+        let notified = watches.clone();
+        fixture.world().on_apply = Some(Arc::new(move || notified.notify(TENANT)));
+        (fixture, watches)
+    }
+
+    /// Returns the output of `future`, if that needs no time to pass.
+    pub(crate) fn at_once<T>(&self, future: impl Future<Output = T>) -> Option<T> {
+        let host = &self.etcd.host;
+        self.run(host.until(host.runtime.now() + Duration::from_micros(1), future))
+    }
+
+    fn client(&self, watches: &Arc<Watches>) -> Client<'_> {
+        let ((requests, received), allowed_bytes) =
+            (mpsc::channel(1_000), Arc::new(AtomicUsize::new(usize::MAX)));
+        let limit = allowed_bytes.clone();
+        let allowance = Arc::new(move |bytes| bytes <= limit.load(Relaxed));
+        let responses = watches.open(TENANT, Arc::new(move || allowance.clone()), received.boxed());
+        Client { fixture: self, requests, responses, allowed_bytes }
+    }
+
+    fn set(&self, key: &str, value: &str) {
+        self.execute(Request::Put(put(key.to_string(), value.to_string()))).unwrap();
+    }
+
+    fn set_many(&self, count: usize, bytes: usize) {
+        self.execute_all(
+            (0..count).map(|it| Request::Put(put(format!("k{it}"), vec![b'v'; bytes]))),
+        );
+    }
+
+    fn delete(&self, Create { key, range_end, .. }: Create) {
+        self.execute(Request::DeleteRange(DeleteRangeRequest { key, range_end, prev_kv: false }))
+            .unwrap();
+    }
+
+    pub(crate) fn compact(&self, revision: i64, physical: bool) {
+        self.execute(Request::Compact(CompactionRequest { revision, physical })).unwrap();
+    }
+}
+
+impl Client<'_> {
+    fn send(&mut self, request: RequestUnion) -> &mut Self {
+        self.requests.try_send(Ok(WatchRequest { request_union: Some(request) })).unwrap();
+        self
+    }
+
+    fn create(&mut self, request: Create) -> &mut Self {
+        self.send(RequestUnion::CreateRequest(request))
+    }
+
+    fn cancel(&mut self, watch_id: i64) -> &mut Self {
+        self.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id }))
+    }
+
+    fn progress(&mut self) -> &mut Self {
+        self.send(RequestUnion::ProgressRequest(WatchProgressRequest {}))
+    }
+
+    fn take(&mut self, count: usize) -> Vec<WatchResponse> {
+        let next = || self.fixture.at_once(self.responses.next())?;
+        std::iter::from_fn(next).take(count).map(Result::unwrap).collect()
+    }
+
+    fn read(&mut self) -> Vec<String> {
+        self.take(usize::MAX).into_iter().map(show).collect()
+    }
+}
+
+fn show(response: WatchResponse) -> String {
+    let text = |bytes: &Bytes| format!("{:.4}", String::from_utf8_lossy(bytes));
+    let event = |bytes: &Bytes| {
+        let Event { r#type, kv, prev_kv } = Event::decode(&**bytes).unwrap();
+        let (kv, before) = (kv.unwrap(), prev_kv.map(|kv| format!("({})", text(&kv.value))));
+        [&text(&kv.key), ["=", "-"][r#type as usize], &text(&kv.value), &before.unwrap_or_default()]
+            .concat()
+    };
+    let mut words = vec![format!("{}@{}", response.watch_id, response.header.unwrap().revision)];
+    let flags = [
+        (response.created, "created".into()),
+        (response.canceled, "canceled".into()),
+        (response.fragment, "fragment".into()),
+        (response.compact_revision != 0, format!("compacted={}", response.compact_revision)),
+        (!response.cancel_reason.is_empty(), response.cancel_reason),
+        (response.events.len() > 5, format!("{} events", response.events.len())),
+    ];
+    words.extend(flags.into_iter().filter(|it| it.0).map(|it| it.1));
+    words.extend(response.events.iter().filter(|_| response.events.len() <= 5).map(event));
+    words.join(" ")
+}
+
+fn keys(key: &str, end: &str) -> Create {
+    Create { key: key.to_string().into(), range_end: end.to_string().into(), ..Create::default() }
+}
+
+fn all_from(start_revision: i64) -> Create {
+    Create { start_revision, ..keys("\0", "\0") }
+}
+
+#[test]
+fn new_revisions_come_singly_and_old_ones_together_with_what_each_watcher_asked_for() {
+    let (fixture, watches) = Fixture::watched();
+    let mut client = fixture.client(&watches);
+    client.create(Create { prev_kv: true, ..keys("a", "") });
+    client.create(Create { filters: vec![0], ..keys("a", "c") });
+    client.create(Create { filters: vec![1, 7], ..keys("", "b") });
+    client.requests.close_channel();
+    assert_eq!(client.read(), ["0@1 created", "1@1 created", "2@1 created"]);
+    [("a", "1"), ("a", "2"), ("b", "3"), ("c", "4")].iter().for_each(|it| fixture.set(it.0, it.1));
+    fixture.delete(all_from(0));
+    assert_eq!(
+        client.read(),
+        ["0@2 a=1", "2@2 a=1", "0@3 a=2(1)", "2@3 a=2", "0@6 a-(2)", "1@6 a- b-"]
+    );
+    assert_eq!((fixture.world().blocking_reads, watches.cached_bytes.load(Relaxed)), (0, 0));
+
+    let old = Create { start_revision: 3, prev_kv: true, ..keys("a", "c") };
+    assert_eq!(
+        fixture.client(&watches).create(old).read(),
+        ["0@6 created", "0@6 a=2(1) b=3 a-(2) b-(3)"]
+    );
+    fixture.wait(100 * SECOND);
+    assert_eq!((watches.watchers(TENANT), fixture.has_timers()), (3, false));
+    drop(client);
+    assert!(watches.groups.lock().unwrap().is_empty());
+}
+
+#[test]
+fn ids_cancels_and_refusals_are_those_of_etcd() {
+    let (fixture, watches) = Fixture::watched();
+    let mut client = fixture.client(&watches);
+    for watch_id in [1, 0, 0, 1, -1] {
+        client.create(Create { watch_id, ..all_from(0) });
+    }
+    client.create(keys("a", "a")).create(all_from(-1)).cancel(0).cancel(0).cancel(2);
+    let expected = [
+        "1@1 created",
+        "0@1 created",
+        "2@1 created",
+        "-1@1 created canceled mvcc: duplicate watch ID provided on the WatchStream",
+        "-1@1 created canceled skerry: the watch ID -1 stands for all watchers of a stream",
+        "-1@1 created canceled mvcc: watcher range is empty",
+        "-1@1 created canceled etcdserver: mvcc: required revision has been compacted",
+        "0@1 canceled",
+        "2@1 canceled",
+    ];
+    assert_eq!(client.read(), expected);
+    fixture.set("a", "");
+    assert_eq!(client.read(), ["1@2 a="]);
+}
+
+#[test]
+fn progress_is_sent_only_to_watchers_that_have_started_and_periodically_only_to_quiet_ones() {
+    let (fixture, watches) = Fixture::watched();
+    fixture.world().record.progress_notify_interval_ms = 900;
+    let mut client = fixture.client(&watches);
+    assert_eq!(client.progress().read(), NOTHING);
+    let notified = |request| Create { progress_notify: true, ..request };
+    client
+        .create(notified(keys("q", "")))
+        .create(notified(all_from(3)))
+        .create(keys("q", ""))
+        .read();
+    fixture.set("a", "");
+    assert_eq!(client.progress().read(), NOTHING);
+    fixture.wait(SECOND);
+    assert_eq!(client.read(), ["0@2"]);
+    fixture.set("b", "");
+    assert_eq!(client.progress().read(), ["1@3 b=", "-1@3"]);
+    for expected in [&["0@3"][..], &["0@3", "1@3"]] {
+        fixture.wait(SECOND);
+        assert_eq!(client.read(), expected);
+    }
+    // The write is acknowledged, but not yet dispatched.
+    fixture.world().on_apply = None;
+    fixture.set("c", "");
+    assert_eq!(client.progress().read(), NOTHING);
+    assert_eq!(fixture.client(&watches).create(all_from(0)).read(), ["0@4 created"]);
+    assert_eq!(client.read(), ["1@4 c=", "-1@4"]);
+}
+
+#[test]
+fn compaction_cancels_new_watchers_at_once_and_others_only_when_their_events_are_gone() {
+    let (fixture, watches) = Fixture::watched();
+    let [mut slow, mut slower, mut quiet] = [(); 3].map(|()| fixture.client(&watches));
+    slow.create(all_from(0)).read();
+    slower.create(all_from(0)).read();
+    quiet.create(keys("q", "")).read();
+    fixture.set_many(30, 5_000);
+    assert!(watches.cached_bytes.load(Relaxed) < 110_000);
+    fixture.compact(31, false);
+    assert_eq!(
+        fixture.client(&watches).create(all_from(30)).create(all_from(31)).read(),
+        ["0@31 created", "0@0 canceled compacted=31", "1@31 created", "1@31 k29=vvvv"]
+    );
+    assert_eq!(slow.read()[..2], ["0@26 25 events", "0@27 k25=vvvv"]);
+    fixture.wait(5 * SECOND);
+    assert_eq!(slower.read(), ["0@0 canceled compacted=31"]);
+    assert_eq!(quiet.progress().read(), ["-1@31"]);
+
+    // A snapshot brings a log that no longer begins where the watchers are.
+    quiet.create(all_from(34)).read();
+    fixture.world().on_apply = None;
+    fixture.set_many(3, 0);
+    fixture.compact(34, true);
+    fixture.world().has_no_views = true;
+    watches.notify(TENANT);
+    assert_eq!(quiet.read(), NOTHING);
+    fixture.world().has_no_views = false;
+    fixture.wait(SECOND);
+    let mut responses = quiet.read();
+    responses.sort();
+    assert_eq!(responses, ["0@0 canceled compacted=34", "1@34 k2="]);
+}
+
+#[test]
+fn a_huge_revision_needs_fragments_and_nothing_comes_between_them() {
+    let (fixture, watches) = Fixture::watched();
+    fixture.set_many(200, 3_000);
+    let [mut whole, mut parts] = [(); 2].map(|()| fixture.client(&watches));
+    let request = Create { prev_kv: true, ..all_from(0) };
+    whole.create(all_from(0)).create(request.clone()).read();
+    parts.create(Create { fragment: true, ..request }).read();
+    fixture.delete(all_from(0));
+    let canceled = "1@201 canceled skerry: the events of revision 202 take over 524288 bytes: watch with `fragment`";
+    assert_eq!(whole.read(), ["0@202 200 events", canceled]);
+    assert_eq!(show(parts.take(1).remove(0)), "0@202 fragment k0-(vvvv) k1-(vvvv)");
+    let rest = parts.cancel(0).read();
+    assert!(rest[..98].iter().all(|it| it.starts_with("0@202 fragment ")));
+    assert_eq!(rest[98..], ["0@202 k98-(vvvv) k99-(vvvv)", "0@202 canceled"]);
+}
+
+#[test]
+fn a_watcher_far_behind_gets_bounded_responses_and_holds_up_no_other() {
+    let (fixture, watches) = Fixture::watched();
+    fixture.set_many(3_100, 0);
+    let mut client = fixture.client(&watches);
+    client.create(keys("a", "")).read();
+    client.create(all_from(2)).take(1);
+    fixture.set("a", "");
+    let mut responses = client.read();
+    responses[..2].sort();
+    assert_eq!(responses[..3], ["0@3102 a=", "1@1025 1024 events", "1@2049 1024 events"]);
+    fixture.set_many(200, 0);
+    assert_eq!(client.read(), ["1@3302 200 events"]);
+}
+
+#[test]
+fn responses_wait_for_memory_and_watchers_are_refused() {
+    let (fixture, watches) = Fixture::watched();
+    fixture.set_many(3, 5_000);
+    let mut client = fixture.client(&watches);
+    client.allowed_bytes.store(0, Relaxed);
+    assert!(client.create(keys(&"k".repeat(2_000), "")).read()[0].contains("no memory"));
+    assert_eq!(client.create(all_from(1)).read(), ["0@4 created"]);
+    client.allowed_bytes.store(13_000, Relaxed);
+    fixture.wait(SECOND);
+    assert_eq!(client.read(), ["0@3 k0=vvvv k1=vvvv", "0@4 k2=vvvv"]);
+
+    let mut other = fixture.client(&watches);
+    let refused =
+        |_: &usize| other.create(all_from(i64::MAX)).read()[0].contains("too many watchers");
+    assert_eq!((1..=WATCHERS_MAX).find(refused), Some(WATCHERS_MAX));
+}
+
+#[test]
+fn streams_end_when_the_replica_cannot_continue_them() {
+    let erase: fn(&Fixture) = |fixture| {
+        let mut batch = WriteBatch::default();
+        batch.delete_range(ColumnFamily::Raw, KeyRange::default());
+        fixture.engine().write(batch, Durability::Synced).unwrap();
+    };
+    for (change, error) in [
+        (erase, WENT_BACK),
+        (|fixture| fixture.world().has_no_replica = true, NO_REPLICA),
+        (|fixture| fixture.world().record.is_deleted = true, Error::TENANT_DELETED),
+    ] {
+        let (fixture, watches) = Fixture::watched();
+        fixture.set("a", "");
+        let mut client = fixture.client(&watches);
+        client.create(all_from(0)).read();
+        change(&fixture);
+        watches.notify(TENANT);
+        assert_eq!(fixture.run(client.responses.collect::<Vec<_>>()), [Err(error)]);
+    }
+}
+
+fn random_keys(random: &mut Rng) -> Create {
+    let start = 10 + random.below(20);
+    let ends = ["", "\0", &(start + 1 + random.below(9)).to_string()];
+    keys(&start.to_string(), ends[random.index(3)])
+}
+
+/// Checks the responses for one watcher against the log.
+fn check(fixture: &Fixture, request: &Create, responses: &[WatchResponse]) {
+    let (id, revision) = (request.watch_id, |it: &WatchResponse| it.header.unwrap().revision);
+    let mut own = responses
+        .iter()
+        .skip_while(|it| it.watch_id != id)
+        .filter(|it| [id, -1].contains(&it.watch_id));
+    let created = revision(own.next().unwrap());
+    let start = if request.start_revision == 0 { created + 1 } else { request.start_revision };
+    let (reader, range, mut log) =
+        (fixture.reader(), key_range(&request.key, &request.range_end), Vec::new());
+    let visited = reader.changes(Position::first_of(start), |change| {
+        if range.contains(&change.kv.key) {
+            log.push((
+                change.position.revision,
+                reader.event(&change, request.prev_kv)?.encode_to_vec(),
+            ));
+        }
+        CONTINUE
+    });
+    visited.unwrap();
+    let mut got = 0;
+    for response in own {
+        assert!(
+            response.events.iter().eq(log[got..][..response.events.len()].iter().map(|it| &it.1))
+        );
+        got += response.events.len();
+        assert!(response.fragment || got == log.partition_point(|it| it.0 <= revision(response)));
+    }
+    assert_eq!(got, log.len());
+}
+
+fn run_randomly(seed: u64) {
+    let ((fixture, watches), mut random) = (Fixture::watched(), Rng::new(seed));
+    fixture.world().record.progress_notify_interval_ms = 100;
+    let mut clients =
+        [1, 4, 30].map(|slowness| (fixture.client(&watches), slowness, Vec::new(), Vec::new()));
+    for watch_id in 1..400 {
+        let (client, slowness, requests, responses) = &mut clients[random.index(3)];
+        match random.below(20) {
+            0 => {
+                let start_revision = random.below(2) as i64 * random.below(watch_id as u64) as i64;
+                let [prev_kv, fragment, progress_notify] = [(); 3].map(|()| random.one_in(3));
+                let keys = random_keys(&mut random);
+                let request =
+                    Create { watch_id, start_revision, prev_kv, fragment, progress_notify, ..keys };
+                requests.push(request.clone());
+                client.create(request);
+            }
+            1 | 2 => _ = client.progress(),
+            3 => fixture.delete(random_keys(&mut random)),
+            4 => fixture.wait(SECOND / 10),
+            _ => fixture.set(&random.between(10, 30).to_string(), &"v".repeat(random.index(4_000))),
+        }
+        if random.one_in(*slowness) {
+            responses.extend(client.take(random.index(12)));
+            // This leaves reads of the log half done.
+            responses.extend(client.responses.next().now_or_never().flatten().map(Result::unwrap));
+        }
+    }
+    for (client, _, requests, responses) in &mut clients {
+        responses.extend(client.take(usize::MAX));
+        requests.iter().for_each(|request| check(&fixture, request, responses));
+    }
+    assert_eq!(watches.cached_bytes.load(Relaxed), 0);
+}
+
+#[test]
+fn slow_and_fast_streams_get_every_event_once_and_progress_never_lies() {
+    (0..10).for_each(run_randomly);
+}
+
+#[test]
+fn the_index_finds_what_a_scan_finds() {
+    let (mut random, mut index, mut all) = (Rng::new(1), Index::EMPTY, Vec::new());
+    for id in 0..1_000 {
+        let Create { key, range_end, .. } = random_keys(&mut random);
+        index.insert(key_range(&key, &range_end), id, random.draw());
+        all.push((key_range(&key, &range_end), id));
+        if all.len() > 30 {
+            let (range, id) = all.remove(random.index(30));
+            index.remove(&range, id);
+        }
+        let (key, mut found) = (random_keys(&mut random).key, Vec::new());
+        index.find(&key, &mut |id| found.push(id));
+        found.sort();
+        assert!(all.iter().filter(|it| it.0.contains(&key)).map(|it| it.1).eq(found));
+    }
+}
