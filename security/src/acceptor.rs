@@ -25,6 +25,7 @@ use crate::config::Mode;
 use crate::connection::{Accepted, Connection, Io};
 use crate::counters::Reason;
 use crate::credentials::{Credentials, Standing};
+use crate::limits::Places;
 use crate::protocol::Protocol;
 use crate::roles::{Peer, PeerFacts, Roles};
 use crate::trust::{Shown, explained};
@@ -46,9 +47,26 @@ impl Security {
         &self,
         listener: TcpListener,
     ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
+        self.accept_within(listener, self.0.places.clone())
+    }
+
+    /// Like [`Security::accept`], with limits of its own: etcd's clients cannot lock the other ports' clients out.
+    pub fn accept_etcd(
+        &self,
+        listener: TcpListener,
+    ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
+        self.accept_within(listener, self.0.etcd_places.clone())
+    }
+
+    fn accept_within(
+        &self,
+        listener: TcpListener,
+        places: Arc<Places>,
+    ) -> impl Stream<Item = io::Result<Connection>> + Send + use<> {
         self.0.credentials.iter().for_each(Credentials::watch);
         let (tasks, waiting) = (JoinSet::new(), BTreeMap::new());
-        let acceptor = Acceptor { security: self.clone(), listener, tasks, waiting, count: 0 };
+        let acceptor =
+            Acceptor { security: self.clone(), places, listener, tasks, waiting, count: 0 };
         futures_util::stream::unfold(acceptor, |mut acceptor| async {
             Some((Ok(acceptor.next().await), acceptor))
         })
@@ -57,6 +75,7 @@ impl Security {
 
 struct Acceptor {
     security: Security,
+    places: Arc<Places>,
     listener: TcpListener,
     tasks: JoinSet<(IpAddr, Option<Connection>)>,
     /// The tasks of each address, the oldest first.
@@ -90,10 +109,10 @@ impl Acceptor {
         if self.count >= HANDSHAKES_MAX {
             self.displace();
         }
-        let security = self.security.clone();
+        let (security, places) = (self.security.clone(), self.places.clone());
         let task = self.tasks.spawn(async move {
             let limit = Duration::from_millis(security.0.config.handshake_timeout_ms.into());
-            let admitted = timeout(limit, admit(&security, socket, address)).await;
+            let admitted = timeout(limit, admit(&security, &places, socket, address)).await;
             let silent = |_| {
                 security.0.counters.refuse(
                     Reason::Timeout,
@@ -138,8 +157,13 @@ struct Met {
     standing: Option<Arc<Standing>>,
 }
 
-async fn admit(security: &Security, socket: TcpStream, address: SocketAddr) -> Option<Connection> {
-    let crate::Shared { config, credentials, places, counters } = &*security.0;
+async fn admit(
+    security: &Security,
+    places: &Arc<Places>,
+    socket: TcpStream,
+    address: SocketAddr,
+) -> Option<Connection> {
+    let crate::Shared { config, credentials, counters, .. } = &*security.0;
     socket.set_nodelay(true).ok()?;
     let mut first = [0; 2];
     // A peer that closes without a word only probes the port.
@@ -157,8 +181,7 @@ async fn admit(security: &Security, socket: TcpStream, address: SocketAddr) -> O
         }
         _ => Met { io: Box::new(socket), protocol, name: None, roles: Roles::ALL, standing: None },
     };
-    let is_tls = name.is_some();
-    let place = places.take(address.ip(), is_tls, is_tls && roles.node);
+    let place = places.take(address.ip(), name.as_deref(), name.is_some() && roles.node);
     let place = place.map_err(|limit| counters.refuse(Reason::TooMany, address, &limit)).ok()?;
     // All nodes have one name, and some pass the requests of clients on.
     let client = Client::new(name.as_deref().filter(|_| !roles.node));

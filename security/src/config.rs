@@ -75,11 +75,14 @@ skerry_base::section! {
         reload_interval_ms: u32 = 1_000,
         /// Lets a new data directory be served beyond loopback without requiring TLS. Flag: `--insecure`.
         insecure: bool = false,
-        /// Connections that the process accepts on all its ports, but at most half of its limit of open files. Nodes
-        /// with a certificate are always accepted.
+        /// Connections that the process accepts on all ports but etcd's, at most half of its limit of open files.
+        /// Nodes with a certificate are always accepted.
         connections_max: u32 = 16_384,
         /// The same for the connections from one IP address.
         connections_per_address_max: u32 = 4_096,
+        /// Connections to the etcd port, of which one certificate, or without TLS one address, gets seven eighths of
+        /// what the others leave. Lowered until an eighth of the limit of open files is left beside all connections.
+        etcd_connections_max: u32 = 65_536,
         /// How long a new connection may take for its handshake, and again to begin speaking HTTP.
         handshake_timeout_ms: u32 = 10_000,
         /// How long a peer may leave its answers unread before its connection is closed.
@@ -128,6 +131,7 @@ impl SecurityConfig {
             ("reload-interval-ms", self.reload_interval_ms),
             ("connections-max", self.connections_max),
             ("connections-per-address-max", self.connections_per_address_max),
+            ("etcd-connections-max", self.etcd_connections_max),
             ("handshake-timeout-ms", self.handshake_timeout_ms),
             ("write-timeout-ms", self.write_timeout_ms),
         ];

@@ -93,6 +93,7 @@ struct Shared {
     /// `None` without TLS.
     credentials: Option<Arc<Credentials>>,
     places: Arc<Places>,
+    etcd_places: Arc<Places>,
     counters: Arc<Counters>,
 }
 
@@ -113,6 +114,7 @@ impl Security {
             config: config.clone(),
             credentials: credentials.transpose()?,
             places: Places::new(config),
+            etcd_places: Places::for_etcd(config),
             counters,
         })))
     }
@@ -144,7 +146,8 @@ impl Security {
     fn readings(&self) -> Vec<Reading> {
         let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
         let expiries_s = trust.map(|trust| (trust.own_expiry_s, trust.authority_expiry_s));
-        self.0.counters.readings(self.0.places.open(), expiries_s)
+        let (etcd, others) = (self.0.etcd_places.open(), self.0.places.open());
+        self.0.counters.readings([0, 1].map(|kind| etcd[kind] + others[kind]), expiries_s)
     }
 
     /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.

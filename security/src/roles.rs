@@ -270,6 +270,11 @@ impl Peer {
         }
     }
 
+    /// Fails, and counts the refusal, unless the peer has a role with this access.
+    pub fn require(&self, access: Access) -> Result<(), Status> {
+        self.check(Some(access), "")
+    }
+
     /// Counts a request for keys outside the scope, and returns its refusal.
     pub fn refuse_keys(&self) -> Status {
         let text = format!("the certificate {} is limited to other keys", self.name());

@@ -20,15 +20,21 @@ pub(crate) const CERTS_VARIABLE: &str = "SKERRY_CERTS";
 /// The folder of certificates in the scratch directory of a benchmark or a demo.
 const SCRATCH_CERTS: &str = "certs";
 
+/// The open files that connections leave, however low the limit is.
+const FILES_KEPT_MIN: u32 = 256;
+
 /// A command talks to one cluster at a time, and sets this before it does.
 static DIALER: Mutex<Option<Dialer>> = Mutex::new(None);
 
 /// Opens the security of a server process, which from now on dials as a node. Others dial it at `advertised`.
 pub(crate) fn open(config: &Config, advertised: &[&str], logger: &Logger) -> Result<Security> {
     // An engine that finds no free file stops all writes.
-    let space = u32::try_from(raise_open_files() / 2).unwrap_or(u32::MAX);
-    let connections_max = config.security.connections_max.min(space);
-    let config = SecurityConfig { connections_max, ..config.security.clone() };
+    let files = u32::try_from(raise_open_files()).unwrap_or(u32::MAX);
+    let connections_max = config.security.connections_max.min(files / 2);
+    let left = (files - connections_max).saturating_sub((files / 8).max(FILES_KEPT_MIN));
+    let etcd_connections_max = config.security.etcd_connections_max.min(left);
+    let config =
+        SecurityConfig { connections_max, etcd_connections_max, ..config.security.clone() };
     let hosts = Vec::from_iter(advertised.iter().map(|address| cert::bare_host(address)));
     let security = Security::open(&config, &hosts, logger.clone())?;
     dial_with(security.dialer());

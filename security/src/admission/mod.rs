@@ -71,6 +71,8 @@ pub enum Tenant {
     Certificate(u64),
     Keyspace(u32),
     Connection(u64),
+    /// A tenant of etcd's API, by its id.
+    Etcd(u32),
 }
 
 /// What admission knows of one tenant on one connection.
@@ -105,6 +107,11 @@ impl Client {
         Client::on(self.link.clone(), name, hash(address))
     }
 
+    /// Returns the client for the calls on this connection that belong to `tenant`.
+    pub fn for_tenant(&self, tenant: Tenant) -> Arc<Client> {
+        Arc::new(Client { tenant, link: self.link.clone(), time: OnceLock::new() })
+    }
+
     fn on(link: Arc<Link>, name: Option<&str>, connection: u64) -> Arc<Client> {
         let tenant = name.map(hash).map_or(Tenant::Connection(connection), Tenant::Certificate);
         Arc::new(Client { tenant, link, time: OnceLock::new() })
@@ -126,8 +133,8 @@ pub struct Admission {
     decoded: Arc<Budget>,
     responses: Arc<Budget>,
     backlogs: Arc<Budget>,
-    /// By the hash of the name.
-    certificates: Mutex<BTreeMap<u64, Arc<TimeSlices>>>,
+    /// Of the tenants that can have several connections.
+    times: Mutex<BTreeMap<Tenant, Arc<TimeSlices>>>,
 }
 
 impl Admission {
@@ -137,7 +144,7 @@ impl Admission {
         limit: &'static str,
     ) -> Arc<Admission> {
         let [received, decoded, responses] = [budget_bytes; 3].map(Budget::new);
-        let (backlogs, certificates) =
+        let (backlogs, times) =
             (Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)), Mutex::default());
         Arc::new(Admission {
             request_bytes_max,
@@ -146,7 +153,7 @@ impl Admission {
             decoded,
             responses,
             backlogs,
-            certificates,
+            times,
         })
     }
 
@@ -162,12 +169,33 @@ impl Admission {
         uri: &Uri,
         headers: &HeaderMap,
     ) -> Result<Arc<Admitted>, Status> {
+        self.open_in(&self.received, client, uri, headers)
+    }
+
+    /// Returns a budget for so many open calls. Those that idle for days must not use up the memory of requests.
+    pub fn budget_for_calls(count: usize) -> Arc<Budget> {
+        Budget::new(count * CALL_BYTES)
+    }
+
+    /// Returns empty reservations for a request that a node has forwarded for `tenant`, and for its response.
+    pub fn memory_of(&self, tenant: Tenant) -> [Reservation; 2] {
+        [self.received.nothing(tenant), self.responses.nothing(tenant)]
+    }
+
+    /// Like [`Admission::open`], but the call itself counts against `calls`.
+    pub fn open_in(
+        self: &Arc<Self>,
+        calls: &Arc<Budget>,
+        client: &Arc<Client>,
+        uri: &Uri,
+        headers: &HeaderMap,
+    ) -> Result<Arc<Admitted>, Status> {
         let uri =
             uri.host().map_or(0, str::len) + uri.path_and_query().map_or(0, |it| it.as_str().len());
         let fields =
             headers.iter().map(|(name, value)| FIELD_BYTES + name.as_str().len() + value.len());
         let head_bytes = uri + fields.sum::<usize>();
-        let mut memory = self.received.nothing(client.tenant);
+        let mut memory = calls.nothing(client.tenant);
         if !memory.try_resize(CALL_BYTES + head_bytes.saturating_sub(FREE_BYTES)) {
             return Err(self.refusal("one more call"));
         }
@@ -176,13 +204,15 @@ impl Admission {
         Ok(Arc::new(Admitted { admission: self.clone(), client: client.clone(), _memory: memory }))
     }
 
-    /// The connections of a certificate have their time in common.
+    /// The connections of a tenant have their time in common.
     fn time_of(&self, tenant: Tenant) -> Arc<TimeSlices> {
         let new = || Arc::new(TimeSlices::new());
-        let Tenant::Certificate(name) = tenant else { return new() };
-        let mut certificates = locked(&self.certificates);
-        certificates.retain(|other, time| *other == name || Arc::strong_count(time) > 1);
-        certificates.entry(name).or_insert_with(new).clone()
+        if matches!(tenant, Tenant::Connection(_)) {
+            return new();
+        }
+        let mut times = locked(&self.times);
+        times.retain(|other, time| *other == tenant || Arc::strong_count(time) > 1);
+        times.entry(tenant).or_insert_with(new).clone()
     }
 
     /// Like [`Admission::exhausted`], for a request that has had no effect.

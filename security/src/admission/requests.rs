@@ -57,6 +57,8 @@ pub struct Requests {
     call: Arc<Admitted>,
     pub(super) shape: Shape,
     is_gzip: bool,
+    /// See [`Requests::limited_like_etcd`].
+    bytes_max: usize,
     body: Reader,
     /// Received, but not yet consumed.
     chunk: Bytes,
@@ -68,7 +70,20 @@ impl Requests {
     pub fn new(call: &Arc<Admitted>, shape: Shape, headers: &HeaderMap, body: Body) -> Requests {
         let is_gzip = headers.get("grpc-encoding").is_some_and(|name| name == "gzip");
         let body = Reader::new(&call.client, body);
-        Requests { call: call.clone(), shape, is_gzip, body, chunk: Bytes::new(), buffer: None }
+        Requests {
+            call: call.clone(),
+            shape,
+            is_gzip,
+            bytes_max: usize::MAX,
+            body,
+            chunk: Bytes::new(),
+            buffer: None,
+        }
+    }
+
+    /// Refuses longer messages with the status of Go's gRPC server, which clients of etcd look for.
+    pub fn limited_like_etcd(self, bytes_max: usize) -> Requests {
+        Requests { bytes_max, ..self }
     }
 
     pub fn is_stream(&self) -> bool {
@@ -125,6 +140,12 @@ impl Requests {
 
     fn check_length(&self, length: u32) -> Result<usize, Status> {
         let (length, limit) = (length as usize, self.call.admission.request_bytes_max);
+        if length > self.bytes_max {
+            return Err(Status::resource_exhausted(format!(
+                "grpc: received message larger than max ({length} vs. {})",
+                self.bytes_max
+            )));
+        }
         if length > limit {
             return Err(Status::out_of_range(format!(
                 "a request of {length} bytes is over the limit of {limit} bytes (request-size-max)"
