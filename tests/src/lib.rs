@@ -47,6 +47,7 @@ pub mod client;
 pub mod commands;
 pub mod corruption;
 pub mod director;
+pub mod etcd;
 pub mod go;
 pub mod http;
 pub mod java;

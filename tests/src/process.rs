@@ -435,6 +435,12 @@ impl Process {
         &self.ready_line
     }
 
+    /// The address of etcd's API in that line.
+    pub fn etcd_address(&self) -> SocketAddr {
+        let address = self.ready_line.split(", ").find_map(|part| part.strip_prefix("etcd "));
+        address.and_then(|it| it.parse().ok()).expect("it serves etcd's API at an IP address")
+    }
+
     /// The time from starting the binary to its line `Ready:`.
     pub fn start_time(&self) -> Duration {
         self.start_time

@@ -17,6 +17,7 @@
 //! | `ready_file` | the file that says that a cluster is ready |
 //! | `cert` | `skerry cert` |
 //! | `security` | the TLS of this process |
+//! | `etcd_port` | the flags and the announcement of the port for etcd's API |
 //! | `http` | the client of the scheduler's JSON interface |
 //! | `cluster` | the client as benchmarks and demos use it |
 //! | `peers` | how benchmarks reach etcd and Redis |
@@ -62,6 +63,7 @@ mod config;
 mod ctl;
 mod demo;
 mod error;
+mod etcd_port;
 mod flags;
 mod heal;
 mod http;

@@ -18,6 +18,7 @@ use tokio::net::TcpListener;
 use tokio::task::block_in_place;
 
 use crate::error::{Error, Result};
+use crate::etcd_port::{EtcdFlags, etcdctl_line, in_ready_line};
 use crate::flags::{Common, LabelFlag, checked, data_directory, schedulers, set, wanted_version};
 use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, say, serve};
@@ -47,6 +48,8 @@ pub(super) struct Arguments {
     /// Where the store serves /metrics, /status and /config; default: 20 ports above the store
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
+    #[command(flatten)]
+    etcd: EtcdFlags,
     /// The name in lists of members; default: the host
     #[arg(long)]
     name: Option<String>,
@@ -82,10 +85,14 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             &logger,
         )?;
         // Bound for the check, which must precede the directory; each attempt to start the store binds them again.
-        let Listeners { store, status, .. } =
-            Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;
-        check_ports([&listener, &store, &status], &data.join("scheduler"), &config, &logger)?;
-        drop((store, status));
+        let ports = Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;
+        check_ports(
+            [&listener].into_iter().chain(ports.all()),
+            &data.join("scheduler"),
+            &config,
+            &logger,
+        )?;
+        drop(ports);
         let member = Some(config.scheduler.advertised());
         let lifecycle = Lifecycle::begin(arguments.lifecycle, member, &logger).await?;
         let opened = block_in_place(|| {
@@ -107,13 +114,16 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
                 (config.scheduler.advertised().to_string(), config.server.advertised().to_string());
             let (id, status) = (node.store_id(), config.server.advertised_status());
             let line = format!(
-                "Ready: scheduler {scheduler}, store {id} at {store}, status {}://{status}\n",
-                scheme(&config)
+                "Ready: scheduler {scheduler}, store {id} at {store}, status {}://{status}{}\n{}",
+                scheme(&config),
+                in_ready_line(&config),
+                etcdctl_line(&config, arguments.common.security.folder().as_ref()),
             );
             ready_file.write(&ReadyInfo {
                 scheduler,
                 stores: vec![store],
                 status: vec![status],
+                etcd: Vec::from_iter(config.server.advertised_etcd()),
                 data,
             })?;
             say(&line);
@@ -171,6 +181,7 @@ async fn bind(
         set(&mut server.status_addr, status_beside(&server.addr));
     }
     set(&mut server.status_addr, arguments.status_addr.clone());
+    arguments.etcd.apply(server);
     server.scheduler_addr = match security.tls() {
         None => from_here(&scheduler.addr),
         // A certificate of another authority than ours may not name the loopback.

@@ -3,7 +3,7 @@
 //! 1. The [`plan`] sets the number of stores and their addresses. All ports are bound, then the scheduler and the
 //!    stores open their data concurrently ([`skerry_kv::node::together`]). The stores then start as usual, and talk to
 //!    the scheduler and each other over loopback.
-//! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with three commands that
+//! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with commands that
 //!    can be pasted ([`invitation`]).
 //! 3. A signal stops the stores first, then the scheduler, even during startup.
 
@@ -151,7 +151,7 @@ async fn bind(
         });
     }
     let of_stores = members.iter().flat_map(|member| match &member.link {
-        Link::Ports(ports) => vec![&ports.store, &ports.status],
+        Link::Ports(ports) => ports.all().collect(),
         Link::InProcess(_) => Vec::new(),
     });
     let directory = data.join(plan::scheduler_directory(1));
@@ -184,6 +184,7 @@ async fn until_asked_to_stop(
         scheduler: plan.first().scheduler.advertised().to_string(),
         stores: servers().map(|server| server.advertised().to_string()).collect(),
         status: servers().map(|server| server.advertised_status()).collect(),
+        etcd: servers().filter_map(|server| server.advertised_etcd()).collect(),
         data: place.data.clone(),
     })?;
     say(&invitation::invitation(

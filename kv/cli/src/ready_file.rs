@@ -9,6 +9,7 @@
 //! | `scheduler` | where clients find the cluster |
 //! | `stores` | where the stores of this process are, separated by commas |
 //! | `status` | their status pages, in the same order |
+//! | `etcd` | their ports for etcd's API |
 //! | `data` | where data is kept |
 //! | `pid` | the process, to be stopped by SIGTERM |
 
@@ -27,6 +28,7 @@ pub(super) struct ReadyInfo {
     pub(super) scheduler: String,
     pub(super) stores: Vec<String>,
     pub(super) status: Vec<String>,
+    pub(super) etcd: Vec<String>,
     pub(super) data: PathBuf,
 }
 
@@ -78,6 +80,7 @@ impl ReadyInfo {
             ("scheduler", self.scheduler.clone()),
             ("stores", self.stores.join(",")),
             ("status", self.status.join(",")),
+            ("etcd", self.etcd.join(",")),
             ("data", data.display().to_string()),
             ("pid", std::process::id().to_string()),
         ];

@@ -8,6 +8,7 @@ use skerry_kv::node::{Listeners, PortFlags};
 use skerry_kv::storage::ApiVersion;
 
 use crate::error::Result;
+use crate::etcd_port::{EtcdFlags, in_ready_line};
 use crate::flags::{
     Common, LabelFlag, SCHEDULER_VARIABLE, checked, data_directory, set, wanted_version,
 };
@@ -32,6 +33,8 @@ pub(super) struct Arguments {
     /// Where to serve /metrics, /status and /config; default: 20 ports above --addr
     #[arg(long, value_name = "HOST:PORT")]
     status_addr: Option<String>,
+    #[command(flatten)]
+    etcd: EtcdFlags,
     /// The schedulers, separated by commas
     #[arg(long, env = SCHEDULER_VARIABLE, value_name = "HOST:PORT,...")]
     scheduler_addr: Option<String>,
@@ -62,6 +65,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     set(&mut config.server.advertise_addr, arguments.advertise_addr);
     set(&mut config.server.status_addr, arguments.status_addr);
     set(&mut config.server.scheduler_addr, arguments.scheduler_addr);
+    arguments.etcd.apply(&mut config.server);
     arguments.labels.apply(&mut config.server)?;
     let mut config = checked(config)?;
     let ready_file = ReadyFile::at(arguments.ready_file)?;
@@ -73,7 +77,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let flags = PortFlags { store: "--addr", status: "--status-addr" };
         let security = security::open(&config, &[config.server.advertised()], &logger)?;
         let ports = Listeners::bind(&mut config, flags, &security).await?;
-        check_ports([&ports.store, &ports.status], &directory, &config, &logger)?;
+        check_ports(ports.all(), &directory, &config, &logger)?;
         let lifecycle = Lifecycle::begin(arguments.lifecycle, None, &logger).await?;
         let start =
             lifecycle.start_store(&mut config, wanted, &directory, (ports, flags), &mut signals);
@@ -83,10 +87,11 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             scheduler: config.server.scheduler_addr.clone(),
             stores: vec![address.to_string()],
             status: vec![status.clone()],
+            etcd: Vec::from_iter(config.server.advertised_etcd()),
             data: directory,
         })?;
-        let (id, scheme) = (node.store_id(), scheme(&config));
-        say(&format!("Ready: store {id} at {address}, status {scheme}://{status}\n"));
+        let (id, scheme, etcd) = (node.store_id(), scheme(&config), in_ready_line(&config));
+        say(&format!("Ready: store {id} at {address}, status {scheme}://{status}{etcd}\n"));
         lifecycle.serve(node, &config, &mut signals).await
     })
 }

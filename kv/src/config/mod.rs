@@ -81,6 +81,8 @@ impl Config {
             &mut server.addr,
             &mut server.advertise_addr,
             &mut server.status_addr,
+            &mut server.etcd_addr,
+            &mut server.advertise_etcd_addr,
             &mut scheduler.addr,
             &mut scheduler.advertise_addr,
         ];

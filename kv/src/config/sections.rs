@@ -15,6 +15,10 @@ use crate::raw::RawLimits;
 use crate::storage::Permits;
 use crate::txn::TxnLimits;
 
+/// The values of `etcd-addr` that are no address.
+const AUTO: &str = "auto";
+pub(crate) const OFF: &str = "off";
+
 /// Whether responses are compressed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -38,6 +42,13 @@ skerry_base::section! {
         /// host of `addr`, and the port 20 above. There or on `0.0.0.0`, the host of `advertise-addr` is advertised.
         /// Flag: `--status-addr`.
         status_addr: String = "127.0.0.1:20180".to_string(),
+        /// Where etcd's API is served, `HOST:PORT` or `off`. With `auto` it is the host of `addr`, and port 20200 for a
+        /// store on 20160, 20201 for 20161, and so on up to 20219; for any other store a free port. Flag:
+        /// `--etcd-addr`.
+        etcd_addr: String = AUTO.to_string(),
+        /// That address in etcd's member list, if it differs. Empty derives it as for `status-addr`. Flag:
+        /// `--advertise-etcd-addr`.
+        advertise_etcd_addr: String = String::new(),
         /// The schedulers, `HOST:PORT`, several separated by commas. A playground starts its own and listens on it.
         /// Flag: `--scheduler-addr`.
         scheduler_addr: String = "127.0.0.1:2379".to_string(),
@@ -89,11 +100,34 @@ impl ServerConfig {
 
     /// Returns the advertised status address. Where the pages listen beside the store, they share its advertised host.
     pub fn advertised_status(&self) -> String {
-        let host = host_of(&self.status_addr);
+        self.advertised_beside(&self.status_addr)
+    }
+
+    /// Returns the advertised address of etcd's API, unless that is off or not settled yet.
+    pub fn advertised_etcd(&self) -> Option<String> {
+        is_address(&self.etcd_addr).then(|| match self.advertise_etcd_addr.is_empty() {
+            true => self.advertised_beside(&self.etcd_addr),
+            false => self.advertise_etcd_addr.clone(),
+        })
+    }
+
+    /// Replaces `auto` with an address. Next to an unusual port, a fixed one might be meant for another process.
+    pub fn settle_etcd_addr(&mut self) {
+        if self.etcd_addr == AUTO {
+            let port = match port_of(&self.addr) {
+                usual @ 20_160..20_180 => usual + 40,
+                _ => 0,
+            };
+            self.etcd_addr = format!("{}:{port}", host_of(&self.addr));
+        }
+    }
+
+    fn advertised_beside(&self, address: &str) -> String {
+        let host = host_of(address);
         let is_beside = host == host_of(&self.addr) && !is_loopback(host);
-        match is_beside || is_every_interface(&self.status_addr) {
-            true => format!("{}:{}", host_of(self.advertised()), port_of(&self.status_addr)),
-            false => self.status_addr.clone(),
+        match is_beside || is_every_interface(address) {
+            true => format!("{}:{}", host_of(self.advertised()), port_of(address)),
+            false => address.to_string(),
         }
     }
 
@@ -104,6 +138,12 @@ impl ServerConfig {
         address(&mut check, "status-addr", &self.status_addr);
         if !self.advertise_addr.is_empty() {
             address(&mut check, "advertise-addr", &self.advertise_addr);
+        }
+        if ![AUTO, OFF].contains(&self.etcd_addr.as_str()) {
+            address(&mut check, "etcd-addr", &self.etcd_addr);
+        }
+        if !self.advertise_etcd_addr.is_empty() {
+            address(&mut check, "advertise-etcd-addr", &self.advertise_etcd_addr);
         }
         for one in self.schedulers() {
             address(&mut check, "scheduler-addr", &one);

@@ -137,6 +137,7 @@ impl Plan {
             let mut config = Config::default();
             config.server.addr = at(number);
             config.server.status_addr = at(servers + 1 + number);
+            config.server.etcd_addr = crate::config::sections::OFF.to_string();
             // Reserve no space: the disk belongs to the application.
             config.storage.disk_reserve_size = ByteSize(0);
             config.storage.disk_free_min = ByteSize::mib(512);

@@ -36,7 +36,6 @@ use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_security::{Scopes, Security};
 use slog::{Logger, info};
-use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tonic::transport::Channel;
@@ -70,6 +69,7 @@ mod hand_over;
 mod identity;
 pub(crate) mod in_process;
 pub mod limits;
+mod listeners;
 pub mod member;
 pub(crate) mod membership;
 pub mod opened;
@@ -84,6 +84,7 @@ mod usage;
 use disk::{Clearable, DiskMonitor, Limits};
 use identity::StoreIdentity;
 use in_process::{InProcess, Stores};
+pub use listeners::{Listeners, PortFlags};
 use opened::Opened;
 use replicas::Replicas;
 use stats::StoreStatsSource;
@@ -100,38 +101,6 @@ const TXN_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long shutdown waits for the scheduler to acknowledge the final heartbeat.
 const FAREWELL_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Ports of a store, bound and not yet served.
-pub struct Listeners {
-    /// For clients.
-    pub store: TcpListener,
-    /// For the status pages.
-    pub status: TcpListener,
-    /// For both ports, and for connections to other nodes.
-    pub security: Security,
-}
-
-/// The names of the port flags, for error messages. They differ between commands.
-#[derive(Clone, Copy, Debug)]
-pub struct PortFlags {
-    pub store: &'static str,
-    pub status: &'static str,
-}
-
-impl Listeners {
-    /// Binds the configured addresses, and replaces port 0 in `config` with the assigned port.
-    pub async fn bind(
-        config: &mut Config,
-        flags: PortFlags,
-        security: &Security,
-    ) -> Result<Listeners> {
-        let ServerConfig { addr, advertise_addr, status_addr, .. } = &mut config.server;
-        let store = server::listen(addr, flags.store).await?;
-        server::settle_port(advertise_addr, &store)?;
-        let status = server::listen(status_addr, flags.status).await?;
-        Ok(Listeners { store, status, security: security.clone() })
-    }
-}
 
 /// How a store is connected to the rest of its cluster.
 pub enum Link {
@@ -320,7 +289,7 @@ impl Node {
         let server = config.server.clone();
         let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
         let pages = pages(config, stats_source, &metrics, &listeners.security);
-        let Listeners { store, status, security } = listeners;
+        let Listeners { store, status, security, .. } = listeners;
         let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
         self.servers = vec![
             tokio::spawn(async move {

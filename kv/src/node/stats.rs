@@ -94,6 +94,7 @@ pub(super) fn store_record(
         address: config.advertised().to_string(),
         version: PROTOCOL_VERSION.to_string(),
         status_address: config.advertised_status(),
+        etcd_address: config.advertised_etcd().unwrap_or_default(),
         git_hash: format!("skerry-{}", env!("CARGO_PKG_VERSION")),
         start_timestamp: i64::try_from(metrics::start_time_seconds()).unwrap_or(i64::MAX),
         // Absolute, because its readers have other working directories.

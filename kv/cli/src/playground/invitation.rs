@@ -1,4 +1,4 @@
-//! The playground's startup banner: the `Ready:` line that programs wait for, three example commands, and the page.
+//! The playground's startup banner: the `Ready:` line that programs wait for, example commands, and the page.
 
 use std::path::{Path, PathBuf};
 
@@ -7,6 +7,7 @@ use skerry_kv::config::address::port_of;
 use skerry_security::authority::{CLIENT, Folder};
 
 use crate::cert::client_lines;
+use crate::etcd_port::{etcdctl_line, in_ready_line};
 use crate::flags::DEFAULT_SCHEDULER;
 use crate::ready_file::quoted;
 use crate::security::scheme;
@@ -27,12 +28,14 @@ pub(super) fn invitation(
         false => format!("{binary} ctl --scheduler-addr {scheduler}"),
     };
     let url = format!("{}://{scheduler}", scheme(&stores[0]));
-    let mut more = format!("  curl {url}/kv/raw/hello\nwatch it in a browser: {url}/\n");
+    let etcdctl = etcdctl_line(&stores[0], certs);
+    let mut more = format!("  curl {url}/kv/raw/hello\n{etcdctl}watch it in a browser: {url}/\n");
     if let Some(folder) = certs {
         ctl.push_str(&format!(" --certs {}", quoted(&folder.path().display().to_string())));
         let files = [folder.ca(), folder.cert(CLIENT.file), folder.key(CLIENT.file)];
         let [ca, cert, key] = files.map(|path| quoted(&path.display().to_string()));
-        more = format!("  curl --cacert {ca} --cert {cert} --key {key} {url}/kv/raw/hello\n");
+        more =
+            format!("  curl --cacert {ca} --cert {cert} --key {key} {url}/kv/raw/hello\n{etcdctl}");
         more.push_str(&client_lines(folder, scheduler));
     }
     let data = std::path::absolute(data).unwrap_or_else(|_| data.to_path_buf());
@@ -45,10 +48,11 @@ pub(super) fn invitation(
         }
     };
     format!(
-        "Ready: scheduler {scheduler}, {stores}, status {scheme}://{status}, data in {data}\n  \
+        "Ready: scheduler {scheduler}, {stores}, status {scheme}://{status}{etcd}, data in {data}\n  \
          {ctl} raw put hello world\n  {ctl} raw get hello\n{more}{fate}\n",
         scheme = scheme(&stores[0]),
         status = stores[0].server.advertised_status(),
+        etcd = in_ready_line(&stores[0]),
         stores = of_stores(stores),
     )
 }

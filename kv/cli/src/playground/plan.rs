@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use skerry_base::config::ByteSize;
 use skerry_kv::config::Config;
-use skerry_kv::config::address::{host_of, is_loopback, port_of};
+use skerry_kv::config::address::{host_of, is_address, is_loopback, port_of};
 use skerry_kv::logging::LogLevel;
 use skerry_kv::storage::ApiVersion;
 use skerry_scheduler::config::SchedulerConfig;
@@ -19,6 +19,7 @@ use skerry_security::authority::{Folder, NODE};
 
 use crate::cert;
 use crate::error::{Error, Result};
+use crate::etcd_port::EtcdFlags;
 use crate::flags::{Common, checked, set, wanted_version};
 
 /// Default number of stores in a new playground.
@@ -95,13 +96,7 @@ fn count(
 
 /// Derives a store's configuration from the first store's.
 fn store_config(first: &Config, number: u16) -> Result<Config> {
-    let mut config = first.clone();
-    config.server.addr = shift(&config.server.addr, number)?;
-    config.server.status_addr = shift(&config.server.status_addr, number)?;
-    if !config.server.advertise_addr.is_empty() {
-        config.server.advertise_addr = shift(&config.server.advertise_addr, number)?;
-    }
-    Ok(config)
+    Ok(Config { scheduler: first.scheduler.clone(), ..shifted(first.clone(), number)? })
 }
 
 /// Defaults, overridden by the file, overridden by flags; and the API version, if one was asked for.
@@ -148,22 +143,27 @@ fn configured(arguments: &Arguments) -> Result<(Config, Option<ApiVersion>)> {
     }
     let data_dir = arguments.data_dir.as_ref().map(|directory| directory.display().to_string());
     set(&mut config.storage.data_dir, data_dir);
-    let config = checked(config)?;
+    arguments.etcd.apply(&mut config.server);
+    let mut config = checked(config)?;
+    config.server.settle_etcd_addr();
     let config = checked(shifted(config, arguments.port_offset)?)?;
     Ok((config, wanted.and_then(ApiVersion::from_number)))
 }
 
 /// Moves all ports by `offset`.
 pub(super) fn shifted(mut config: Config, offset: u16) -> Result<Config> {
-    for address in
-        [&mut config.scheduler.addr, &mut config.server.addr, &mut config.server.status_addr]
-    {
+    let Config { scheduler, server, .. } = &mut config;
+    let addresses = [
+        &mut scheduler.addr,
+        &mut scheduler.advertise_addr,
+        &mut server.addr,
+        &mut server.advertise_addr,
+        &mut server.status_addr,
+        &mut server.etcd_addr,
+        &mut server.advertise_etcd_addr,
+    ];
+    for address in addresses.into_iter().filter(|address| is_address(address)) {
         *address = shift(address, offset)?;
-    }
-    for address in [&mut config.scheduler.advertise_addr, &mut config.server.advertise_addr] {
-        if !address.is_empty() {
-            *address = shift(address, offset)?;
-        }
     }
     Ok(config)
 }
@@ -199,6 +199,8 @@ pub(crate) struct Arguments {
     /// Where the first store serves /metrics, /status and /config
     #[arg(long, value_name = "HOST:PORT")]
     pub(super) status_addr: Option<String>,
+    #[command(flatten)]
+    etcd: EtcdFlags,
     /// Add this to every port
     #[arg(long, default_value_t = 0, value_name = "NUMBER")]
     pub(super) port_offset: u16,
@@ -293,6 +295,22 @@ mod tests {
         assert_eq!(config.server.status_addr, "127.0.0.1:20280");
         let beyond = shifted(Config::default(), 60_000).expect_err("20160 + 60000 is no port");
         assert!(beyond.to_string().contains("moved by 60000"), "{beyond}");
+    }
+
+    #[test]
+    fn the_etcd_port_is_fixed_only_beside_the_usual_ports() {
+        for (words, expected) in [
+            (&[][..], Some("127.0.0.1:20201")),
+            (&["--port-offset", "100"], Some("127.0.0.1:20301")),
+            (&["--advertise-host", "tikv"], Some("tikv:20201")),
+            (&["--store-addr", "127.0.0.1:7000"], Some("127.0.0.1:0")),
+            (&["--any-port", "--etcd-addr", "http://[::1]:7000"], Some("[::1]:7001")),
+            (&["--advertise-etcd-addr", "nat:7000"], Some("nat:7001")),
+            (&["--etcd-addr", "off"], None),
+        ] {
+            let plan = plan(words, Path::new("/nowhere")).expect("a plan");
+            assert_eq!(plan.stores[1].server.advertised_etcd().as_deref(), expected, "{words:?}");
+        }
     }
 
     #[test]

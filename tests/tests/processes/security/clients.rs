@@ -35,6 +35,7 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
     let get = process.next_line();
     assert_eq!(shell(&get), "world");
     assert!(shell(&format!("{get} --head --http2")).contains("content-length: 5"));
+    assert!(process.next_line().starts_with("  etcdctl --endpoints https://"));
     let curl = process.next_line();
     for (flags, version) in [("--http1.1", "1.1"), ("--http2", "2"), ("--tls-max 1.2", "2")] {
         let page = shell(&format!("{curl} {flags} --write-out '%{{http_version}}'"));

@@ -1,0 +1,46 @@
+//! The flags for the port of etcd's API, and how `playground`, `node` and `server` announce it.
+
+use clap::Args;
+use skerry_kv::config::{Config, ServerConfig};
+use skerry_security::authority::{CLIENT, Folder};
+
+use crate::flags::set;
+use crate::ready_file::quoted;
+use crate::security::scheme;
+
+#[derive(Debug, Args)]
+pub(crate) struct EtcdFlags {
+    /// Where to serve etcd's API, or `off`; default: port 20200 for a store on 20160, and so on; else a free port
+    #[arg(long, value_name = "HOST:PORT")]
+    etcd_addr: Option<String>,
+    /// The address in etcd's member list, if it differs from --etcd-addr
+    #[arg(long, value_name = "HOST:PORT")]
+    advertise_etcd_addr: Option<String>,
+}
+
+impl EtcdFlags {
+    pub(crate) fn apply(&self, server: &mut ServerConfig) {
+        set(&mut server.etcd_addr, self.etcd_addr.clone());
+        set(&mut server.advertise_etcd_addr, self.advertise_etcd_addr.clone());
+    }
+}
+
+/// Returns the port's part of the `Ready:` line.
+pub(crate) fn in_ready_line(config: &Config) -> String {
+    config.server.advertised_etcd().map(|address| format!(", etcd {address}")).unwrap_or_default()
+}
+
+/// Returns a line to paste. `certs` is the folder with a client's certificate, if this machine has it.
+pub(crate) fn etcdctl_line(config: &Config, certs: Option<&Folder>) -> String {
+    let Some(address) = config.server.advertised_etcd() else { return String::new() };
+    let mut flags = format!("--endpoints {}://{address}", scheme(config));
+    if config.security.tls().is_some() {
+        let files = match certs {
+            Some(folder) => [folder.ca(), folder.cert(CLIENT.file), folder.key(CLIENT.file)],
+            None => ["ca.crt", "client.crt", "client.key"].map(Into::into),
+        };
+        let [ca, cert, key] = files.map(|path| quoted(&path.display().to_string()));
+        flags += &format!(" --cacert {ca} --cert {cert} --key {key}");
+    }
+    format!("  etcdctl {flags} put hello world\n")
+}

@@ -1,0 +1,106 @@
+//! A small client of etcd's API for tests. It blocks, never retries and hides nothing.
+//!
+//! For a call that has no method here, make a generated client from [`Etcd::channel`], and wait with [`block_on`].
+
+use std::fmt::Display;
+
+use bytes::Bytes;
+use skerry_client::Dialer;
+pub use skerry_client::blocking::block_on;
+use skerry_client::blocking::runtime;
+use skerry_proto::etcdserverpb::kv_client::KvClient;
+use skerry_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use skerry_proto::etcdserverpb::watch_client::WatchClient;
+use skerry_proto::etcdserverpb::watch_request::RequestUnion;
+use skerry_proto::etcdserverpb::*;
+use tokio_stream::StreamExt as _;
+use tonic::transport::{Channel, Endpoint};
+use tonic::{Result, Streaming};
+
+use crate::wait::PATIENCE;
+
+/// One connection to an etcd port. It connects at its first call, and again when needed.
+#[derive(Clone)]
+pub struct Etcd {
+    endpoint: Endpoint,
+    dialer: Dialer,
+    channel: Channel,
+}
+
+impl Etcd {
+    /// A client of the tenant `default`, without TLS.
+    pub fn at(address: impl Display) -> Etcd {
+        Etcd::with(address, Dialer::default())
+    }
+
+    pub fn with(address: impl Display, dialer: Dialer) -> Etcd {
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).expect("an address");
+        Etcd::over(endpoint.timeout(PATIENCE), dialer)
+    }
+
+    /// Returns a new connection, whose requests name a tenant in their authority.
+    pub fn tenant(&self, name: &str) -> Etcd {
+        let origin = format!("http://{name}.localhost").parse().expect("a name");
+        Etcd::over(self.endpoint.clone().origin(origin), self.dialer.clone())
+    }
+
+    fn over(endpoint: Endpoint, dialer: Dialer) -> Etcd {
+        let _entered = runtime().enter();
+        Etcd { channel: dialer.lazy(&endpoint), endpoint, dialer }
+    }
+
+    pub fn channel(&self) -> Channel {
+        self.channel.clone()
+    }
+
+    pub fn kv(&self) -> KvClient {
+        KvClient::new(self.channel()).max_decoding_message_size(usize::MAX)
+    }
+
+    /// Returns the new revision.
+    pub fn put(&self, key: &str, value: &str) -> Result<i64> {
+        let request = PutRequest { key: bytes(key), value: bytes(value), ..Default::default() };
+        Ok(block_on(self.kv().put(request))?.into_inner().header.unwrap_or_default().revision)
+    }
+
+    pub fn get(&self, key: &str) -> Result<Option<String>> {
+        let found = self.range(RangeRequest { key: bytes(key), ..Default::default() })?;
+        Ok(found.kvs.first().map(|kv| String::from_utf8_lossy(&kv.value).into()))
+    }
+
+    pub fn range(&self, request: RangeRequest) -> Result<RangeResponse> {
+        Ok(block_on(self.kv().range(request))?.into_inner())
+    }
+
+    pub fn status(&self) -> Result<StatusResponse> {
+        Ok(block_on(MaintenanceClient::new(self.channel()).status(StatusRequest {}))?.into_inner())
+    }
+
+    /// Watches one key from now on, and asks for a leader as Kubernetes does. Returns the responses after `created`.
+    pub fn watch(&self, key: &str) -> Result<Streaming<WatchResponse>> {
+        let create = WatchCreateRequest { key: bytes(key), ..Default::default() };
+        let first = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+        let mut request =
+            tonic::Request::new(tokio_stream::once(first).chain(tokio_stream::pending()));
+        request.metadata_mut().insert("hasleader", "true".parse().expect("it is printable"));
+        let mut responses = block_on(WatchClient::new(self.channel()).watch(request))?.into_inner();
+        assert!(next(&mut responses)?.created);
+        Ok(responses)
+    }
+}
+
+/// Returns the request for all keys.
+pub fn everything() -> RangeRequest {
+    RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
+}
+
+/// Waits for the next response of a stream.
+#[track_caller]
+pub fn next<T>(responses: &mut Streaming<T>) -> Result<T> {
+    let message = block_on(async { tokio::time::timeout(PATIENCE, responses.message()).await });
+    Ok(message.expect("a response comes")?.expect("the stream goes on"))
+}
+
+fn bytes(text: &str) -> Bytes {
+    text.to_string().into()
+}
