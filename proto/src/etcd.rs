@@ -110,3 +110,10 @@ impl fmt::Display for TenantId {
         write!(formatter, "etcd tenant {}", self.0)
     }
 }
+
+/// Whether the gRPC method at `path` belongs to etcd's API.
+pub fn is_etcd_call(path: &str) -> bool {
+    ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."]
+        .iter()
+        .any(|package| path.starts_with(package))
+}

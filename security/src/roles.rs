@@ -270,6 +270,10 @@ impl Peer {
         }
     }
 
+    pub fn may(&self, access: Access) -> bool {
+        self.0.roles.allow(access)
+    }
+
     /// Fails, and counts the refusal, unless the peer has a role with this access.
     pub fn require(&self, access: Access) -> Result<(), Status> {
         self.check(Some(access), "")

@@ -7,7 +7,7 @@
 //! 3. load or obtain the store's identity (`identity`), bootstrap or join the cluster
 //!    (`membership`), and check that no other store uses its id (`claim`);
 //! 4. start the raftstore (`replicas`) and the raw and transactional APIs;
-//! 5. serve clients and the status pages, and monitor the disk (`disk`);
+//! 5. serve clients and the status pages (`servers`), and monitor the disk (`disk`);
 //! 6. register with the scheduler and start heartbeats ([`crate::scheduler_client::heartbeats`]); clients now find the
 //!    store.
 //!
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use skerry_base::time::{self, SystemClock};
+use skerry_base::time::SystemClock;
 use skerry_client::grpc::{Grpc, GrpcOptions};
 use skerry_client::{Client, Options};
 use skerry_proto::metapb;
@@ -34,7 +34,7 @@ use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::DataDirectory;
 use skerry_raftstore::engine::rocks::RocksEngine;
-use skerry_security::{Scopes, Security};
+use skerry_security::Scopes;
 use slog::{Logger, info};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
@@ -50,10 +50,9 @@ use crate::raw::RawStore;
 use crate::scheduler_client::heartbeats::{Heartbeats, Intervals, StatsSource};
 use crate::scheduler_client::timestamps::{PatientTimestamps, keep_time};
 use crate::scheduler_client::{Failure, SchedulerClient, check_old_copy};
-use crate::server::deadlocks::{DeadlockService, IsDetector};
+use crate::server;
+use crate::server::etcd::EtcdService;
 use crate::server::kv_service::{KvService, StoreContext};
-use crate::server::repair::RepairService;
-use crate::server::{self, Services, status};
 use crate::storage::{ApiVersion, Storage};
 use crate::tasks::deadlocks;
 use crate::tasks::gc::{Collector, CollectorParts, Leads};
@@ -76,6 +75,7 @@ pub mod opened;
 mod replicas;
 mod report;
 pub mod scheduler;
+mod servers;
 mod settings;
 mod stats;
 pub mod together;
@@ -150,6 +150,9 @@ pub struct Node {
     /// Set to true at shutdown; both servers watch it.
     stopping: watch::Sender<bool>,
     servers: Vec<JoinHandle<()>>,
+    /// `None` in a store without ports.
+    etcd: Option<Arc<EtcdService>>,
+    etcd_port: Option<JoinHandle<()>>,
     /// Set once the store is registered.
     heartbeat: Option<HeartbeatTask>,
     /// Background tasks. They run until aborted.
@@ -260,6 +263,8 @@ impl Node {
             metrics,
             stopping,
             servers: Vec::new(),
+            etcd: None,
+            etcd_port: None,
             heartbeat: None,
             tasks: Vec::new(),
             logger,
@@ -272,31 +277,6 @@ impl Node {
             node.tasks.push(tokio::spawn(node.replicas.sources.generation.clone().run()));
         }
         Ok(Some((node, Startup { config, scheduler, stats_source, reports: Some(reports) })))
-    }
-
-    fn start_servers(
-        &mut self,
-        config: &Config,
-        listeners: Listeners,
-        stats_source: &Arc<StoreStatsSource>,
-    ) {
-        let deadlocks =
-            DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe())
-                .with_scopes(listeners.security.scopes());
-        let repair = RepairService::new(self.receiver(), self.replicas.handle());
-        let resolver = self.replicas.receiver.resolver.clone();
-        let services = Services { store: self.service(), deadlocks, repair, resolver };
-        let server = config.server.clone();
-        let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
-        let pages = pages(config, stats_source, &metrics, &listeners.security);
-        let Listeners { store, status, security, .. } = listeners;
-        let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
-        self.servers = vec![
-            tokio::spawn(async move {
-                server::serve(store, &security, services, &server, metrics, stop).await;
-            }),
-            spawn_server(pages),
-        ];
     }
 
     /// Starts the tasks that collect garbage, advance resolved timestamps, poll the scheduler's time, and clean up
@@ -452,6 +432,11 @@ impl Node {
             if !self.replicas.transport.expects_shutdown() {
                 hand_over::hand_over(&self.replicas.handle(), &self.logger).await;
             }
+            // First, because its calls need raft messages also at a follower.
+            self.etcd.iter().for_each(|etcd| etcd.end_streams());
+            if let Some(port) = self.etcd_port.take() {
+                let _ = port.await;
+            }
             self.expect_shutdown();
             self.stopping.send_replace(true);
             for server in self.servers {
@@ -460,6 +445,9 @@ impl Node {
             }
             for task in self.tasks {
                 abort_and_join(task).await;
+            }
+            if let Some(etcd) = self.etcd {
+                etcd.stop().await;
             }
             // The monitor releases the engines after at most one more reclaim step.
             let _ = self.disk_monitor.await;
@@ -581,15 +569,6 @@ fn store_context(
     }
 }
 
-/// Returns a predicate for whether this store is the deadlock detector, that is, leads the first region.
-fn is_detector(replicas: &Replicas) -> IsDetector {
-    let (storage, leads) = (replicas.storage.clone(), leads(replicas));
-    Arc::new(move || {
-        let first = storage.regions().into_iter().find(|region| region.start_key.is_empty());
-        first.is_some_and(|region| leads(region.region_id()))
-    })
-}
-
 /// Returns the result of `work`, or `None` if startup is halted first.
 async fn unless_halted<T>(
     halted: &watch::Receiver<bool>,
@@ -615,32 +594,6 @@ fn shutdown_signal(stopping: &watch::Sender<bool>) -> impl Future<Output = ()> +
     async move {
         // An error means the node was dropped, which also counts as stopping.
         let _ = stopping.wait_for(|stop| *stop).await;
-    }
-}
-
-/// A server failure terminates the process: an unreachable store must not look alive.
-fn spawn_server(serving: impl Future<Output = Result<()>> + Send + 'static) -> JoinHandle<()> {
-    tokio::spawn(async move {
-        if let Err(error) = serving.await {
-            time::fatal(&error.to_string());
-        }
-    })
-}
-
-fn pages(
-    config: &Config,
-    stats_source: &Arc<StoreStatsSource>,
-    metrics: &Arc<Metrics>,
-    security: &Security,
-) -> status::Pages {
-    let stats_source = Arc::clone(stats_source);
-    status::Pages {
-        metrics: Arc::clone(metrics),
-        security: security.clone(),
-        config: stats_source.settings.watch(),
-        status: Arc::new(move || stats_source.status()),
-        address: config.server.advertised_status(),
-        allowed_hosts: config.scheduler.allowed_hosts.clone(),
     }
 }
 

@@ -11,7 +11,7 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,23 +32,19 @@ use super::forwarding::Upstreams;
 use crate::config::ServerConfig;
 
 /// Serves connections until `stop` resolves. Then sets `stopping`, and waits for pending calls within the timeout.
-pub(super) async fn serve(
+pub(super) async fn serve<F: Future<Output = ()> + Send + 'static>(
     incoming: impl Stream<Item = io::Result<Connection>>,
-    dispatch: Dispatch,
+    serve_one: impl Fn(Connection) -> F,
     config: &ServerConfig,
     stop: impl Future<Output = ()>,
-    stopping: watch::Sender<bool>,
+    stopping: &watch::Sender<bool>,
 ) {
-    let (http2, dispatch) = (http2(config), Arc::new(dispatch));
     let (mut incoming, mut connections) = (Box::pin(incoming.take_until(stop)), JoinSet::new());
     loop {
         tokio::select! {
             Some(_ended) = connections.join_next() => {}
             accepted = incoming.next() => match accepted {
-                Some(Ok(connection)) => {
-                    let (http2, dispatch) = (http2.clone(), Arc::clone(&dispatch));
-                    connections.spawn(serve_one(connection, http2, dispatch, stopping.subscribe()));
-                }
+                Some(Ok(connection)) => drop(connections.spawn(serve_one(connection))),
                 // One failed connection does not close the port.
                 Some(Err(_)) => {}
                 None => break,
@@ -63,7 +59,7 @@ pub(super) async fn serve(
         tokio::time::timeout(Duration::from_millis(config.stop_timeout_ms.into()), drained).await;
 }
 
-fn http2(config: &ServerConfig) -> Builder<TokioExecutor> {
+pub(super) fn http2(config: &ServerConfig) -> Builder<TokioExecutor> {
     let seconds = |count: u32| Duration::from_secs(count.into());
     let mut builder = Builder::new(TokioExecutor::new());
     builder
@@ -78,13 +74,13 @@ fn http2(config: &ServerConfig) -> Builder<TokioExecutor> {
     builder
 }
 
-/// Serves one connection. Its errors are the client's, and only end the connection.
-async fn serve_one(
+/// Serves one connection of the store's port.
+pub(super) fn serve_one(
     connection: Connection,
-    http2: Builder<TokioExecutor>,
+    http2: &Builder<TokioExecutor>,
     dispatch: Arc<Dispatch>,
-    mut stopping: watch::Receiver<bool>,
-) {
+    stopping: watch::Receiver<bool>,
+) -> impl Future<Output = ()> + use<> {
     let caller = Arc::new((dispatch, connection.connect_info(), Upstreams::default()));
     let service = service_fn(move |request: Request<Incoming>| {
         let caller = Arc::clone(&caller);
@@ -93,12 +89,21 @@ async fn serve_one(
             Ok::<_, Infallible>(dispatch.serve(peer, upstreams, request.map(Body::new)).await)
         }
     });
-    let mut serving = pin!(http2.serve_connection(TokioIo::new(connection), service));
+    let serving = Box::pin(http2.serve_connection(TokioIo::new(connection), service));
+    until_closed(serving, |serving| serving.graceful_shutdown(), stopping)
+}
+
+/// Drives a connection. Its errors are the client's, and only end the connection.
+pub(super) async fn until_closed<C: Future>(
+    mut serving: Pin<Box<C>>,
+    shut_down: fn(Pin<&mut C>),
+    mut stopping: watch::Receiver<bool>,
+) {
     tokio::select! {
         biased;
         _ = &mut serving => return,
-        _ = stopping.changed() => {}
+        _ = stopping.wait_for(|it| *it) => {}
     }
-    serving.as_mut().graceful_shutdown();
+    shut_down(serving.as_mut());
     let _ = serving.await;
 }

@@ -19,6 +19,7 @@ use futures_util::{TryStreamExt as _, stream};
 use hyper::header::{HeaderName, HeaderValue};
 use prost::Message;
 use skerry_base::time::{Clock as _, SystemClock};
+use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::shape::Shape;
 use skerry_proto::tikvpb::tikv_server::Tikv as _;
 use skerry_security::admission::{Admission, Admitted, Received, Requests};
@@ -31,6 +32,7 @@ use tower::util::BoxCloneSyncService;
 
 use super::attempts;
 use super::encoding::Encoding;
+use super::etcd::EtcdService;
 use super::forwarding::{self, Forwarder, Upstreams};
 use super::kv_service::{KvService, batch};
 use crate::config::ResponseCompression;
@@ -104,6 +106,7 @@ pub(super) struct Dispatch {
     pub(super) forwarder: Forwarder,
     pub(super) admission: Arc<Admission>,
     pub(super) service: KvService,
+    pub(super) etcd: Option<Arc<EtcdService>>,
     /// All services, behind the guard.
     pub(super) router: BoxCloneSyncService<Request<Body>, Response<Body>, Infallible>,
     pub(super) compression: ResponseCompression,
@@ -124,6 +127,11 @@ impl Dispatch {
             Err(status) => return status.into_http(),
         };
         let peer = caller.as_ref().unwrap_or(peer);
+        if let Some(etcd) = self.etcd.as_ref().filter(|_| is_etcd_call(head.uri.path())) {
+            return Box::pin(etcd.serve_relayed(peer, &head, body))
+                .await
+                .unwrap_or_else(Status::into_http);
+        }
         let response = match Admission::shape_of(head.uri.path()) {
             Some(shape) => {
                 match (self.admit(peer, shape, &head, body), forwarding::target(&head)) {

@@ -26,6 +26,8 @@ pub(super) struct Encoding {
 }
 
 impl Encoding {
+    pub(super) const PLAIN: Encoding = Encoding { is_gzip: false };
+
     pub(super) fn of(wanted: ResponseCompression, request: &HeaderMap) -> Encoding {
         let accepted = || request.get("grpc-accept-encoding")?.to_str().ok();
         let has_gzip = |names: &str| names.split(',').any(|name| name.trim() == "gzip");

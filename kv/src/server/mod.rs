@@ -6,6 +6,7 @@
 //!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections
 //!    on the same port go to [`crate::transport::receiver`], and calls for other stores to `forwarding`.
 //! 3. [`status`] serves `/metrics`, `/status` and `/config` over HTTP on its own port, and [`probes`] has another.
+//! 4. [`etcd`] serves etcd's API on a further port.
 //!
 //! **Invariant.** Bad input ends only its own work: invalid HTTP/2 closes its connection, an undecodable message fails
 //! its call, and memory is reserved within its tenant's share. `docs/operate/tenants.md` says what is not
@@ -17,6 +18,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use skerry_proto::deadlock::deadlock_server::DeadlockServer;
+use skerry_proto::etcdpb::etcd_server::EtcdServer;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::repairpb::repair_server::RepairServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
@@ -41,6 +43,7 @@ pub(crate) mod deadlocks;
 pub mod diagnostics;
 mod dispatch;
 mod encoding;
+pub(crate) mod etcd;
 mod forwarding;
 pub mod kv_service;
 pub mod probes;
@@ -49,6 +52,7 @@ pub(crate) mod status;
 
 use deadlocks::DeadlockService;
 use dispatch::Dispatch;
+use etcd::{EtcdService, Forwarded};
 use forwarding::Forwarder;
 use kv_service::KvService;
 use repair::RepairService;
@@ -97,6 +101,14 @@ pub struct Services {
     pub repair: RepairService,
     /// Knows the stores that calls may be forwarded to.
     pub resolver: Arc<Resolver>,
+    pub admission: Arc<Admission>,
+    pub etcd: Option<Arc<EtcdService>>,
+}
+
+/// Returns the memory that the store's port and its etcd port share.
+pub fn admission(config: &ServerConfig) -> Arc<Admission> {
+    let budget = config.requests_in_flight_size_max.length().max(BUDGET_BYTES_MIN);
+    Admission::new(config.request_size_max.length(), budget, "server.requests-in-flight-size-max")
 }
 
 /// Serves clients on `listener` until `stop` resolves, then drains pending requests within the configured timeout.
@@ -108,10 +120,8 @@ pub async fn serve(
     metrics: Arc<Metrics>,
     stop: impl Future<Output = ()> + Send,
 ) {
-    let Services { store: service, deadlocks, repair, resolver } = services;
+    let Services { store: service, deadlocks, repair, resolver, admission, etcd } = services;
     let request_size_max = config.request_size_max.length();
-    let budget = config.requests_in_flight_size_max.length().max(BUDGET_BYTES_MIN);
-    let admission = Admission::new(request_size_max, budget, "server.requests-in-flight-size-max");
     // A log entry is smaller than the request size limit.
     let between_stores = request_size_max.max(REPLICATION_BYTES_MIN) + REPLICATION_BYTES_MORE;
     let receiver = service.receiver().ok().cloned();
@@ -127,15 +137,22 @@ pub async fn serve(
         store = store.send_compressed(CompressionEncoding::Gzip);
     }
     let (stopping, stopped) = tokio::sync::watch::channel(false);
-    let routes = Routes::new(store)
+    let mut routes = Routes::new(store)
         .add_service(HealthServer::new(Probe::new(&["tikvpb.Tikv"], stopped)))
         .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
         .add_service(RepairServer::new(repair));
+    if let Some(etcd) = etcd.clone() {
+        routes = routes.add_service(
+            EtcdServer::new(Forwarded(etcd)).max_decoding_message_size(between_stores),
+        );
+    }
     let router = BoxCloneSyncService::new(security.guard().layer(routes.prepare()));
     let security = security.clone();
     let (dialer, stores) = (security.impersonating_dialer(), Arc::default());
     let forwarder = Forwarder { resolver, dialer, stores, stopping: stopping.subscribe() };
     let dispatch =
-        Dispatch { security, forwarder, admission, service, router, compression, metrics };
-    connections::serve(incoming, dispatch, config, stop, stopping).await;
+        Dispatch { security, forwarder, admission, service, etcd, router, compression, metrics };
+    let (dispatch, http2) = (Arc::new(dispatch), connections::http2(config));
+    let serve_one = |it| connections::serve_one(it, &http2, dispatch.clone(), stopping.subscribe());
+    connections::serve(incoming, serve_one, config, stop, &stopping).await;
 }

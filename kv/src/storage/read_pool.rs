@@ -124,6 +124,15 @@ impl<J: ReadJob> Task for Running<J> {
     }
 }
 
+/// A job without a reply. Its function returns whether work remains.
+struct Detached<F>(F);
+
+impl<F: FnMut() -> bool + Send + 'static> Task for Detached<F> {
+    fn turn(mut self: Box<Self>) -> Option<Box<dyn Task>> {
+        if (self.0)() { Some(self) } else { None }
+    }
+}
+
 impl ReadPool {
     /// Starts a pool that holds at most `jobs_max` reads. If `threads` is 0, the caller must call [`ReadPool::turn`].
     pub fn start(threads: usize, jobs_max: usize) -> Arc<ReadPool> {
@@ -196,6 +205,11 @@ impl ReadPool {
         }
     }
 
+    /// Calls `slice` in the tenant's turns on the threads for short reads, until it returns `false`.
+    pub fn spawn(&self, tenant: Tenant, slice: impl FnMut() -> bool + Send + 'static) {
+        self.short.push(tenant, Box::new(Detached(slice)));
+    }
+
     /// Runs one slice of the first queued read. Returns `false` if there is none.
     pub fn turn(&self) -> bool {
         [&self.short, &self.long].into_iter().any(|shared| {
@@ -226,9 +240,14 @@ impl Shared {
         let (tenant, account, (reply, answer)) =
             (account::tenant(), Account::current(), Answer::channel());
         let task = Box::new(Running { job, reply, account, _permit: permit });
+        if self.push(tenant, task) { answer } else { Answer::ready(Err(Error::Stopping)) }
+    }
+
+    /// Returns `false` if the pool has stopped.
+    fn push(self: &Arc<Self>, tenant: Tenant, task: Box<dyn Task>) -> bool {
         let mut queue = self.lock();
         if queue.stopping {
-            return Answer::ready(Err(Error::Stopping));
+            return false;
         }
         queue.jobs.push((tenant, false), 1, (tenant, task));
         if queue.jobs.len() > queue.idle && queue.threads.len() < self.threads_max {
@@ -237,7 +256,7 @@ impl Shared {
         }
         drop(queue);
         self.arrived.notify_one();
-        answer
+        true
     }
 
     /// A thread's main loop.

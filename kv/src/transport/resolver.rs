@@ -104,6 +104,11 @@ impl Resolver {
         Some(stores.into_iter().map(|store| store.address).collect())
     }
 
+    /// Returns the stores whose addresses are known.
+    pub(crate) fn stores(&self) -> Vec<StoreId> {
+        self.cache.known().keys().copied().collect()
+    }
+
     /// Whether a store was last known to be at `address`.
     pub(crate) fn knows(&self, address: &str) -> bool {
         self.cache.known().values().any(|known| known.address == address)

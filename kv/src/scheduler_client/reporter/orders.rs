@@ -165,6 +165,17 @@ impl Reporter {
         });
     }
 
+    /// Begins a leader transfer at a client's request.
+    pub(crate) fn transfer_leader(
+        self: &Arc<Self>,
+        region: &metapb::Region,
+        from: metapb::Peer,
+        to: metapb::Peer,
+    ) {
+        let request = TransferLeaderRequest { peer: Some(to), peers: Vec::new() };
+        self.order(Order::new(region, from, AdminCommand::TransferLeader(request)));
+    }
+
     /// Carries out the instruction in a heartbeat response, if any.
     pub fn instructed(self: &Arc<Self>, answer: RegionHeartbeatResponse) {
         let Some(leader) = answer.target_peer else { return };

@@ -46,7 +46,9 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
         let repair = RepairService::new(Default::default(), store.handle());
         let resolver = Arc::new(Resolver::new(unreachable_scheduler()));
         resolver.learn(StoreId::new(1), &listener.local_addr().expect("it is bound").to_string());
-        let services = Services { store: service, deadlocks, repair, resolver };
+        let admission = crate::server::admission(&config);
+        let services =
+            Services { store: service, deadlocks, repair, resolver, admission, etcd: None };
         let (security, metrics) = (Default::default(), Metrics::new(None));
         crate::server::serve(listener, &security, services, &config, metrics, stopped).await;
         store.stop();

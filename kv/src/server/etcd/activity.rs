@@ -1,0 +1,139 @@
+//! What a store keeps for each tenant that has called it: counters, and the signal that ends its streams.
+//!
+//! Only admins create tenants, and a deleted one is forgotten. So a client cannot create a series of `/metrics`.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use skerry_etcd::{Error, TenantId};
+use tokio::sync::watch;
+use tonic::Code;
+
+use super::{EtcdService, STOPPED, locked};
+use crate::metrics::Reading;
+
+/// Streams that require a leader end after this many election timeouts without one, as in etcd.
+const LEADERLESS_CHECKS_MAX: u32 = 3;
+/// How often a store with clients asks the scheduler for all stores.
+const STORES_INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Condition {
+    #[default]
+    Serving,
+    Leaderless,
+    Deleted,
+    Stopping,
+}
+
+#[derive(Default)]
+pub(super) struct Activity {
+    requests: AtomicU64,
+    failures: AtomicU64,
+    /// Has a receiver for each stream.
+    condition: watch::Sender<Condition>,
+    leaderless_checks: AtomicU32,
+}
+
+impl Activity {
+    /// Counts a call that has ended, or a stream that has begun, with this code.
+    pub(super) fn count(&self, code: i32) {
+        self.requests.fetch_add(1, Relaxed);
+        if matches!(code.into(), Code::Unavailable | Code::ResourceExhausted) {
+            self.failures.fetch_add(1, Relaxed);
+        }
+    }
+
+    /// Resolves when a stream that is open now must end.
+    pub(super) fn end(&self, needs_leader: bool) -> impl Future<Output = Error> + Send + use<> {
+        let mut condition = self.condition.subscribe();
+        async move {
+            while condition.changed().await.is_ok() {
+                match *condition.borrow() {
+                    Condition::Leaderless if needs_leader => return Error::NO_LEADER,
+                    Condition::Serving | Condition::Leaderless => {}
+                    Condition::Deleted => return Error::TENANT_DELETED,
+                    Condition::Stopping => break,
+                }
+            }
+            STOPPED
+        }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Activities(Mutex<BTreeMap<TenantId, Arc<Activity>>>);
+
+impl Activities {
+    pub(super) fn of(&self, tenant: TenantId) -> Arc<Activity> {
+        locked(&self.0).entry(tenant).or_default().clone()
+    }
+
+    pub(super) fn end(&self, tenant: TenantId, condition: Condition) {
+        locked(&self.0).remove(&tenant).map(|it| it.condition.send_replace(condition));
+    }
+
+    pub(super) fn end_all(&self) {
+        self.all().into_keys().for_each(|tenant| self.end(tenant, Condition::Stopping));
+    }
+
+    fn all(&self) -> BTreeMap<TenantId, Arc<Activity>> {
+        locked(&self.0).clone()
+    }
+}
+
+impl EtcdService {
+    /// Ends the streams that require a leader, at replicas that have long known none. Runs until it is dropped.
+    pub(super) async fn check_leaders(self: Arc<Self>) {
+        loop {
+            tokio::time::sleep(self.host.config.election_timeout).await;
+            // Under the lock, so that this never replaces a final condition.
+            for (tenant, activity) in locked(&self.activities.0).iter() {
+                if !self.is_leaderless(*tenant) {
+                    activity.leaderless_checks.store(0, Relaxed);
+                } else if activity.leaderless_checks.fetch_add(1, Relaxed) + 1
+                    >= LEADERLESS_CHECKS_MAX
+                {
+                    activity.condition.send_replace(Condition::Leaderless);
+                }
+            }
+        }
+    }
+
+    /// Whether there is a replica here, which knows no leader.
+    pub(super) fn is_leaderless(&self, tenant: TenantId) -> bool {
+        self.host.replicas.status(tenant).is_some_and(|status| status.leader.is_none())
+    }
+
+    /// Keeps the addresses of all stores at hand, for a time without schedulers. Runs until it is dropped.
+    pub(super) async fn learn_stores(self: Arc<Self>) {
+        loop {
+            self.leaders.stores.list().await;
+            tokio::time::sleep(STORES_INTERVAL).await;
+            while locked(&self.activities.0).is_empty() {
+                tokio::time::sleep(STORES_INTERVAL).await;
+            }
+        }
+    }
+
+    pub(super) fn readings(&self) -> Vec<Reading> {
+        let named = |(tenant, activity)| Some((self.record(tenant).ok()?, activity));
+        let all: Vec<(_, Arc<Activity>)> =
+            self.activities.all().into_iter().filter_map(named).collect();
+        let mut readings = Vec::new();
+        let mut add = |name, help, value: fn(&Activity) -> u64| {
+            for (record, activity) in &all {
+                readings
+                    .push(Reading::new(name, help, value(activity)).with("tenant", &record.name));
+            }
+        };
+        add("skerry_etcd_requests_total", "Calls of etcd's API.", |it| it.requests.load(Relaxed));
+        let help = "Calls of etcd's API that failed for want of a leader, of memory or of space.";
+        add("skerry_etcd_failures_total", help, |it| it.failures.load(Relaxed));
+        let help = "Open streams of etcd's API, and calls that wait for a lock.";
+        add("skerry_etcd_streams", help, |it| it.condition.receiver_count() as u64);
+        readings
+    }
+}

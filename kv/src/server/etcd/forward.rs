@@ -1,0 +1,213 @@
+//! Sends commands to the stores that lead their tenants: the [`Cluster`] of a server.
+//!
+//! 1. The memory for a reply is reserved before its command is sent, because a write cannot be taken back. If the reply
+//!    would be larger, the leader does nothing, and the command is sent again with more.
+//! 2. Small commands of all tenants share one stream to each store, where those that are ready together go in one
+//!    frame. A large command or reply gets a stream of its own on another connection, so it holds up no small one.
+//! 3. The wait ends when the stream breaks, or soon after another leader is known.
+//!
+//! **Invariant.** The result is [`Error::REFUSED`] only if the leader has certainly not begun the command. Checked by
+//! `a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated`.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, Shared};
+use prost::Message as _;
+use skerry_etcd::host::{Allowance, Cluster};
+use skerry_etcd::{Error, Request, Response, Result, TenantId};
+use skerry_proto::etcdpb::etcd_client::EtcdClient;
+use skerry_proto::etcdpb::{Command, ForwardRequest, ForwardResponse, Reply, Tenant};
+use skerry_proto::types::StoreId;
+use skerry_security::admission::FREE_BYTES;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Streaming;
+
+use super::leaders::Leaders;
+use super::stores::Stores;
+use super::{STOPPED, error_of, locked};
+use crate::scheduler_client::etcd::EtcdTenants;
+
+/// The largest command, and the largest reply, on the stream that all tenants share.
+const SHARED_BYTES_MAX: usize = 32 << 10;
+/// Each further attempt allows this many times the reply.
+const GROWTH: usize = 8;
+/// The commands that wait to be written to a stream. Further ones wait for a place, and are not sent yet.
+const QUEUE_LENGTH: usize = 256;
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Opening = Shared<BoxFuture<'static, Option<Arc<Link>>>>;
+
+pub(super) struct Forwarder {
+    tenants: Arc<EtcdTenants>,
+    leaders: Arc<Leaders>,
+    reply_bytes_max: usize,
+    shared: Mutex<BTreeMap<StoreId, Opening>>,
+}
+
+impl Cluster for Forwarder {
+    fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>> {
+        self.tenants.get(tenant)
+    }
+
+    fn forward(
+        &self,
+        tenant: TenantId,
+        request: Request,
+        allowance: Allowance,
+    ) -> BoxFuture<'_, Result<Response>> {
+        Box::pin(async move {
+            let mut reply_bytes = expected_reply_bytes(&request);
+            let command = Bytes::from(Command { request: Some(request) }.encode_to_vec());
+            while allowance(reply_bytes) {
+                match self.attempt(tenant, command.clone(), reply_bytes).await {
+                    Err(error)
+                        if error == Error::RESPONSE_TOO_LARGE
+                            && reply_bytes < self.reply_bytes_max =>
+                    {
+                        reply_bytes = (GROWTH * reply_bytes).min(self.reply_bytes_max);
+                    }
+                    reply => {
+                        return Reply::decode(reply?)
+                            .ok()
+                            .and_then(|it| it.response)
+                            .ok_or(Error::TIMEOUT);
+                    }
+                }
+            }
+            Err(Error::RESPONSE_TOO_LARGE)
+        })
+    }
+}
+
+fn expected_reply_bytes(request: &Request) -> usize {
+    match request {
+        Request::Put(put) if !put.prev_kv => FREE_BYTES,
+        Request::LeaseKeepAlive(_) => FREE_BYTES,
+        _ => SHARED_BYTES_MAX,
+    }
+}
+
+impl Forwarder {
+    pub(super) fn new(
+        tenants: Arc<EtcdTenants>,
+        leaders: Arc<Leaders>,
+        reply_bytes_max: usize,
+    ) -> Forwarder {
+        Forwarder { tenants, leaders, reply_bytes_max, shared: Mutex::default() }
+    }
+
+    async fn attempt(&self, tenant: TenantId, command: Bytes, reply_bytes: usize) -> Result<Bytes> {
+        let leader = self.leaders.leader(tenant).await.ok_or(Error::REFUSED)?;
+        let is_sent = AtomicBool::new(false);
+        let exchange = async {
+            let link = match command.len().max(reply_bytes) <= SHARED_BYTES_MAX {
+                true => self.shared_link(leader).await,
+                false => self.open(leader, false).await,
+            };
+            let request = ForwardRequest {
+                id: 0,
+                tenant_id: tenant.0,
+                command,
+                reply_bytes_max: reply_bytes as u64,
+            };
+            link.ok_or(Error::REFUSED)?.exchange(request, &is_sent).await
+        };
+        let reply = tokio::select! {
+            biased;
+            reply = exchange => reply,
+            () = self.leaders.replaced(tenant, leader) => {
+                return Err(if is_sent.load(Relaxed) { Error::TIMEOUT } else { Error::REFUSED });
+            }
+        };
+        if reply.as_ref().is_err_and(|error| [Error::REFUSED, Error::TIMEOUT].contains(error)) {
+            self.leaders.doubt(tenant);
+        }
+        reply
+    }
+
+    fn shared_link(&self, store: StoreId) -> Opening {
+        let is_open = |link: &Option<Arc<Link>>| {
+            link.as_ref().is_some_and(|it| locked(&it.waiting).is_some())
+        };
+        let mut shared = locked(&self.shared);
+        if !shared.get(&store).is_some_and(|opening| opening.peek().is_none_or(is_open)) {
+            shared.insert(store, self.open(store, true).shared());
+        }
+        shared[&store].clone()
+    }
+
+    fn open(&self, store: StoreId, is_shared: bool) -> BoxFuture<'static, Option<Arc<Link>>> {
+        let leaders = self.leaders.clone();
+        Box::pin(async move {
+            let opening = Link::open(&leaders.stores, store, is_shared);
+            let link = tokio::time::timeout(OPEN_TIMEOUT, opening).await.ok().flatten();
+            if link.is_none() {
+                leaders.stores.doubt(store);
+            }
+            link.map(Arc::new)
+        })
+    }
+}
+
+/// The commands without a response, by id. `None` once the stream has ended.
+type Waiting = Mutex<Option<BTreeMap<u64, oneshot::Sender<Result<Bytes>>>>>;
+
+/// One stream of commands.
+struct Link {
+    requests: mpsc::Sender<ForwardRequest>,
+    waiting: Arc<Waiting>,
+    next_id: AtomicU64,
+    /// Dropping it closes the stream.
+    _reader: JoinSet<()>,
+}
+
+impl Link {
+    /// Returns once the store has accepted the stream, so a failure here has sent no command.
+    async fn open(stores: &Stores, store: StoreId, is_shared: bool) -> Option<Link> {
+        let client = match is_shared {
+            true => EtcdClient::new(stores.dial(store, |endpoint| endpoint).await?),
+            false => stores.client(store).await?,
+        };
+        let (requests, queue) = mpsc::channel(QUEUE_LENGTH);
+        let request = stores.request(store, ReceiverStream::new(queue));
+        let responses = client.max_decoding_message_size(usize::MAX).forward(request).await.ok()?;
+        let waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
+        let _reader = JoinSet::from_iter([deliver(responses.into_inner(), waiting.clone())]);
+        Some(Link { requests, waiting, next_id: 0.into(), _reader })
+    }
+
+    async fn exchange(&self, request: ForwardRequest, is_sent: &AtomicBool) -> Result<Bytes> {
+        let place = self.requests.reserve().await.or(Err(Error::REFUSED))?;
+        let (id, (sender, reply)) = (self.next_id.fetch_add(1, Relaxed), oneshot::channel());
+        locked(&self.waiting).as_mut().ok_or(Error::REFUSED)?.insert(id, sender);
+        is_sent.store(true, Relaxed);
+        place.send(ForwardRequest { id, ..request });
+        reply.await.unwrap_or(Err(Error::TIMEOUT))
+    }
+}
+
+async fn deliver(mut responses: Streaming<ForwardResponse>, waiting: Arc<Waiting>) {
+    let end = loop {
+        let ForwardResponse { id, code, message, reply } = match responses.message().await {
+            Ok(Some(response)) => response,
+            end => break end.err().map(error_of),
+        };
+        let result =
+            if code == 0 { Ok(reply) } else { Err(Error { code, message: message.into() }) };
+        if let Some(sender) = locked(&waiting).as_mut().and_then(|all| all.remove(&id)) {
+            let _ = sender.send(result);
+        }
+    };
+    // A store that stops responds to every command that it has begun, before it says so.
+    let error = if end == Some(STOPPED) { Error::REFUSED } else { Error::TIMEOUT };
+    for (_, sender) in locked(&waiting).take().into_iter().flatten() {
+        let _ = sender.send(Err(error.clone()));
+    }
+}

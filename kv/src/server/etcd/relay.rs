@@ -1,0 +1,182 @@
+//! Passes a call that needs a replica, such as a watch, from a store without one to the tenant's leader.
+//!
+//! Messages go on undecoded, and come back as fast as the client reads them. The streams of one tenant from one host
+//! share connections, so a client that does not read holds up no other tenant and no other host.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::net::IpAddr;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use axum::http::header::CONTENT_TYPE;
+use axum::http::{HeaderValue, Request};
+use bytes::{Bytes, BytesMut};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use hyper::body::Body as _;
+use skerry_etcd::{Error, Result, TenantId};
+use skerry_proto::types::StoreId;
+use skerry_security::admission::{HEADER_BYTES, Received};
+use tokio::sync::oneshot;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
+
+use super::call::{Call, Messages};
+use super::caller::LEADER_HEADER;
+use super::{error_of, locked, status_of};
+
+/// Has the id of the tenant that a relayed call is for.
+pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
+/// The streams of one control plane fit one connection.
+const STREAMS_MAX: u32 = 64;
+/// What the leader may send ahead of the clients' reading: for a stream, and for a connection.
+const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+const WINDOW_BYTES: u32 = 512 << 10;
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
+
+type Key = (TenantId, IpAddr, StoreId);
+
+/// The newest connection of each tenant and host to each store. A connection closes with its last stream.
+pub(super) struct Relays {
+    channels: Mutex<BTreeMap<Key, Weak<Channel>>>,
+    streams_max: usize,
+}
+
+impl Relays {
+    pub(super) fn new(streams_max: u32) -> Relays {
+        Relays { channels: Mutex::default(), streams_max: streams_max.min(STREAMS_MAX) as usize }
+    }
+
+    fn channel(&self, key: Key, new: Channel) -> Arc<Channel> {
+        let mut channels = locked(&self.channels);
+        let open = channels.get(&key).filter(|it| it.strong_count() < self.streams_max);
+        open.and_then(Weak::upgrade).unwrap_or_else(|| {
+            let new = Arc::new(new);
+            channels.retain(|_, channel| channel.strong_count() > 0);
+            channels.insert(key, Arc::downgrade(&new));
+            new
+        })
+    }
+}
+
+/// A call that the leader has accepted. It has got no request yet, so the attempts before it have used up none.
+pub(super) struct Relay {
+    requests: oneshot::Sender<Messages>,
+    responses: Responses,
+}
+
+impl Call {
+    /// Returns `None` if there is a replica here after all: that of a new tenant may come in a moment.
+    pub(super) async fn relay(&self, path: &str) -> Result<Option<Relay>> {
+        let (host, leaders) = (&self.service.host, &self.service.leaders);
+        let attempts = async {
+            while host.replicas.status(self.tenant).is_none() {
+                if self.session.is_relayed {
+                    return Err(Error::REFUSED);
+                }
+                if let Some(leader) = leaders.leader(self.tenant).await {
+                    let relay = tokio::select! {
+                        relay = self.open_relay(leader, path) => relay,
+                        () = leaders.replaced(self.tenant, leader) => Err(Error::REFUSED),
+                    };
+                    match relay {
+                        Err(error) if error.code == Error::REFUSED.code => {
+                            leaders.stores.doubt(leader)
+                        }
+                        relay => return relay.map(Some),
+                    }
+                    leaders.doubt(self.tenant);
+                }
+                tokio::time::sleep(RETRY_PAUSE).await;
+            }
+            Ok(None)
+        };
+        tokio::time::timeout(host.config.request_timeout, attempts)
+            .await
+            .unwrap_or(Err(Error::NO_LEADER))
+    }
+
+    async fn open_relay(&self, leader: StoreId, path: &str) -> Result<Relay> {
+        let stores = &self.service.leaders.stores;
+        let windows = |endpoint: Endpoint| {
+            endpoint
+                .initial_stream_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(WINDOW_BYTES)
+        };
+        let new = stores.dial(leader, windows).await.ok_or(Error::REFUSED)?;
+        let channel = self.service.relays.channel((self.tenant, self.session.ip, leader), new);
+        let (requests, later) = oneshot::channel::<Messages>();
+        let messages = later.map(stream::iter).flatten_stream().flatten().map_err(status_of);
+        let framed =
+            messages.map_ok(|bytes| stream::iter(Received { bytes, decoded_bytes: 0 }.framed()));
+        let body = Body::new(axum::body::Body::from_stream(framed.try_flatten()));
+        let request = Request::post(path)
+            .header(CONTENT_TYPE, GRPC_CONTENT_TYPE)
+            .header(TENANT_HEADER, self.tenant.0);
+        let mut request = request.body(body).expect("the path is that of a method");
+        request.headers_mut().extend(stores.request(leader, ()).into_parts().0.into_headers());
+        if self.needs_leader {
+            request.headers_mut().insert(LEADER_HEADER, HeaderValue::from_static("true"));
+        }
+        let response = Channel::clone(&channel).oneshot(request).await.or(Err(Error::REFUSED))?;
+        if let Some(status) = Status::from_header_map(response.headers()) {
+            return Err(error_of(status));
+        }
+        let (call, body) = (self.clone(), response.into_body());
+        Ok(Relay {
+            requests,
+            responses: Responses { call, body, buffer: BytesMut::new(), _channel: channel },
+        })
+    }
+}
+
+impl Relay {
+    pub(super) fn serve(self, requests: Messages) -> Messages {
+        // If the stream has broken, the responses say so.
+        let _ = self.requests.send(requests);
+        Box::pin(stream::try_unfold(self.responses, Responses::next))
+    }
+}
+
+struct Responses {
+    call: Call,
+    body: Body,
+    buffer: BytesMut,
+    _channel: Arc<Channel>,
+}
+
+impl Responses {
+    async fn next(mut self) -> Result<Option<(Bytes, Responses)>> {
+        self.fill(HEADER_BYTES).await?;
+        let Some(&[_, length @ ..]) = self.buffer.first_chunk::<HEADER_BYTES>() else {
+            return Ok(None);
+        };
+        let length = HEADER_BYTES + u32::from_be_bytes(length) as usize;
+        let memory = self.call.admitted.response_memory().resized(length).await;
+        self.fill(length).await?;
+        // A copy of the rest, so that an idle stream keeps no large buffer.
+        let rest = BytesMut::from(self.buffer.get(length..).ok_or(Error::TIMEOUT)?);
+        let message = std::mem::replace(&mut self.buffer, rest).split_to(length);
+        Ok(Some((self.call.admitted.outgoing(message, memory), self)))
+    }
+
+    /// Reads until the buffer has `length` bytes, or the call has ended well.
+    async fn fill(&mut self, length: usize) -> Result<()> {
+        while self.buffer.len() < length {
+            let frame = poll_fn(|task| Pin::new(&mut self.body).poll_frame(task)).await;
+            match frame.and_then(|frame| frame.ok()).ok_or(Error::TIMEOUT)?.into_data() {
+                Ok(bytes) => self.buffer.extend_from_slice(&bytes),
+                Err(last) => {
+                    let status = last.trailers_ref().and_then(Status::from_header_map);
+                    let error = status.map_or(Error::TIMEOUT, error_of);
+                    return if error.code == 0 { Ok(()) } else { Err(error) };
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,106 @@
+//! The other stores, for `leaders`, `forward`, `relay` and `members`: their records, and connections to them.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use skerry_base::time::{Clock as _, SystemClock};
+use skerry_client::grpc::endpoint;
+use skerry_proto::etcdpb::etcd_client::EtcdClient;
+use skerry_proto::metapb::Store;
+use skerry_proto::repairpb::Receiver;
+use skerry_proto::types::StoreId;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+use tonic::transport::{Channel, Endpoint};
+
+use super::locked;
+use crate::scheduler_client::SchedulerClient;
+use crate::transport::resolver::Resolver;
+
+/// Names the cluster and the store that a call is for. Its address may have passed to a store of another cluster, where
+/// a tenant's id means another tenant.
+const RECEIVER_HEADER: &str = "skerry-receiver";
+/// How long a lookup waits for the scheduler, or for the stores.
+pub(super) const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The age up to which the result of a lookup counts as new. So clients cannot flood the scheduler.
+pub(super) const LOOKUP_INTERVAL: Duration = Duration::from_millis(50);
+
+pub(super) struct Stores {
+    pub(super) own: Receiver,
+    pub(super) scheduler: Arc<SchedulerClient>,
+    pub(super) resolver: Arc<Resolver>,
+    /// The last list, and the time from which to ask again.
+    list: tokio::sync::Mutex<(Arc<[Store]>, Duration)>,
+    channels: Mutex<BTreeMap<StoreId, Channel>>,
+}
+
+impl Stores {
+    pub(super) fn new(
+        own: Receiver,
+        scheduler: Arc<SchedulerClient>,
+        resolver: Arc<Resolver>,
+    ) -> Stores {
+        Stores { own, scheduler, resolver, list: Default::default(), channels: Mutex::default() }
+    }
+
+    /// Returns the scheduler's list, or the last one if it does not respond.
+    pub(super) async fn list(&self) -> Arc<[Store]> {
+        let (list, next_request) = &mut *self.list.lock().await;
+        if SystemClock.monotonic() >= *next_request {
+            if let Ok(Ok(stores)) = timeout(LOOKUP_TIMEOUT, self.scheduler.stores()).await {
+                *list = stores.into();
+                let known = self.resolver.stores();
+                for store in list.iter().filter(|store| !known.contains(&StoreId::new(store.id))) {
+                    self.resolver.learn(StoreId::new(store.id), &store.address);
+                }
+            }
+            *next_request = SystemClock.monotonic() + LOOKUP_INTERVAL;
+        }
+        list.clone()
+    }
+
+    /// Returns a new channel, which connects at its first call.
+    pub(super) async fn dial(
+        &self,
+        store: StoreId,
+        settings: fn(Endpoint) -> Endpoint,
+    ) -> Option<Channel> {
+        let endpoint = endpoint(&self.resolver.address(store).await.ok()?).ok()?;
+        Some(self.scheduler.dialer().lazy(&settings(endpoint)))
+    }
+
+    /// Returns a client on the channel that single calls to `store` share.
+    pub(super) async fn client(&self, store: StoreId) -> Option<EtcdClient> {
+        if let Some(channel) = locked(&self.channels).get(&store) {
+            return Some(EtcdClient::new(channel.clone()));
+        }
+        let new = self.dial(store, |endpoint| endpoint).await?;
+        Some(EtcdClient::new(locked(&self.channels).entry(store).or_insert(new).clone()))
+    }
+
+    /// Has the store's address looked up again.
+    pub(super) fn doubt(&self, store: StoreId) {
+        self.resolver.doubt(store);
+        locked(&self.channels).remove(&store);
+    }
+
+    /// Returns a request that only `store` accepts.
+    pub(super) fn request<T>(&self, store: StoreId, message: T) -> tonic::Request<T> {
+        let (mut request, name) = (tonic::Request::new(message), self.name(store.get()));
+        request.metadata_mut().insert(RECEIVER_HEADER, name.try_into().expect("it is printable"));
+        request
+    }
+
+    pub(super) fn check_receiver(&self, request: &MetadataMap) -> Result<(), Status> {
+        match request.get(RECEIVER_HEADER).is_some_and(|it| *it == self.name(self.own.store_id)) {
+            true => Ok(()),
+            false => Err(Status::unavailable("the call is for another store")),
+        }
+    }
+
+    fn name(&self, store: u64) -> String {
+        format!("{}/{store}", self.own.cluster_id)
+    }
+}
