@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::etcdserverpb::cluster_server::Cluster;
 use skerry_proto::etcdserverpb::kv_server::Kv;
 use skerry_proto::etcdserverpb::request_op::Request as Operation;
@@ -23,11 +24,29 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::reply::{Reply, status as status_of, stopping};
+use crate::error::Error;
 use crate::leader_state::LeaderState;
 use crate::leader_state::members::Listed;
 
 /// The revision of the meta storage, which is always empty.
 const REVISION: i64 = 1;
+
+/// Whether `path` is a method of etcd's API that a scheduler lacks.
+pub(super) fn is_only_for_stores(path: &str) -> bool {
+    let served = ["/Range", "/Put", "/DeleteRange", "/Txn", "/MemberList"];
+    is_etcd_call(path) && !served.iter().any(|method| path.ends_with(method))
+}
+
+/// The scheduler has etcd's usual port, so etcd's tools come here by default. Only the leader knows the stores.
+pub(super) fn advice(leader_state: Option<&LeaderState>) -> String {
+    let address = leader_state.and_then(|state| {
+        let cluster = state.cluster();
+        let stores = cluster.stores().ok()?.filter(|record| !record.is_tombstone());
+        stores.map(|record| record.store.etcd_address.clone()).find(|address| !address.is_empty())
+    });
+    let address = address.as_deref().unwrap_or("the --etcd-addr of any store, usually port 20200");
+    format!("this is the port of Skerry's scheduler; etcd's API is at {address}")
+}
 
 /// Implements the services of this module. Cheap to clone.
 #[derive(Clone)]
@@ -50,10 +69,21 @@ impl EtcdCompat {
         })
     }
 
+    fn refusal(&self, error: &Error) -> Status {
+        let status = status_of(error);
+        match error {
+            Error::Malformed(_) => Status::new(
+                status.code(),
+                format!("{} ({})", status.message(), advice(Some(&self.leader_state))),
+            ),
+            _ => status,
+        }
+    }
+
     async fn change(&self, request: TxnRequest) -> Result<TxnResponse, Status> {
         let decided =
             self.leader_state.decide(|cluster, now| cluster.etcd_txn(&request, now)).await;
-        let answer = decided.map_err(|error| status_of(&error))?;
+        let answer = decided.map_err(|error| self.refusal(&error))?;
         Ok(TxnResponse { header: self.header(), ..answer })
     }
 
@@ -86,7 +116,7 @@ impl Cluster for EtcdCompat {
 impl Kv for EtcdCompat {
     async fn range(&self, request: Request<RangeRequest>) -> Reply<RangeResponse> {
         let found = self.leader_state.cluster().etcd_range(request.get_ref());
-        let found = found.map_err(|error| status_of(&error))?;
+        let found = found.map_err(|error| self.refusal(&error))?;
         Ok(Response::new(RangeResponse { header: self.header(), ..found }))
     }
 

@@ -61,14 +61,8 @@ use crate::leader_state::LeaderState;
 use crate::{Error, Result};
 
 /// Streams that only the leader serves, or refuses.
-const STREAMS: [&str; 6] = [
-    "/RegionHeartbeat",
-    "/ReportBuckets",
-    "/SyncRegions",
-    "/AcquireTokenBuckets",
-    "/Watch",
-    "/LeaseKeepAlive",
-];
+const STREAMS: [&str; 5] =
+    ["/RegionHeartbeat", "/ReportBuckets", "/SyncRegions", "/AcquireTokenBuckets", "/Watch"];
 
 /// The longest gRPC request, but for the reports of nodes.
 const CLIENT_REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -252,6 +246,10 @@ impl Gateway {
 
     async fn handle(&self, request: Request) -> Response {
         let (path, is_grpc) = (request.uri().path(), is_grpc(request.headers()));
+        if etcd_compat::is_only_for_stores(path) {
+            return Status::unimplemented(etcd_compat::advice(self.leader_state().as_deref()))
+                .into_http();
+        }
         let is_local =
             path == "/metrics" || is_grpc && STREAMS.iter().any(|name| path.ends_with(name));
         let was_passed_on = request.headers().contains_key(PASSED_ON);
