@@ -1,8 +1,8 @@
 //! Compares our messages and services with the public definition that clients are built against.
 //!
-//! `kvproto.tsv` has one line per RPC, field, enum value and empty message of the packages we use. For the third-party
-//! `etcdserverpb` and `grpc.health.v1`, it covers only the parts we have. Our descriptors are converted to the same
-//! form, and each of our lines must be in the table, with three exceptions:
+//! `kvproto.tsv` has one line per RPC, field, enum value and empty message of the packages we use. Those of etcd are
+//! from 3.7.4, with `mvccpb` named `etcdserverpb`, and without the messages for users and roles. Our descriptors are
+//! converted to the same form, and each of our lines must be in the table, with three exceptions:
 //!
 //! 1. Raft's own messages (`eraftpb`) are `bytes` in ours, which is the same on the wire.
 //! 2. A `oneof` of which we have only one alternative is an `optional` field, again the same on the wire.
@@ -83,11 +83,13 @@ field pdpb.StoreHeartbeatResponse 110 overrides nodepb.Overrides
 field raft_serverpb.RaftMessage 102 is_low_priority bool
 field metapb.Store 101 generation uint64
 field pdpb.RegionHeartbeatRequest 100 is_size_bound bool
+field metapb.Store 102 etcd_address string
+field etcdserverpb.WatchResponse 11 events repeated bytes
 ";
 
 /// Packages absent from the public definition. Servers that lack them return UNIMPLEMENTED.
-const OWN_PACKAGES: [&str; 7] =
-    ["activitypb", "backuppb", "gcpb", "memberpb", "mergepb", "nodepb", "repairpb"];
+const OWN_PACKAGES: [&str; 8] =
+    ["activitypb", "backuppb", "etcdpb", "gcpb", "memberpb", "mergepb", "nodepb", "repairpb"];
 
 /// One line of the table, or its equivalent from our descriptors.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -143,6 +145,8 @@ fn the_comparison_covers_every_file() {
         "raft_cmdpb",
         "raft_serverpb",
         "tikvpb",
+        "v3electionpb",
+        "v3lockpb",
     ];
     assert!(packages.iter().eq(expected), "{packages:?}");
 }

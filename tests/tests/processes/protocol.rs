@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use serde_json::Value;
+use skerry_proto::etcd::is_etcd_call;
 use skerry_tests::client;
 use skerry_tests::process::Ground;
 use tonic::Code;
@@ -45,7 +46,9 @@ fn rows() -> Vec<Row> {
 #[test]
 fn the_document_has_each_public_call_once_and_a_reason_for_each_that_is_not_served() {
     let rpc = |line: &str| match line.split('\t').collect::<Vec<_>>()[..] {
-        ["rpc", service, _, name, _] if SERVICES.contains(&service) => {
+        ["rpc", service, _, name, _]
+            if SERVICES.contains(&service) || is_etcd_call(&format!("/{service}")) =>
+        {
             Some(format!("{service}/{name}"))
         }
         _ => None,
@@ -68,9 +71,12 @@ async fn grpc_calls_are_answered_as_the_document_says() {
     let process = ground.replicated_playground().start();
     let (addresses, mut wrong) = (process.addresses(), Vec::new());
     for Row { call, answer, .. } in rows().iter().filter(|row| !row.call.contains(' ')) {
-        let address =
-            if call.starts_with("tikvpb") { addresses.store } else { addresses.scheduler };
         let path = format!("/{call}");
+        let address = match call.starts_with("tikvpb") {
+            true => addresses.store,
+            false if is_etcd_call(&path) => process.etcd_address(),
+            false => addresses.scheduler,
+        };
         let empty_request = client::call_with_body(address, &path, "\0\0\0\0\0");
         let code = match answer == "refused" {
             true => empty_request.await,
