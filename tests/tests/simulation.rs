@@ -242,6 +242,50 @@ fn backup_seeds_hold() {
     BACKUP.hold(&[("backup: moment restored", 100)]);
 }
 
+const ETCD: Kind = Kind {
+    name: "etcd",
+    settings: |seed| Settings {
+        etcd: true,
+        merges: true,
+        clients: 1,
+        dangerous: 30 * SECOND,
+        ..Settings::of_seed(seed)
+    },
+    usual: 15,
+    kept: &[],
+    is_thin: |summary| summary.counts.get("etcd: revision").is_none_or(|count| *count < 100),
+    events: &[
+        "etcd: forwarded",
+        "etcd: forwarded without a replica",
+        "etcd: write of unknown outcome was done",
+        "etcd: range in chunks",
+        "etcd: no space",
+        "etcd: compacted automatically",
+        "etcd: lease expired",
+        "etcd: keys ended with their lease",
+        "etcd: events",
+        "etcd: fragment",
+        "etcd: progress",
+        "etcd: progress on request",
+        "etcd: watch compacted",
+        "etcd: watch canceled",
+        "etcd: leader moves while its task hangs",
+        "etcd: leader moves under a long lease",
+        "etcd: split tried",
+        "etcd: range destroyed around tenants",
+        "fault: tenant's leader stalls",
+        "power loss",
+        "snapshot install",
+        "merge",
+    ],
+};
+
+/// etcd's tenants give the responses and the events of one etcd each, on every store and under all faults.
+#[test]
+fn etcd_seeds_hold() {
+    ETCD.hold(&[]);
+}
+
 const MERGE: Kind = Kind {
     name: "merge",
     settings: |seed| match seed % 4 {

@@ -22,6 +22,10 @@ pub(crate) use planted;
 pub enum Planted {
     /// A batch is written without the term of its view.
     BatchWithoutTerm,
+    /// The sequencer stops waiting for a slow batch, and goes on in the same term.
+    SecondBatchInFlight,
+    /// A failed compare is answered before the batch whose rows it has seen is committed.
+    FailedCompareAnsweredEarly,
     /// The sequencer takes further requests after its view.
     ViewOlderThanRequests,
     /// A write is sent again after its outcome was unknown.
@@ -36,6 +40,8 @@ pub enum Planted {
     NewerHeadRemoved,
     /// A keep-alive is answered without confirming leadership.
     KeepAliveAtDeposedLeader,
+    /// A replica that leads again revokes leases by the deadlines of its earlier term.
+    DeadlinesSurviveTerm,
     /// A long lease starts anew with each leader.
     LeaseDeadlineNotSaved,
     /// A put leaves its key attached to the old lease.

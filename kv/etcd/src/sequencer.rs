@@ -39,6 +39,9 @@ use crate::planted::planted;
 use crate::reader::Reader;
 use crate::rows::State;
 
+#[cfg(feature = "planted-bugs")]
+mod planted;
+
 /// The requests that may wait for one tenant. The port bounds their bytes.
 pub(crate) const QUEUE_MAX: usize = 16_384;
 /// The requests in one batch, and the expired leases.
@@ -194,7 +197,9 @@ impl Sequencer {
         let (host, tenant) = (self.host.clone(), self.tenant);
         require(host.leads(tenant), Error::REFUSED)?;
         let view = host.replicas.view(tenant, Consistency::Leader).await?;
+        planted!(SecondBatchInFlight, self.unknown_in = None);
         require(self.unknown_in != Some(view.term), Error::REFUSED)?;
+        planted!(DeadlinesSurviveTerm, self.keep_leadership(view.term));
         let mut leadership = match self.leadership.take() {
             Some(leadership) if leadership.term == view.term => leadership,
             _ => self.begin(&view).await?,
@@ -216,6 +221,7 @@ impl Sequencer {
             true => host.read(tenant, move || input.compute()).await?,
             false => host.read_blocking(tenant, move || input.compute()).await?,
         };
+        planted!(FailedCompareAnsweredEarly, self.answer_failed_compares(&output));
         // From here on, no keep-alive may succeed for a lease that the batch revokes.
         for (id, _) in output.leases.iter().filter(|(_, ttl_s)| ttl_s.is_none()) {
             lock(&self.deadlines).remove(*id);
@@ -304,7 +310,9 @@ impl Sequencer {
         planted!(BatchWithoutTerm, let term = None);
         // A busy store refuses for a moment. Giving up at once would start all short leases anew each time.
         for _ in 0..WRITE_RETRIES {
-            let written = self.host.replicas.write(region, term, batch.clone()).await;
+            let writing = self.host.replicas.write(region, term, batch.clone());
+            planted!(SecondBatchInFlight, return planted::give_up(&self.host, writing).await);
+            let written = writing.await;
             if written != Err(Error::REFUSED) || !self.host.leads(self.tenant) {
                 return written;
             }

@@ -80,6 +80,7 @@ impl World {
         if acting.disk().is_unplugged() {
             // Writes from before the power loss may survive.
             self.check_records(node)?;
+            self.check_tenants(node)?;
             self.write_failed(node);
             return Ok(());
         }
@@ -263,7 +264,9 @@ impl World {
         }
         self.invariants.turned(&self.nodes, number, self.now, &mut self.trace)?;
         self.check_records(number)?;
+        self.check_tenants(number)?;
         self.wake_executor(number);
+        self.wake_etcd(number);
         for message in sent {
             self.invariants.sent(&self.nodes[number], &message)?;
             self.plot_against_merge(number, &message);

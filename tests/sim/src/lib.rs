@@ -38,6 +38,8 @@
 //!
 //! In some runs regions are merged (`merges`), and in some a majority is lost for good (`recovery`).
 //!
+//! In some runs the stores also serve etcd's tenants, whose responses and events must match a model (`etcd`).
+//!
 //! In some runs the nodes are schedulers that form a group ([`members`]).
 //!
 //! A test may drive a world itself instead of leaving it to a seed ([`script`]): the labs do.
@@ -60,6 +62,7 @@ pub mod clients;
 mod clocks;
 mod connection;
 pub mod disk;
+mod etcd;
 pub mod faults;
 mod handling;
 mod health;
@@ -111,6 +114,8 @@ pub struct Settings {
     pub lasting: bool,
     /// Whether the nodes are the members of a scheduler group instead of stores.
     pub members: bool,
+    /// Whether the stores also serve etcd's tenants.
+    pub etcd: bool,
     /// A bug in every store, to show that it is found.
     pub planted: Option<Planted>,
     /// A bug in the scheduler, likewise.
@@ -119,6 +124,8 @@ pub struct Settings {
     pub planted_txn: Option<TxnPlanted>,
     /// A bug in the making of backups.
     pub planted_backup: Option<skerry_backup::planted::Planted>,
+    /// A bug in etcd's API.
+    pub planted_etcd: Option<skerry_etcd::planted::Planted>,
 }
 
 impl Settings {
@@ -131,6 +138,7 @@ impl Settings {
             plant(&skerry_scheduler::planted::SWITCH, self.planted_above),
             plant(&skerry_kv::planted::SWITCH, self.planted_txn),
             plant(&skerry_backup::planted::SWITCH, self.planted_backup),
+            plant(&skerry_etcd::planted::SWITCH, self.planted_etcd),
         )
     }
 
@@ -150,10 +158,12 @@ impl Settings {
             recovers: false,
             lasting: false,
             members: false,
+            etcd: false,
             planted: None,
             planted_above: None,
             planted_txn: None,
             planted_backup: None,
+            planted_etcd: None,
         }
     }
 }

@@ -248,6 +248,7 @@ impl World {
         }
         let first = self.rng.between(0, self.config.tick_ms * MILLISECOND);
         self.queue.plan(self.now + first, Event::Tick { node, life });
+        self.start_etcd(node);
         self.after(node)
     }
 }

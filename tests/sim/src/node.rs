@@ -21,7 +21,7 @@ use super::trace::Moment;
 use super::transactions::server::Server;
 
 /// How much a clock may be off, in parts of a thousand.
-const DRIFT_MAX: u64 = 50;
+pub(crate) const DRIFT_MAX: u64 = 50;
 
 /// In nanoseconds.
 const AN_HOUR: u64 = 3_600 * 1_000_000_000;
@@ -78,7 +78,7 @@ pub struct Node {
     pub disk_slowness: u64,
     /// Outlives the store. `None` only inside `lose_power`.
     disk: Option<Disk>,
-    clock: Arc<DriftingClock>,
+    pub(crate) clock: Arc<DriftingClock>,
     clock_pace: Pace,
     tick_pace: Pace,
     /// When the clock was last moved, and what it showed then.
@@ -89,6 +89,8 @@ pub struct Node {
     pub fails_until: Moment,
     /// `Some` while the store runs, in runs with transactions.
     pub server: Option<Server>,
+    /// The same, in runs with etcd's tenants.
+    pub(crate) etcd: Option<crate::etcd::server::Server>,
     /// The settings of the run, if it has transactions.
     transactional: Option<Settings>,
     /// The newest data format that its program reads, and the one that its directory is marked with.
@@ -118,6 +120,7 @@ impl Node {
             traced_writes: 0,
             fails_until: 0,
             server: None,
+            etcd: None,
             transactional: None,
             formats: (format::NEWEST, format::FIRST),
             is_lost: false,
@@ -173,6 +176,7 @@ impl Node {
     pub fn kill(&mut self) {
         self.replies.disarm();
         self.server = None;
+        self.etcd = None;
         self.store = None;
     }
 
@@ -196,10 +200,10 @@ impl Node {
 
     /// Makes the wall clock jump either way and the monotonic clock forward. No machine should do the latter, but raft
     /// leases must survive it. Runs with transactions skip it: they use the monotonic clock to bound the timestamps
-    /// that the scheduler may have issued.
+    /// that the scheduler may have issued. So do runs with etcd's tenants, whose leases end by that clock.
     pub fn leap(&mut self, now: Moment, rng: &mut Rng) {
         self.move_clock(now);
-        if self.transactional.is_none() {
+        if self.transactional.is_none() && self.etcd.is_none() {
             self.moved.1 += rng.below(AN_HOUR);
         }
         self.clock.skew_ms.store(rng.below(AN_HOUR / 1_000_000), Ordering::Relaxed);

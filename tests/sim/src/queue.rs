@@ -7,6 +7,7 @@ use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
 
 use super::clients::{Answer, Request};
+use super::etcd::EtcdEvent;
 use super::faults::Fault;
 use super::scheduler::Step;
 use super::script::{ScriptRequest, Ticket};
@@ -101,6 +102,7 @@ pub(super) enum Event {
     /// All links open.
     Reunite,
     Transactions(Box<TxnEvent>),
+    Etcd(Box<EtcdEvent>),
 }
 
 #[derive(Debug, Default)]

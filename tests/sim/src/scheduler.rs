@@ -239,13 +239,21 @@ impl Scheduler {
         if !is_restless {
             return self.rule(record.id(), now);
         }
-        let leader = record.leader?;
-        let region = record.region.clone();
+        self.step_for(record.region.clone(), record.leader?, regions.len() < REGIONS_MAX)
+    }
+
+    /// Returns the operator's next step for one region.
+    pub(super) fn step_for(
+        &mut self,
+        region: Region,
+        leader: Peer,
+        may_split: bool,
+    ) -> Option<Step> {
         let command = self.change_of_peers(&region, leader).map(Command::ChangePeerV2);
         let command = match (command, self.rng.below(100)) {
             (Some(command), _) => command,
-            (None, 0..30) if regions.len() < REGIONS_MAX => self.split(&region)?,
-            (None, 30..65) if regions.len() < REGIONS_MAX && self.merges => self.split(&region)?,
+            (None, 0..30) if may_split => self.split(&region)?,
+            (None, 30..65) if may_split && self.merges => self.split(&region)?,
             (None, 30..70) => self.transfer(&region, leader)?,
             (None, _) => Command::ChangePeerV2(self.move_replica(&region, leader)?),
         };
@@ -413,6 +421,19 @@ impl Scheduler {
         };
         let requests = cuts.into_iter().zip(answer).map(request).collect();
         Some(Command::Splits(BatchSplitRequest { requests, right_derive: self.rng.percent(50) }))
+    }
+
+    /// The same without the scheduler's consent, so that the store alone decides.
+    pub(super) fn split_unasked(&mut self, region: &Region, cuts: Vec<Bytes>) -> Command {
+        let request = |split_key| SplitRequest {
+            split_key,
+            new_region_id: *self.ids(1).end(),
+            new_peer_ids: self.ids(region.peers.len()).collect(),
+        };
+        Command::Splits(BatchSplitRequest {
+            requests: cuts.into_iter().map(request).collect(),
+            right_derive: false,
+        })
     }
 
     /// Makes a decision as the server does: persists its changes, then installs them.

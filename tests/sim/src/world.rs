@@ -17,6 +17,7 @@ use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
 use skerry_raftstore::store::bootstrap;
 
 use super::clients::{Answer, Client, Next, PATIENCE, Profile};
+use super::etcd::{EtcdEvent, Tenants};
 use super::faults::Plan;
 use super::health::Health;
 use super::invariants::{Broken, Invariants};
@@ -93,6 +94,8 @@ pub struct World {
     pub(super) healing: Option<Healing>,
     /// Clients of transactions, in runs that have them.
     pub(super) transactions: Option<Transactions>,
+    /// etcd's tenants, likewise.
+    pub(super) tenants: Option<Tenants>,
 }
 
 impl World {
@@ -117,6 +120,10 @@ impl World {
         } else if !settings.recovers && !seed.is_multiple_of(3) {
             // With so short a log, a store that misses a merge gets it as a snapshot.
             (config.log_gc_ticks, config.log_gc_threshold, config.log_gc_count_max) = (2, 4, 8);
+        }
+        if settings.etcd {
+            // A tenant's snapshot is then built and installed in many steps.
+            config.snapshot_table_size = ByteSize(1_000);
         }
         let (scheduler, region) = Scheduler::new(&settings, replicas);
         let ids = scheduler.stores().iter().enumerate();
@@ -149,6 +156,7 @@ impl World {
             rng: Rng::for_purpose(seed, "world"),
             letters: Letters::default(),
             desk: Desk::default(),
+            tenants: settings.etcd.then(|| Tenants::new(seed, &config)),
             config,
             steps: 0,
             is_dangerous: false,
@@ -185,6 +193,9 @@ impl World {
         }
         if self.settings.transactions {
             self.begin_transactions();
+        }
+        if self.settings.etcd {
+            self.plan_etcd_event(SECOND, EtcdEvent::Disturb);
         }
         if self.settings.lasting {
             return self.begin_to_last();
@@ -231,6 +242,7 @@ impl World {
         }
         self.must_progress()?;
         self.transactions_must_end()?;
+        self.tenants_must_settle()?;
         self.must_agree()?;
         self.must_rest()?;
         self.read_everything();
@@ -309,6 +321,7 @@ impl World {
                 Ok(())
             }
             Event::Transactions(happening) => self.happens(*happening),
+            Event::Etcd(event) => self.etcd_happens(*event),
         }
     }
 

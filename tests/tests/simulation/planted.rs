@@ -6,9 +6,9 @@
 use skerry_sim::Settings;
 use skerry_tests::text_from_environment;
 
-use self::Bug::{Backup, Executor, Scheduler, Store};
+use self::Bug::{Backup, Etcd, Executor, Scheduler, Store};
 use crate::kind::run;
-use crate::{BACKUP, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY, TRANSACTIONAL};
+use crate::{BACKUP, ETCD, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY, TRANSACTIONAL};
 
 /// Within this many seeds each bug must be found.
 const SEEDS_MAX: u64 = 200;
@@ -19,6 +19,7 @@ enum Bug {
     Scheduler(skerry_scheduler::planted::Planted),
     Executor(skerry_kv::planted::Planted),
     Backup(skerry_backup::planted::Planted),
+    Etcd(skerry_etcd::planted::Planted),
 }
 
 type Seeds = fn(u64) -> Settings;
@@ -34,6 +35,7 @@ impl Bug {
             Store(bug) => Settings { planted: Some(bug), ..settings },
             Scheduler(bug) => Settings { planted_above: Some(bug), ..settings },
             Backup(bug) => Settings { planted_backup: Some(bug), ..settings },
+            Etcd(bug) => Settings { planted_etcd: Some(bug), ..settings },
             Executor(bug) => Settings { planted_txn: Some(bug), ..settings },
         }
     }
@@ -201,5 +203,30 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(FaultyLockStays), HOSTILE.settings, 2),
         (Executor(OutcomeBelieved), HOSTILE.settings, 3),
         (Executor(ReadAheadAllowed), HOSTILE.settings, 1),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_etcd_are_found() {
+    use skerry_etcd::planted::Planted::*;
+    use skerry_raftstore::planted::Planted::*;
+    find_all(&[
+        (Etcd(BatchWithoutTerm), ETCD.settings, 1),
+        (Etcd(SecondBatchInFlight), ETCD.settings, 1),
+        (Etcd(ViewOlderThanRequests), ETCD.settings, 1),
+        (Etcd(FailedCompareAnsweredEarly), ETCD.settings, 1),
+        (Etcd(UnknownWriteRetried), ETCD.settings, 1),
+        (Etcd(StateRowIgnored), ETCD.settings, 1),
+        (Etcd(PendingStepsForgotten), ETCD.settings, 1),
+        (Etcd(ProgressOvertakesEvents), ETCD.settings, 1),
+        (Etcd(WatcherRejoinsLate), ETCD.settings, 1),
+        (Etcd(DeleteAtCompactionRemoved), ETCD.settings, 1),
+        (Etcd(NewerHeadRemoved), ETCD.settings, 1),
+        (Etcd(KeepAliveAtDeposedLeader), ETCD.settings, 1),
+        (Etcd(DeadlinesSurviveTerm), ETCD.settings, 1),
+        (Etcd(LeaseDeadlineNotSaved), ETCD.settings, 1),
+        (Etcd(KeyStaysAttached), ETCD.settings, 1),
+        (Store(ReadFloorIgnored), ETCD.settings, 1),
     ]);
 }

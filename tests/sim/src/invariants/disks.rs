@@ -58,7 +58,7 @@ fn log_is_whole(node: &Node, status: &PeerStatus) -> Result<(), Broken> {
     hold(cut <= durable, CUT_IS_DURABLE, || format!("{}, durably applied is {durable}", told()))
 }
 
-fn apply_state(view: &dyn View, region_id: u64) -> RaftApplyState {
+pub(crate) fn apply_state(view: &dyn View, region_id: u64) -> RaftApplyState {
     let bytes =
         view.get(ColumnFamily::Raft, &keys::apply_state(region_id)).expect("memory is read");
     bytes.map_or_else(RaftApplyState::default, |bytes| {

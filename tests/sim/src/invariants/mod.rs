@@ -32,7 +32,7 @@ mod replicas;
 pub mod scheduler;
 mod sleepers;
 
-pub(super) use self::disks::regions_of;
+pub(super) use self::disks::{apply_state, regions_of};
 pub(super) use self::replicas::describe;
 
 /// A violated invariant.
@@ -142,6 +142,18 @@ invariants! {
     SNAPSHOTS = "every transaction sees a snapshot, and no update is lost";
     CLIENTS_CONTENT = "what clients of transactions see makes sense";
     RESTORED_TRULY = "a backup has deleted keys as they were, or names a gap";
+    // etcd's tenants, where there are any.
+    AS_ETCD = "a response is what etcd would give at its revision";
+    REAL_TIME = "a response's revision was the newest at some time during its call";
+    REVISIONS_DENSE = "every revision has a change";
+    ONE_REVISION = "each revision is a request of its own, or the end of a lease";
+    WATCH_IS_WHOLE = "a watcher has exactly its events up to the revision of a response";
+    LEASE_LASTS = "no lease expires early";
+    KEYS_END_WITH_LEASE = "no key outlives its lease";
+    HISTORY_KEPT = "a tenant is compacted only on request, or beyond its retention";
+    QUOTA_HOLDS = "a tenant stays within its quota";
+    TENANT_STAYS_WHOLE = "a tenant's region is neither split nor merged";
+    NO_ROW_LEFT = "a compacted tenant has no needless row, and knows its size";
     // During a long-lasting fault, and after everything has healed.
     SERVED_SOON = "a client unaffected by a fault is served within two seconds";
     CACHES_BOUNDED = "entries in memory stay within their budget";

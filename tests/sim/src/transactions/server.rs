@@ -513,7 +513,7 @@ async fn pause(side: &Rc<RefCell<SideChannel>>, span: Moment) {
 }
 
 /// A waker that marks its task as runnable.
-struct Woken(AtomicBool);
+pub(crate) struct Woken(pub(crate) AtomicBool);
 
 impl Wake for Woken {
     fn wake(self: Arc<Self>) {
@@ -522,9 +522,9 @@ impl Wake for Woken {
 }
 
 /// A view of which only the first few reads are cached, so that commands start over at any point.
-struct Cold {
-    view: Arc<dyn View>,
-    hits_left: AtomicU64,
+pub(crate) struct Cold {
+    pub(crate) view: Arc<dyn View>,
+    pub(crate) hits_left: AtomicU64,
 }
 
 impl Cold {

@@ -113,7 +113,7 @@ impl World {
     }
 
     /// Asks a region's current leader to transfer leadership to `heir`.
-    pub(super) fn hand_over(&mut self, region: u64, heir: Peer) {
+    pub(crate) fn hand_over(&mut self, region: u64, heir: Peer) {
         let leads = (0..self.nodes.len()).find_map(|node| {
             let mut shown = self.invariants.shown(node);
             let leader = shown.find(|status| status.region.id == region && status.is_leader)?;

@@ -1,0 +1,26 @@
+//! The longer bodies of the bugs that are planted in the sequencer.
+
+use super::*;
+
+impl Sequencer {
+    pub(super) fn keep_leadership(&mut self, term: Term) {
+        self.leadership.iter_mut().for_each(|leadership| leadership.term = term);
+    }
+
+    pub(super) fn answer_failed_compares(&mut self, output: &Output) {
+        for (job, (response, revision)) in self.jobs.iter_mut().zip(&output.responses) {
+            if let Ok(Response::Txn(mut txn)) = response.clone()
+                && !txn.succeeded
+                && txn.responses.is_empty()
+            {
+                txn.header.get_or_insert_default().revision = *revision;
+                let reply = std::mem::replace(&mut job.reply, oneshot::channel().0);
+                let _ = reply.send(Ok(Response::Txn(txn)));
+            }
+        }
+    }
+}
+
+pub(super) async fn give_up(host: &Host, writing: impl Future<Output = Result<()>>) -> Result<()> {
+    host.until(host.runtime.now() + FAILURE_PAUSE, writing).await.ok_or(Error::TIMEOUT)?
+}

@@ -1,0 +1,149 @@
+//! The clients of a tenant. They are tasks of their store and die with it: with no network in between, each call is as
+//! short as it can be, and so leaves the least room for a wrong order.
+
+use std::cell::{Cell, RefCell, RefMut};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::TryStreamExt as _;
+use skerry_base::random::Rng;
+use skerry_etcd::host::Allowance;
+use skerry_etcd::{Error, Request, Response, TenantId};
+use skerry_proto::etcdserverpb::RangeResponse;
+
+use super::history::History;
+use super::requests::Draw;
+use super::server::{Effect, Service};
+use crate::invariants::Broken;
+use crate::trace::{MILLISECOND, Moment, SECOND};
+
+/// The longest pause between two requests. Half of all follow at once.
+const PAUSE_MAX: Moment = 400 * MILLISECOND;
+
+/// What the world and all clients share.
+pub(crate) struct Shared {
+    pub(super) histories: [RefCell<History>; 3],
+    pub(super) now: Cell<Moment>,
+    /// Whether clients send requests.
+    pub(super) is_busy: Cell<bool>,
+}
+
+impl Shared {
+    pub(super) fn history(&self, tenant: TenantId) -> RefMut<'_, History> {
+        self.histories[tenant.0 as usize - 1].borrow_mut()
+    }
+}
+
+pub(super) struct Client {
+    pub(super) node: usize,
+    pub(super) tenant: TenantId,
+    pub(super) service: Arc<Service>,
+    pub(super) shared: Rc<Shared>,
+    pub(super) rng: Rng,
+}
+
+pub(super) fn allowance(bytes_max: usize) -> Allowance {
+    Arc::new(move |bytes| bytes <= bytes_max)
+}
+
+impl Client {
+    pub(super) fn history(&self) -> RefMut<'_, History> {
+        self.shared.history(self.tenant)
+    }
+
+    pub(super) fn draw<T>(&mut self, draw: impl FnOnce(&mut Draw) -> T) -> T {
+        draw(&mut Draw { rng: &mut self.rng, history: &self.shared.history(self.tenant) })
+    }
+
+    pub(super) async fn pause(&mut self, span_max: Moment) {
+        self.service.link.pause(self.rng.below(span_max)).await;
+    }
+
+    /// Returns `None` if `future` takes longer than `span`.
+    pub(super) async fn within<T>(
+        &self,
+        span: Moment,
+        future: impl Future<Output = T>,
+    ) -> Option<T> {
+        let host = &self.service.etcd.host;
+        host.until(host.runtime.now() + Duration::from_micros(span), future).await
+    }
+
+    pub(super) fn tell(&self, event: impl FnOnce() -> String) {
+        if self.service.link.tells {
+            self.service.link.push(Effect::Trace(format!("{}: {}", self.tenant, event())));
+        }
+    }
+
+    pub(super) async fn send_requests(mut self) -> Result<(), Broken> {
+        while self.shared.is_busy.get() {
+            if self.rng.percent(3) {
+                self.stream_range().await?;
+            } else {
+                let request = self.draw(|draw| draw.request());
+                self.call(request).await?;
+            }
+            if self.rng.percent(50) {
+                self.pause(PAUSE_MAX).await;
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) async fn call(&mut self, request: Request) -> Result<(), Broken> {
+        let number = self.history().begin(request.clone(), self.shared.now.get());
+        self.tell(|| format!("call {number} is {request:?}"));
+        let is_read = matches!(
+            request,
+            Request::Range(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_)
+        );
+        let patience = match self.rng.below(100) {
+            0..2 => self.rng.below(5 * MILLISECOND),
+            2..5 => 10 * SECOND,
+            _ => SECOND,
+        };
+        // A request that runs out of memory halfway must change nothing.
+        let is_short = self.rng.percent(3);
+        let allowance = allowance(if is_short { 500 } else { usize::MAX });
+        let executing = self.service.etcd.execute(self.tenant, request, allowance);
+        let result = self.within(patience, executing).await.unwrap_or(Err(Error::TIMEOUT));
+        self.tell(|| format!("call {number} gives {result:?}"));
+        let mut history = self.history();
+        if let Ok(Response::Put(_)) = result {
+            history.put_at.insert(self.node, self.shared.now.get());
+        }
+        match result {
+            Err(error) if error == Error::TIMEOUT && !is_read => {}
+            Err(error)
+                if error == Error::TIMEOUT || error == Error::RESPONSE_TOO_LARGE && is_short =>
+            {
+                history.cancel(number);
+            }
+            result => history.end(number, result)?,
+        }
+        Ok(())
+    }
+
+    /// The chunks of a RangeStream together must be the response of a Range.
+    async fn stream_range(&mut self) -> Result<(), Broken> {
+        let range = self.draw(|draw| draw.plain_range());
+        let number = self.history().begin(Request::Range(range.clone()), self.shared.now.get());
+        let (etcd, revision) = (self.service.etcd.clone(), self.history().stage().state.revision);
+        let chunks = etcd.range_stream(self.tenant, range, || allowance(1_000));
+        let joining = chunks.try_fold(RangeResponse::default(), async |before, chunk| {
+            self.history().counts.extend(chunk.header.is_none().then_some("etcd: range in chunks"));
+            Ok(RangeResponse { kvs: [before.kvs, chunk.kvs].concat(), ..chunk })
+        });
+        let result = self.within(SECOND, joining).await.unwrap_or(Err(Error::TIMEOUT));
+        let mut history = self.history();
+        let is_overtaken = history.stage().state.compacted > revision;
+        match result {
+            Err(error) if error == Error::TIMEOUT || error == Error::COMPACTED && is_overtaken => {
+                history.cancel(number)
+            }
+            result => history.end(number, result.map(Response::Range))?,
+        }
+        Ok(())
+    }
+}

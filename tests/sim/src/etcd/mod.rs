@@ -1,0 +1,300 @@
+//! Runs with etcd's tenants: three of them, with clients on every store, under all the faults of other runs.
+//!
+//! ```text
+//!   clients, watchers ──► Etcd, Watches ──► EtcdReplicas ──► Store
+//!           │                  └── forwards over the network   │ batches
+//!           └── responses, events ──► history ◄────────────────┘
+//! ```
+//!
+//! 1. Each store has a `server`, with batches so small that many revisions take several. Its views and its blocking
+//!    work come late. This module polls it, and carries its forwarded requests, which may be lost either way.
+//! 2. `clients` and `watchers` send random `requests`. One tenant has a small quota, the others compact by themselves.
+//! 3. `history` checks every batch and every response at once, against a `model` of etcd.
+//! 4. `trouble` adds faults that aim at tenants, and checks that in the end nothing is left to do, or left over.
+//!
+//! What it does not do: it has no port, so a store without a replica relays no watch. The tenants' records never
+//! change, and no tenant is loaded or deleted.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use skerry_base::random::Rng;
+use skerry_etcd::host::{Config, Replicas as _};
+use skerry_etcd::reader::Reader;
+use skerry_etcd::{Error, Response, TenantId};
+use skerry_proto::etcd::QUOTA_BYTES_DEFAULT;
+use skerry_proto::etcdpb::Tenant;
+use skerry_proto::metapb::{DiskUsage, Peer, Region};
+use skerry_raftstore::config::RaftConfig;
+
+use self::clients::{Client, Shared};
+use self::history::History;
+use self::server::{Effect, Forwarded, Reply, Server};
+use crate::invariants::{Broken, TENANT_STAYS_WHOLE, apply_state, hold};
+use crate::queue::Event;
+use crate::trace::{MILLISECOND, Moment};
+use crate::world::World;
+
+mod clients;
+mod history;
+mod model;
+mod requests;
+pub(crate) mod server;
+mod trouble;
+mod watchers;
+
+const TENANTS: [TenantId; 3] = [TenantId(1), TenantId(2), TenantId(3)];
+/// The percentage of forwarded requests, and of responses, whose connection breaks although the link is good.
+const BREAKS: u64 = 1;
+/// How long it may take a store to notice that.
+const NOTICED_MAX: Moment = 300 * MILLISECOND;
+
+pub(crate) enum EtcdEvent {
+    Poll {
+        node: usize,
+        life: u64,
+    },
+    /// A timer or a response reaches the task that waits for it, if that still lives.
+    Reach {
+        node: usize,
+        deliver: Box<dyn FnOnce()>,
+    },
+    Arrive {
+        from: usize,
+        node: usize,
+        forwarded: Box<Forwarded>,
+    },
+    HandOver {
+        region: u64,
+        heir: Peer,
+    },
+    Disturb,
+}
+
+impl std::fmt::Debug for EtcdEvent {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("an event of etcd's tenants")
+    }
+}
+
+pub(crate) struct Tenants {
+    shared: Rc<Shared>,
+    config: Config,
+    /// As they were created.
+    regions: BTreeMap<TenantId, Arc<Region>>,
+}
+
+impl Tenants {
+    pub(crate) fn new(seed: u64, raft: &RaftConfig) -> Tenants {
+        let mut rng = Rng::for_purpose(seed, "tenants");
+        let usual = Tenant {
+            quota_bytes: QUOTA_BYTES_DEFAULT,
+            progress_notify_interval_ms: 300,
+            ..Tenant::default()
+        };
+        let records = [
+            Tenant { id: 1, quota_bytes: rng.between(6_000, 16_000), ..usual.clone() },
+            Tenant { id: 2, retention_revisions: rng.between(1, 19), ..usual.clone() },
+            Tenant { id: 3, retention_ms: rng.between(500, 4_000), ..usual },
+        ];
+        let config = Config {
+            batch_bytes: 300 << (seed % 3),
+            long_lease: Duration::from_secs(requests::LONG_TTL_S as u64),
+            removal_delay: Duration::from_millis(rng.below(300)),
+            ..Config::new(1 << 20, Duration::from_millis(raft.election_ms()))
+        };
+        let histories = records.map(|record| History::new(record.into()).into());
+        let shared = Rc::new(Shared { histories, now: 0.into(), is_busy: true.into() });
+        Tenants { shared, config, regions: BTreeMap::new() }
+    }
+}
+
+impl World {
+    fn etcd_shared(&self) -> Rc<Shared> {
+        self.tenants.as_ref().expect("only runs with tenants get here").shared.clone()
+    }
+
+    fn etcd_server(&self, node: usize) -> &Server {
+        self.nodes[node].etcd.as_ref().expect("the store runs")
+    }
+
+    fn etcd_client(&mut self, node: usize, tenant: TenantId) -> Client {
+        let service = self.etcd_server(node).service.clone();
+        Client { node, tenant, service, shared: self.etcd_shared(), rng: Rng::new(self.rng.draw()) }
+    }
+
+    pub(crate) fn plan_etcd_event(&mut self, after: Moment, event: EtcdEvent) {
+        self.queue.plan(self.now + after, Event::Etcd(Box::new(event)));
+    }
+
+    /// Gives a store that has just started its server and its clients.
+    pub(crate) fn start_etcd(&mut self, node: usize) {
+        let Some(Tenants { shared, config, .. }) = &self.tenants else { return };
+        let records = TENANTS.map(|tenant| shared.history(tenant).record.clone()).into();
+        let (rng, tells) = (Rng::new(self.rng.draw()), self.trace.tells());
+        self.nodes[node].etcd = Some(Server::new(&self.nodes[node], *config, records, rng, tells));
+        for tenant in TENANTS {
+            let (caller, watcher) =
+                (self.etcd_client(node, tenant), self.etcd_client(node, tenant));
+            self.etcd_server(node).spawn(caller.send_requests());
+            self.etcd_server(node).spawn(watcher.watch());
+        }
+    }
+
+    pub(crate) fn etcd_happens(&mut self, event: EtcdEvent) -> Result<(), Broken> {
+        match event {
+            EtcdEvent::Poll { node, life } => return self.poll_etcd(node, life),
+            EtcdEvent::Reach { node, deliver } => {
+                deliver();
+                self.wake_etcd(node);
+            }
+            EtcdEvent::Arrive { from, node, forwarded } => {
+                self.serve_forwarded(from, node, *forwarded)
+            }
+            EtcdEvent::HandOver { region, heir } => self.hand_over(region, heir),
+            EtcdEvent::Disturb => self.disturb_tenants(),
+        }
+        Ok(())
+    }
+
+    /// Schedules a poll if a task is runnable.
+    pub(crate) fn wake_etcd(&mut self, node: usize) {
+        let Some(server) = &mut self.nodes[node].etcd else { return };
+        if server.has_woken() && !std::mem::replace(&mut server.is_due, true) {
+            let (after, life) = (self.rng.between(10, 200), self.nodes[node].life);
+            self.plan_etcd_event(after, EtcdEvent::Poll { node, life });
+        }
+    }
+
+    fn poll_etcd(&mut self, node: usize, life: u64) -> Result<(), Broken> {
+        if let Some(until) = self.sleeps(node) {
+            self.plan_etcd_event(until - self.now, EtcdEvent::Poll { node, life });
+            return Ok(());
+        }
+        let (shared, polled) = (self.etcd_shared(), &mut self.nodes[node]);
+        let is_full = polled.disk().is_full();
+        polled.move_clock(self.now);
+        shared.now.set(self.now);
+        let Some(server) = polled.etcd.as_mut().filter(|_| polled.life == life) else {
+            return Ok(());
+        };
+        server.is_due = false;
+        server.space.set_own(if is_full { DiskUsage::Full } else { DiskUsage::Enough });
+        if is_full {
+            shared.histories.iter().for_each(|history| history.borrow_mut().full_at = self.now);
+        }
+        let (effects, verdict) = server.poll(self.is_dangerous);
+        for effect in effects {
+            match effect {
+                Effect::Spawn(task) => self.etcd_server(node).spawn(task.map(Ok)),
+                Effect::Sleep(span, timer) => {
+                    let deliver = Box::new(move || drop(timer));
+                    self.plan_etcd_event(span, EtcdEvent::Reach { node, deliver });
+                }
+                Effect::Forward(forwarded) => self.forward(node, forwarded),
+                Effect::Respond(to, reply, result) => match self.transit(node, to) {
+                    Some(way) => self.reply(to, way, reply, *result),
+                    None => self.break_connection(to, reply),
+                },
+                Effect::Hang(tenant, span) => self.move_leader_and_back(tenant, span),
+                Effect::Trace(line) => self.trace.tell(self.now, self.nodes[node].id, || line),
+            }
+        }
+        verdict?;
+        self.after(node)
+    }
+
+    /// Reads what a store has written for its tenants.
+    pub(crate) fn check_tenants(&mut self, number: usize) -> Result<(), Broken> {
+        let Some(Tenants { shared, regions, .. }) = &mut self.tenants else { return Ok(()) };
+        let node = &mut self.nodes[number];
+        let (_, writes) = node.disk().written();
+        if node
+            .etcd
+            .as_mut()
+            .is_none_or(|it| std::mem::replace(&mut it.observed_writes, writes) == writes)
+        {
+            return Ok(());
+        }
+        let view = node.disk().engine().view();
+        for region in self.invariants.shown(number).map(|status| &status.region) {
+            let has_changed = |first: &Arc<Region>| {
+                first.id == region.id && first.epoch().version < region.epoch().version
+            };
+            hold(!regions.values().any(has_changed), TENANT_STAYS_WHOLE, || region.to_string())?;
+            let Some(tenant) = TenantId::of_region(region) else { continue };
+            regions.entry(tenant).or_insert_with(|| region.clone());
+            let reader = Reader::new(view.clone(), tenant).expect("memory is read");
+            let applied_index = apply_state(&*view, region.id).applied_index;
+            let observed = shared.history(tenant).observe(&reader, applied_index, self.now);
+            observed.map_err(|broken| Broken {
+                what: format!("{tenant}: {}", broken.what),
+                ..broken
+            })?;
+        }
+        Ok(())
+    }
+
+    // ---- Forwarding ---------------------------------------------------------------------------------
+
+    /// Sends a request to the leader that the store's replica knows, or else the scheduler.
+    fn forward(&mut self, from: usize, forwarded: Box<Forwarded>) {
+        let status = self.etcd_server(from).service.link.status(forwarded.tenant);
+        let reported = || Some(self.scheduler.look_up(&forwarded.tenant.start_key())?.1?.store());
+        let leader =
+            status.and_then(|it| it.leader).or_else(reported).and_then(|it| self.node_of(it.get()));
+        let is_connected =
+            |node: &usize| self.nodes[*node].store.is_some() && self.network.is_open(from, *node);
+        let Some(node) = leader.filter(is_connected) else {
+            return self.reply(from, 0, forwarded.reply, Err(Error::REFUSED));
+        };
+        self.trace.count(if status.is_some() {
+            "etcd: forwarded"
+        } else {
+            "etcd: forwarded without a replica"
+        });
+        match self.transit(from, node) {
+            Some(way) => self.plan_etcd_event(way, EtcdEvent::Arrive { from, node, forwarded }),
+            None => self.break_connection(from, forwarded.reply),
+        }
+    }
+
+    fn serve_forwarded(&mut self, from: usize, node: usize, forwarded: Forwarded) {
+        let Forwarded { tenant, request, allowance, reply } = forwarded;
+        let Some(server) = &self.nodes[node].etcd else {
+            return self.break_connection(from, reply);
+        };
+        let service = server.service.clone();
+        server.spawn(async move {
+            let result = service.etcd.execute_here(tenant, request, allowance).await;
+            service.link.push(Effect::Respond(from, reply, result.into()));
+            Ok(())
+        });
+        self.wake_etcd(node);
+    }
+
+    /// Returns how long a message takes, unless it is lost. A connection delivers nothing twice.
+    fn transit(&mut self, from: usize, to: usize) -> Option<Moment> {
+        let [way, _] = self.network.send(from, to, 200, self.now);
+        way.filter(|_| !(self.is_dangerous && self.rng.percent(BREAKS)))
+    }
+
+    fn break_connection(&mut self, node: usize, reply: Reply) {
+        let after = self.rng.below(NOTICED_MAX);
+        self.reply(node, after, reply, Err(Error::TIMEOUT));
+    }
+
+    fn reply(
+        &mut self,
+        node: usize,
+        after: Moment,
+        reply: Reply,
+        result: skerry_etcd::Result<Response>,
+    ) {
+        let deliver = Box::new(move || drop(reply.send(result)));
+        self.plan_etcd_event(after, EtcdEvent::Reach { node, deliver });
+    }
+}

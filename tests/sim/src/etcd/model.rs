@@ -1,0 +1,232 @@
+//! What etcd's key-value requests mean, in the plainest way: each revision is a full copy of all keys. It follows
+//! etcd, and shares no code with `skerry_etcd`. [`super::history`] compares responses with it.
+
+use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_etcd::{Error, Request, Response};
+use skerry_proto::etcdserverpb::compare::{CompareResult, TargetUnion};
+use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use skerry_proto::etcdserverpb::request_op::Request as Op;
+use skerry_proto::etcdserverpb::response_op::Response as Done;
+use skerry_proto::etcdserverpb::*;
+
+#[derive(Clone, Default)]
+pub(super) struct Revision {
+    pub(super) keys: BTreeMap<Bytes, KeyValue>,
+    /// What led to it from the revision before. A delete has version 0.
+    pub(super) changes: Vec<KeyValue>,
+}
+
+impl Revision {
+    /// Returns the pair that `kv` replaces.
+    pub(super) fn change(&mut self, kv: KeyValue) -> Option<KeyValue> {
+        self.changes.push(kv.clone());
+        match kv.version {
+            0 => self.keys.remove(&kv.key),
+            _ => self.keys.insert(kv.key.clone(), kv),
+        }
+    }
+
+    /// Returns the next revision, still without changes.
+    pub(super) fn next(&self) -> Revision {
+        Revision { keys: self.keys.clone(), changes: Vec::new() }
+    }
+
+    fn select(&self, start: &[u8], end: &[u8]) -> Vec<KeyValue> {
+        self.keys.values().filter(|kv| contains(start, end, &kv.key)).cloned().collect()
+    }
+
+    pub(super) fn attached(&self, lease: i64) -> Vec<Bytes> {
+        self.keys.values().filter(|kv| kv.lease == lease).map(|kv| kv.key.clone()).collect()
+    }
+
+    fn satisfies(&self, compare: &Compare) -> bool {
+        let target = compare.target_union.as_ref().expect("clients set it");
+        let holds = |kv: &KeyValue| {
+            let ordering = match target {
+                TargetUnion::Version(it) => kv.version.cmp(it),
+                TargetUnion::CreateRevision(it) => kv.create_revision.cmp(it),
+                TargetUnion::ModRevision(it) => kv.mod_revision.cmp(it),
+                TargetUnion::Value(it) => kv.value.cmp(it),
+                TargetUnion::Lease(it) => kv.lease.cmp(it),
+            };
+            match compare.result() {
+                CompareResult::Equal => ordering.is_eq(),
+                CompareResult::NotEqual => ordering.is_ne(),
+                CompareResult::Greater => ordering.is_gt(),
+                CompareResult::Less => ordering.is_lt(),
+            }
+        };
+        match &self.select(&compare.key, &compare.range_end)[..] {
+            [] => !matches!(target, TargetUnion::Value(_)) && holds(&KeyValue::default()),
+            found => found.iter().all(holds),
+        }
+    }
+}
+
+pub(super) fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
+    match end {
+        [] => key == start,
+        [0] => key >= start,
+        _ => start <= key && key < end,
+    }
+}
+
+/// A condition for a request's success. Leases and compactions take no revision, so the caller decides about them.
+#[derive(Debug)]
+pub(super) enum Need {
+    Lease(i64),
+    /// This revision is not compacted.
+    History(i64),
+    Impossible(Error),
+}
+
+/// The result of a request, if its needs are met. Headers have only a revision.
+#[derive(Debug)]
+pub(super) struct Outcome {
+    pub(super) response: Response,
+    pub(super) changes: Vec<KeyValue>,
+    pub(super) needs: Vec<Need>,
+}
+
+/// Evaluates a request after the last of `past`, which is indexed by revision. Returns `None` for a request that does
+/// not depend on revisions.
+pub(super) fn evaluate(past: &[Revision], request: &Request) -> Option<Outcome> {
+    let before = past.last()?;
+    let revision = past.len() as i64 - 1;
+    let mut it = Evaluation { past, before, revision, after: before.next(), needs: Vec::new() };
+    let response = match request {
+        Request::Range(range) => Response::Range(it.range(range)),
+        Request::Put(put) => Response::Put(it.put(put)),
+        Request::DeleteRange(delete) => Response::DeleteRange(it.delete_range(delete)),
+        Request::Txn(txn) => {
+            let response = it.txn(txn);
+            Response::Txn(TxnResponse { header: it.header(), ..response })
+        }
+        Request::LeaseRevoke(revoke) => {
+            it.needs.push(Need::Lease(revoke.id));
+            before.attached(revoke.id).into_iter().for_each(|key| it.delete(key));
+            Response::LeaseRevoke(LeaseRevokeResponse { header: it.header() })
+        }
+        Request::Compact(compact) => {
+            it.need_revision(compact.revision);
+            it.needs.push(Need::History(compact.revision - 1));
+            Response::Compact(CompactionResponse { header: it.header() })
+        }
+        _ => return None,
+    };
+    Some(Outcome { response, changes: it.after.changes, needs: it.needs })
+}
+
+struct Evaluation<'a> {
+    past: &'a [Revision],
+    before: &'a Revision,
+    /// That of `before`.
+    revision: i64,
+    after: Revision,
+    needs: Vec<Need>,
+}
+
+impl Evaluation<'_> {
+    fn header(&self) -> Option<ResponseHeader> {
+        let revision = self.revision + i64::from(!self.after.changes.is_empty());
+        Some(ResponseHeader { revision, ..ResponseHeader::default() })
+    }
+
+    fn need_revision(&mut self, revision: i64) {
+        self.needs.push(match revision > self.revision {
+            true => Need::Impossible(Error::FUTURE_REVISION),
+            false => Need::History(revision),
+        });
+    }
+
+    fn range(&mut self, request: &RangeRequest) -> RangeResponse {
+        let source = match request.revision {
+            0 => &self.after,
+            revision => {
+                self.need_revision(revision);
+                &self.past[revision.min(self.revision) as usize]
+            }
+        };
+        let mut kvs = source.select(&request.key, &request.range_end);
+        let count = kvs.len() as i64;
+        let within = |revision, min, max| min <= revision && (max == 0 || revision <= max);
+        kvs.retain(|kv| {
+            let created = kv.create_revision;
+            !request.count_only
+                && within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
+                && within(created, request.min_create_revision, request.max_create_revision)
+        });
+        kvs.sort_by(|a, b| match request.sort_order() {
+            SortOrder::Descend => order(request.sort_target(), b, a),
+            _ => order(request.sort_target(), a, b),
+        });
+        let more = (1..kvs.len() as i64).contains(&request.limit);
+        if more {
+            kvs.truncate(request.limit as usize);
+        }
+        for kv in kvs.iter_mut().filter(|_| request.keys_only) {
+            kv.value.clear();
+        }
+        RangeResponse { header: self.header(), kvs, more, count }
+    }
+
+    fn put(&mut self, request: &PutRequest) -> PutResponse {
+        if request.lease != 0 {
+            self.needs.push(Need::Lease(request.lease));
+        }
+        let old = self.after.keys.get(&request.key).cloned();
+        if (request.ignore_value || request.ignore_lease) && old.is_none() {
+            self.needs.push(Need::Impossible(Error::KEY_NOT_FOUND));
+        }
+        let revision = self.revision + 1;
+        let old = old.unwrap_or(KeyValue { create_revision: revision, ..KeyValue::default() });
+        let prev_kv = self.after.change(KeyValue {
+            key: request.key.clone(),
+            create_revision: old.create_revision,
+            mod_revision: revision,
+            version: old.version + 1,
+            value: if request.ignore_value { old.value } else { request.value.clone() },
+            lease: if request.ignore_lease { old.lease } else { request.lease },
+        });
+        PutResponse { header: self.header(), prev_kv: prev_kv.filter(|_| request.prev_kv) }
+    }
+
+    fn delete(&mut self, key: Bytes) {
+        self.after.change(KeyValue { key, mod_revision: self.revision + 1, ..KeyValue::default() });
+    }
+
+    fn delete_range(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
+        let found = self.after.select(&request.key, &request.range_end);
+        found.iter().for_each(|kv| self.delete(kv.key.clone()));
+        let deleted = found.len() as i64;
+        let prev_kvs = if request.prev_kv { found } else { Vec::new() };
+        DeleteRangeResponse { header: self.header(), deleted, prev_kvs }
+    }
+
+    /// Even nested compares see the keys as they were before the request.
+    fn txn(&mut self, request: &TxnRequest) -> TxnResponse {
+        let succeeded = request.compare.iter().all(|compare| self.before.satisfies(compare));
+        let branch = if succeeded { &request.success } else { &request.failure };
+        let responses = branch.iter().flat_map(|op| &op.request).map(|op| match op {
+            Op::RequestRange(range) => Done::ResponseRange(self.range(range)),
+            Op::RequestPut(put) => Done::ResponsePut(self.put(put)),
+            Op::RequestDeleteRange(delete) => Done::ResponseDeleteRange(self.delete_range(delete)),
+            Op::RequestTxn(txn) => Done::ResponseTxn(self.txn(txn)),
+        });
+        let responses = responses.map(|done| ResponseOp { response: Some(done) }).collect();
+        TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses }
+    }
+}
+
+fn order(target: SortTarget, a: &KeyValue, b: &KeyValue) -> Ordering {
+    match target {
+        SortTarget::Key => a.key.cmp(&b.key),
+        SortTarget::Version => a.version.cmp(&b.version),
+        SortTarget::Create => a.create_revision.cmp(&b.create_revision),
+        SortTarget::Mod => a.mod_revision.cmp(&b.mod_revision),
+        SortTarget::Value => a.value.cmp(&b.value),
+    }
+}

@@ -1,0 +1,213 @@
+//! Draws the requests of `clients` and `watchers`. They are valid, and aim at the tenant's true state, so that compares
+//! hold about as often as not, and revisions lie at the edges of the history.
+
+use bytes::Bytes;
+use skerry_base::random::Rng;
+use skerry_etcd::Request;
+use skerry_proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use skerry_proto::etcdserverpb::request_op::Request as Op;
+use skerry_proto::etcdserverpb::*;
+
+use super::history::History;
+
+/// In order. Some are prefixes or direct successors of others.
+const KEYS: [&[u8]; 12] =
+    [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"b", b"c", b"d", b"e", b"f", b"\xff", b"\xff\xff"];
+/// With more, each would be kept alive too seldom.
+const LEASES_MAX: usize = 4;
+pub(super) const LONG_TTL_S: i64 = 3;
+
+/// Every other lease is a long one.
+pub(super) fn ttl_s(lease: i64) -> i64 {
+    LONG_TTL_S - lease.rem_euclid(2)
+}
+
+pub(super) struct Draw<'a> {
+    pub(super) rng: &'a mut Rng,
+    pub(super) history: &'a History,
+}
+
+impl Draw<'_> {
+    pub(super) fn request(&mut self) -> Request {
+        let (id, key) = (self.lease(), self.key());
+        let has_retention =
+            self.history.record.retention_ms + self.history.record.retention_revisions > 0;
+        match self.rng.below(100) {
+            0..20 => {
+                Request::Range(RangeRequest { serializable: self.rng.percent(20), ..self.range() })
+            }
+            20..27 => Request::DeleteRange(self.delete(&KEYS)),
+            27..52 => {
+                // etcd refuses to put a key twice, or to put and delete it.
+                let (to_put, to_delete) = KEYS.split_at(self.rng.index(KEYS.len()));
+                let mut to_put = to_put.to_vec();
+                self.rng.shuffle(&mut to_put);
+                Request::Txn(self.txn(&mut to_put, to_delete, 2))
+            }
+            52..55 if !has_retention || self.rng.percent(10) => {
+                Request::Compact(CompactionRequest {
+                    revision: self.revision(),
+                    physical: self.rng.percent(10),
+                })
+            }
+            55..61 if self.history.stage().leases.len() < LEASES_MAX => {
+                let id = (-2..i64::MAX)
+                    .find(|id| *id != 0 && self.history.is_free(*id))
+                    .expect("few are taken");
+                Request::LeaseGrant(LeaseGrantRequest { id, ttl: ttl_s(id) })
+            }
+            61 if id != 0 => Request::LeaseRevoke(LeaseRevokeRequest { id }),
+            62..72 if id != 0 => Request::LeaseKeepAlive(LeaseKeepAliveRequest { id }),
+            72..77 if id != 0 => {
+                Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id, keys: true })
+            }
+            77..80 => Request::LeaseLeases(LeaseLeasesRequest {}),
+            _ => Request::Put(self.put(key)),
+        }
+    }
+
+    /// A range that RangeStream serves too.
+    pub(super) fn plain_range(&mut self) -> RangeRequest {
+        let (key, range_end) = self.span(&KEYS);
+        RangeRequest {
+            key,
+            range_end,
+            limit: self.sometimes(30, |it| it.rng.between(1, 5) as i64),
+            revision: self.sometimes(30, Draw::revision),
+            keys_only: self.rng.percent(10),
+            count_only: self.rng.percent(10),
+            ..RangeRequest::default()
+        }
+    }
+
+    pub(super) fn watch(&mut self) -> WatchCreateRequest {
+        let (key, range_end) = self.span(&KEYS);
+        WatchCreateRequest {
+            key,
+            range_end,
+            start_revision: self.sometimes(70, Draw::revision),
+            progress_notify: self.rng.percent(50),
+            filters: self.sometimes(20, |it| vec![it.rng.below(2) as i32]),
+            prev_kv: self.rng.percent(50),
+            fragment: self.rng.percent(30),
+            watch_id: 0,
+        }
+    }
+
+    fn range(&mut self) -> RangeRequest {
+        let sort_order = self.sometimes(40, |it| it.rng.between(1, 2) as i32);
+        RangeRequest {
+            sort_order,
+            sort_target: if sort_order == 0 { 0 } else { self.rng.below(5) as i32 },
+            min_mod_revision: self.sometimes(8, |it| it.pair().mod_revision),
+            max_mod_revision: self.sometimes(8, |it| it.pair().mod_revision),
+            min_create_revision: self.sometimes(8, |it| it.pair().create_revision),
+            max_create_revision: self.sometimes(8, |it| it.pair().create_revision),
+            ..self.plain_range()
+        }
+    }
+
+    fn put(&mut self, key: Bytes) -> PutRequest {
+        let (ignore_value, ignore_lease) = (self.rng.percent(5), self.rng.percent(5));
+        let value =
+            if ignore_value { String::new() } else { format!("{:x}", self.rng.draw() >> 24) };
+        let lease = if ignore_lease { 0 } else { self.sometimes(50, Draw::lease) };
+        PutRequest {
+            key,
+            value: value.into(),
+            lease,
+            prev_kv: self.rng.percent(50),
+            ignore_value,
+            ignore_lease,
+        }
+    }
+
+    fn delete(&mut self, keys: &[&'static [u8]]) -> DeleteRangeRequest {
+        let (key, range_end) = self.span(keys);
+        // etcd overlooks a put within a delete that has no end. A key may then change twice in a revision.
+        let key = if range_end[..] == [0] { self.key() } else { key };
+        DeleteRangeRequest { key, range_end, prev_kv: self.rng.percent(50) }
+    }
+
+    fn txn(
+        &mut self,
+        to_put: &mut Vec<&'static [u8]>,
+        to_delete: &[&'static [u8]],
+        depth: u32,
+    ) -> TxnRequest {
+        let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
+        let [success, failure] = [5, 2].map(|count_max| {
+            let ops = (0..self.rng.between(0, count_max)).map(|_| match self.rng.below(10) {
+                0 => Op::RequestDeleteRange(self.delete(to_delete)),
+                1 if depth > 0 => Op::RequestTxn(self.txn(to_put, to_delete, depth - 1)),
+                2..7 if !to_put.is_empty() => Op::RequestPut(self.put(to_put.remove(0).into())),
+                _ => Op::RequestRange(self.range()),
+            });
+            ops.map(|op| RequestOp { request: Some(op) }).collect()
+        });
+        TxnRequest { compare, success, failure }
+    }
+
+    fn compare(&mut self) -> Compare {
+        let kv = self.pair();
+        let (target, operand) = match self.rng.below(5) {
+            0 => (CompareTarget::Version, TargetUnion::Version(kv.version)),
+            1 => (CompareTarget::Create, TargetUnion::CreateRevision(kv.create_revision)),
+            2 => (CompareTarget::Mod, TargetUnion::ModRevision(kv.mod_revision)),
+            3 => (CompareTarget::Value, TargetUnion::Value(kv.value)),
+            _ => (CompareTarget::Lease, TargetUnion::Lease(kv.lease)),
+        };
+        let ((key, range_end), result) = match self.rng.percent(50) {
+            true => ((kv.key, Bytes::new()), 0),
+            false => (self.span(&KEYS), self.rng.below(4) as i32),
+        };
+        Compare { result, target: target.into(), key, target_union: Some(operand), range_end }
+    }
+
+    fn key(&mut self) -> Bytes {
+        KEYS[self.rng.index(KEYS.len())].into()
+    }
+
+    /// A key as it is now, with zeros if it does not exist.
+    fn pair(&mut self) -> KeyValue {
+        let key = self.key();
+        self.history
+            .newest()
+            .keys
+            .get(&key)
+            .cloned()
+            .unwrap_or(KeyValue { key, ..KeyValue::default() })
+    }
+
+    /// Returns `key` and `range_end`.
+    fn span(&mut self, keys: &[&'static [u8]]) -> (Bytes, Bytes) {
+        let (one, other) = (self.rng.index(keys.len()), self.rng.index(keys.len()));
+        let (start, end): (usize, &'static [u8]) = match self.rng.below(4) {
+            0 => (one.min(other), b"\0"),
+            1 | 2 if one != other => (one.min(other), keys[one.max(other)]),
+            _ => (one, b""),
+        };
+        (keys[start].into(), end.into())
+    }
+
+    fn revision(&mut self) -> i64 {
+        let state = &self.history.stage().state;
+        let (oldest, newest) = (state.compacted.max(1), state.revision);
+        match self.rng.below(10) {
+            0 => (oldest - 1).max(1),
+            1..4 => oldest,
+            4 | 5 => newest,
+            6 => newest + self.rng.between(1, 3) as i64,
+            _ => self.rng.between(oldest as u64, newest as u64) as i64,
+        }
+    }
+
+    /// A lease that exists, or 0.
+    fn lease(&mut self) -> i64 {
+        self.rng.pick(&Vec::from_iter(self.history.stage().leases.iter().copied())).unwrap_or(0)
+    }
+
+    fn sometimes<T: Default>(&mut self, percent: u64, draw: impl FnOnce(&mut Self) -> T) -> T {
+        if self.rng.percent(percent) { draw(self) } else { T::default() }
+    }
+}
