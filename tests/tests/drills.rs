@@ -8,6 +8,7 @@
 //! | the scheduler is dead, stores restart, connections break | raw clients with cached routes pause at most 3 s |
 //! | a store is away while a gibibyte is written | it has caught up after 20 s; p99 of others at most doubles |
 //! | a store is away until its backlog would fill a disk | the others keep to their budgets |
+//! | a replica of an etcd tenant of 6 GiB moves as slowly as one of 32 GiB | no failed request, and one snapshot |
 //! | the leader's disk hangs forever | writes resume within 5 s, and the process exits by itself |
 //! | one store's syncs take half a second, then four | after 10 s clients have 70 % of their previous rate |
 //! | all disks fill up | every write is answered, and writes go on after a quarter was deleted |
@@ -32,6 +33,7 @@ mod drills {
     mod disks;
     mod far_behind;
     mod full_disks;
+    mod large_tenant;
     mod members;
     mod nodes;
     mod restarts;

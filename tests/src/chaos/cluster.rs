@@ -329,6 +329,10 @@ impl Cluster {
         self.stores[number].process.as_ref().map(Process::stderr).unwrap_or_default()
     }
 
+    pub fn etcd_address(&self, number: usize) -> SocketAddr {
+        self.stores[number].process.as_ref().expect("it runs").etcd_address()
+    }
+
     /// How a store is started.
     pub fn launch(&self, number: usize) -> &Launch {
         &self.stores[number].launch

@@ -17,6 +17,7 @@ mod deadlocks;
 mod demo;
 mod embedded;
 mod error_words;
+mod etcd;
 mod examples;
 mod faults;
 mod gc;

@@ -1,0 +1,111 @@
+//! The leader's replica of a large etcd tenant is replaced, while a client of each store writes and reads.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use skerry_base::random::Rng;
+use skerry_proto::etcd::{QUOTA_BYTES_MAX, TenantId};
+use skerry_proto::etcdserverpb::{PutRequest, RangeRequest};
+use skerry_proto::pdpb::Region;
+use skerry_tests::chaos::Cluster;
+use skerry_tests::client::http_with_body;
+use skerry_tests::etcd::{Etcd, block_on};
+use skerry_tests::process::ctl;
+use skerry_tests::wait::{self, PATIENCE, Stopwatch};
+
+use crate::is_full_size;
+
+const NAME: &str = "large";
+const VALUE_BYTES: usize = 256 << 10;
+
+/// 6 GiB take as long at this rate as 32 GiB at the default.
+const FULL: &str = "snapshot-bytes-per-second = \"19200KiB\"";
+/// The clients write more than the log may keep while the snapshot is under way.
+const SHORT: &str =
+    "snapshot-bytes-per-second = \"16MiB\"\nlog-gc-ticks = 2\nlog-gc-count-max = 50";
+
+#[test]
+fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
+    let (bytes, settings, patience) = match is_full_size() {
+        true => (6 << 30, FULL, Duration::from_secs(1_800)),
+        false => (40 << 20, SHORT, 3 * PATIENCE),
+    };
+    let configuration =
+        format!("[raftstore]\n{settings}\n[scheduler]\nregion-schedule-limit = 0\n");
+    let mut cluster = block_on(Cluster::start_configured(3, &configuration));
+    let tenant = serde_json::json!({ "name": NAME, "quota_bytes": QUOTA_BYTES_MAX }).to_string();
+    assert_eq!(http_with_body(cluster.scheduler(), "POST", "/pd/api/v1/etcd", &tenant).0, 200);
+    cluster.add_store();
+    let clients = [0, 1, 2, 3].map(|store| Etcd::at(cluster.etcd_address(store)).tenant(NAME));
+    let values = bytes / VALUE_BYTES;
+    for number in 0..values {
+        block_on(clients[0].kv().put(pair(number))).expect("the tenant is filled");
+    }
+
+    let before = tenant_region(&cluster);
+    let (id, from) =
+        (before.region.unwrap_or_default().id, before.leader.unwrap_or_default().store_id);
+    let to = block_on(cluster.store_id(3)).expect("it has joined");
+    ctl(cluster.scheduler(), &format!("operator add transfer-peer {id} {from} {to}"))
+        .assert_clean();
+    let (watch, has_moved) = (Stopwatch::start(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        let goes_on = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < patience;
+        for (store, client) in clients.iter().enumerate() {
+            scope.spawn(move || write_and_read(client, store, goes_on));
+        }
+        while goes_on() {
+            wait::let_pass(Duration::from_millis(200));
+            let peers = tenant_region(&cluster).region.unwrap_or_default().peers;
+            has_moved.store(peers.iter().all(|peer| peer.store_id != from), Ordering::Relaxed);
+        }
+    });
+    assert!(has_moved.into_inner(), "the replica has not moved");
+    let memory = (0..4).map(|store| cluster.resident_bytes(store) >> 20).max().unwrap_or(0);
+    println!(
+        "drill: {} MiB moved in {:.0?}; the largest process has {memory} MiB",
+        bytes >> 20,
+        watch.elapsed()
+    );
+    assert_eq!(cluster.said(3).matches("snapshot installed").count(), 1, "{}", cluster.said(3));
+    for PutRequest { key, value, .. } in (0..values).step_by(16).map(pair) {
+        let found =
+            clients[3].range(RangeRequest { key, serializable: true, ..Default::default() });
+        assert!(found.expect("the new replica reads").kvs[0].value == value);
+    }
+    cluster.stop();
+}
+
+/// Its value cannot be compressed.
+fn pair(number: usize) -> PutRequest {
+    let (mut rng, mut value) = (Rng::new(number as u64), vec![0; VALUE_BYTES]);
+    value.chunks_mut(8).for_each(|word| word.copy_from_slice(&rng.draw().to_le_bytes()));
+    PutRequest {
+        key: format!("large/{number:08}").into(),
+        value: value.into(),
+        ..Default::default()
+    }
+}
+
+fn tenant_region(cluster: &Cluster) -> Region {
+    let mut regions = block_on(cluster.regions()).expect("the scheduler answers").into_iter();
+    regions
+        .find(|it| it.region.as_ref().and_then(TenantId::of_region).is_some())
+        .expect("it has one")
+}
+
+fn write_and_read(client: &Etcd, store: usize, goes_on: impl Fn() -> bool) {
+    let pause = Duration::from_millis(if is_full_size() { 2 } else { 50 });
+    let (mut count, mut longest) = (0, Duration::ZERO);
+    while goes_on() {
+        let (key, value) = (format!("client/{store}/{}", count % 1_000), format!("{count:1024}"));
+        let watch = Stopwatch::start();
+        client.put(&key, &value).expect("no write fails");
+        assert_eq!(client.get(&key).expect("no read fails"), Some(value));
+        (count, longest) = (count + 1, longest.max(watch.elapsed()));
+        wait::let_pass(pause);
+    }
+    println!(
+        "drill: the client of store {store} wrote and read {count} times, the slowest in {longest:.2?}"
+    );
+}

@@ -1,0 +1,3 @@
+//! etcd's API, as real processes serve it.
+
+mod reserved;
