@@ -1,8 +1,9 @@
-//! Reads the body of a plain HTTP request within its reservation, for the HTTP API for keys.
+//! Reads the body of a plain HTTP request within its reservation, for the HTTP API for keys and etcd's gateway.
 
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, stream};
 use hyper::body::Body as _;
 use hyper::{HeaderMap, header};
 use tokio::time::timeout;
@@ -52,6 +53,13 @@ impl Admitted {
         bytes.shrink_to_fit();
         let _shrunk = memory.try_resize(received);
         Ok(holding(bytes.into(), memory))
+    }
+
+    /// Returns a body that may never end, as it arrives. The caller must limit how much of it it keeps.
+    pub fn read_chunks(&self, body: Body) -> impl Stream<Item = Result<Bytes, Status>> + use<> {
+        stream::try_unfold(Reader::new(&self.client, body), async |mut reader| {
+            Ok(reader.next().await?.map(|chunk| (chunk, reader)))
+        })
     }
 
     /// Waits for the memory of what a body decodes to.

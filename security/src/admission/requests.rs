@@ -100,6 +100,12 @@ impl Requests {
             .ok_or_else(|| Status::internal("the call must have exactly one message"))
     }
 
+    /// Admits a message that was made from `source`, whose reservation it keeps.
+    pub async fn converted(mut self, message: Vec<u8>, source: Bytes) -> Result<Received, Status> {
+        self.check_length(message.len().try_into().unwrap_or(u32::MAX))?;
+        self.reserve_decoded(holding(message.into(), source), false).await
+    }
+
     /// Returns the messages of a streaming call, up to the first error.
     pub fn all(self) -> impl Stream<Item = Result<Received, Status>> + Send {
         stream::try_unfold(self, async |mut this| {

@@ -134,6 +134,12 @@ impl EtcdService {
         add("skerry_etcd_failures_total", help, |it| it.failures.load(Relaxed));
         let help = "Open streams of etcd's API, and calls that wait for a lock.";
         add("skerry_etcd_streams", help, |it| it.condition.receiver_count() as u64);
+        for (record, _) in &all {
+            let count = self.watches.watchers(TenantId(record.id)) as u64;
+            let reading =
+                Reading::new("skerry_etcd_watchers", "Watchers that this store serves.", count);
+            readings.push(reading.with("tenant", &record.name));
+        }
         readings
     }
 }

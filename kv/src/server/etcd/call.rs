@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
@@ -29,7 +30,7 @@ const MESSAGE_BYTES_MORE: usize = 512 << 10;
 /// How often a call that requires a leader looks for one.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Encoded messages. Requests are bare, and each response has gRPC's header.
+/// Encoded messages. Requests are bare, and each response has gRPC's header. Those of a watch may share an item.
 pub(super) type Messages = BoxStream<'static, Result<Bytes>>;
 
 #[derive(Clone)]
@@ -49,15 +50,19 @@ impl Call {
         body: Body,
     ) -> Result<axum::http::Response<Body>> {
         let path = head.uri.path();
-        let shape = Shape::of(path).ok_or_else(|| refusal(path))?;
-        let requests = Requests::new(&self.admitted, shape, &head.headers, body)
-            .limited_like_etcd(self.service.host.config.request_bytes_max + MESSAGE_BYTES_MORE);
+        let requests = self.requests(path, &head.headers, body)?;
         let bare = |message: tonic::Result<Received>| message.map(|it| it.bytes).map_err(error_of);
-        let requests = match shape.is_stream {
+        let requests = match requests.is_stream() {
             true => requests.all().map(bare).boxed(),
             false => requests.only().map(bare).into_stream().boxed(),
         };
         Ok(Encoding::PLAIN.response(self.serve(path, requests).await?.map_err(status_of)))
+    }
+
+    pub(super) fn requests(&self, path: &str, headers: &HeaderMap, body: Body) -> Result<Requests> {
+        let shape = Shape::of(path).ok_or_else(|| refusal(path))?;
+        let bytes_max = self.service.host.config.request_bytes_max + MESSAGE_BYTES_MORE;
+        Ok(Requests::new(&self.admitted, shape, headers, body).limited_like_etcd(bytes_max))
     }
 
     /// Serves the gRPC method at `path`, and counts the call.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
+use skerry_etcd::concurrency::Concurrency;
 use skerry_etcd::{Error, Request, Response, Result};
 use skerry_proto::etcdserverpb::{
     AuthStatusResponse, HashResponse, RangeStreamResponse, ResponseHeader,
@@ -94,6 +95,14 @@ impl Call {
                 self.range_stream(requests).try_flatten_stream().boxed()
             }
             "/etcdserverpb.Lease/LeaseKeepAlive" => self.keep_alive(requests),
+            "/etcdserverpb.Watch/Watch" => self.watch(requests),
+            "/v3lockpb.Lock/Lock" => self.concurrent(requests, Concurrency::lock),
+            "/v3lockpb.Lock/Unlock" => self.concurrent(requests, Concurrency::unlock),
+            "/v3electionpb.Election/Campaign" => self.concurrent(requests, Concurrency::campaign),
+            "/v3electionpb.Election/Proclaim" => self.concurrent(requests, Concurrency::proclaim),
+            "/v3electionpb.Election/Leader" => self.concurrent(requests, Concurrency::leader),
+            "/v3electionpb.Election/Resign" => self.concurrent(requests, Concurrency::resign),
+            "/v3electionpb.Election/Observe" => self.observe(requests),
             _ => return Err(refusal(path)),
         })
     }

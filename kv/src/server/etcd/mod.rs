@@ -1,8 +1,9 @@
 //! etcd's API on a store: the network around [`skerry_etcd`].
 //!
-//! 1. `port` accepts gRPC and HTTP/1.1, and `caller` finds the tenant of each request.
+//! 1. `port` accepts gRPC and HTTP/1.1, and `caller` finds the tenant of each request. The `gateway` converts JSON.
 //! 2. The request becomes a `call`, which has its tenant's share of the store's `memory` and threads.
-//! 3. `methods` serves it, mostly by [`Etcd::execute`]; `members` has those that are about the tenant's stores.
+//! 3. `methods` serves it, mostly by [`Etcd::execute`]; `members` has those that are about the tenant's stores, and
+//!    `watch` those that need a replica.
 //! 4. A command that needs the leader is sent there by `forward`, and `leaders` knows where that is. A stream that
 //!    needs a replica goes there by `relay`. Both arrive at the other store's main port, in `receiver`.
 //! 5. `activity` counts each tenant's calls, and ends its streams when they cannot go on.
@@ -15,11 +16,12 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
+use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, TenantId, host};
 use skerry_proto::repairpb::Receiver;
 use skerry_proto::types::StoreId;
 use skerry_security::admission::{Admission, Budget};
-use tokio::sync::watch;
+use tokio::sync::watch::Sender;
 use tonic::Status;
 
 use self::activity::{Activities, Condition};
@@ -41,6 +43,7 @@ mod activity;
 mod call;
 mod caller;
 mod forward;
+mod gateway;
 mod leaders;
 mod members;
 mod memory;
@@ -50,6 +53,7 @@ mod receiver;
 mod relay;
 mod runtime;
 mod stores;
+mod watch;
 
 pub(super) use self::receiver::Forwarded;
 
@@ -76,6 +80,7 @@ pub(crate) struct Parts {
 pub struct EtcdService {
     host: Arc<Host>,
     etcd: Arc<Etcd>,
+    watches: Arc<Watches>,
     tenants: Arc<EtcdTenants>,
     leaders: Arc<Leaders>,
     relays: Relays,
@@ -89,7 +94,7 @@ pub struct EtcdService {
     address: Option<String>,
     scheme: &'static str,
     metrics: Arc<Metrics>,
-    stopping: watch::Sender<bool>,
+    stopping: Sender<bool>,
 }
 
 impl EtcdService {
@@ -115,6 +120,7 @@ impl EtcdService {
         let streams = STREAMS_PER_CONNECTION * config.security.etcd_connections_max as usize;
         let service = Arc::new(EtcdService {
             etcd: Etcd::new(host.clone()),
+            watches: Watches::new(host.clone()),
             host,
             tenants,
             leaders,
@@ -128,7 +134,7 @@ impl EtcdService {
             address: config.server.advertised_etcd(),
             scheme: if config.security.tls().is_some() { "https" } else { "http" },
             metrics: parts.metrics,
-            stopping: watch::Sender::new(false),
+            stopping: Sender::new(false),
         });
         replicas.observe(Arc::<EtcdService>::downgrade(&service));
         let (observer, source) = (service.clone(), service.clone());
@@ -170,6 +176,7 @@ impl EtcdService {
 
 impl Observer for EtcdService {
     fn on_apply(&self, tenant: TenantId) {
+        self.watches.notify(tenant);
         self.tenants.touch(tenant);
     }
 

@@ -6,9 +6,9 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Router;
 use axum::http::header::CONTENT_TYPE;
 use axum::http::{Request, Response, Version};
-use axum::{Extension, Router};
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
@@ -25,7 +25,7 @@ use tonic::transport::server::Connected as _;
 use tower::{Layer as _, ServiceExt as _};
 
 use super::caller::Caller;
-use super::{EtcdService, status_of};
+use super::{EtcdService, gateway, status_of};
 use crate::config::Config;
 use crate::server::connections::{self, until_closed};
 
@@ -58,7 +58,7 @@ pub(crate) async fn serve(
         http2: connections::http2(&config.server),
         health: service.admission.clone().layer().layer(health),
         gateway: refusing_foreign_sites(
-            Router::new().fallback(gateway),
+            Router::new().fallback(gateway::serve),
             address.unwrap_or_default(),
             hosts,
         ),
@@ -115,13 +115,4 @@ impl Port {
             .map(|response| Ok(response.unwrap_or_else(|error| status_of(error).into_http())))
             .boxed()
     }
-}
-
-async fn gateway(
-    Extension(caller): Extension<Arc<Caller>>,
-    request: axum::extract::Request,
-) -> Response<Body> {
-    let (head, _body) = request.into_parts();
-    let error = caller.open(&head).await.err();
-    status_of(error.unwrap_or_else(|| super::methods::refusal(head.uri.path()))).into_http()
 }

@@ -1,0 +1,234 @@
+//! Converts between JSON and encoded protobuf by descriptors, for the gateway. It builds no tree in between, whose
+//! memory could be a hundred times that of the text.
+//!
+//! The rules are protobuf's, with etcd's options: the names of the `.proto` files, and no error for an unknown field.
+
+use std::fmt;
+use std::io::Write as _;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD};
+use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FieldDescriptorProto};
+use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
+
+use super::schema::SCHEMA;
+
+/// Up to here, a double holds every integer.
+const EXACT_MAX: f64 = (1_u64 << 53) as f64;
+
+/// Encodes the first value in `json` as the message called `name`. No value at all is an empty message.
+pub(super) fn parse(name: &str, json: &[u8]) -> serde_json::Result<Vec<u8>> {
+    if json.trim_ascii().is_empty() {
+        return Ok(Vec::new());
+    }
+    serde_json::Deserializer::from_slice(json).deserialize_any(Object(&SCHEMA.messages[name]))
+}
+
+struct Object(&'static DescriptorProto);
+
+impl<'de> Visitor<'de> for Object {
+    type Value = Vec<u8>;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("an object")
+    }
+
+    /// serde's own error would repeat the text, however long it is.
+    fn visit_str<E: de::Error>(self, _: &str) -> Result<Vec<u8>, E> {
+        Err(E::custom("expected an object"))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Vec<u8>, A::Error> {
+        let (mut out, mut seen) = (Vec::new(), Vec::new());
+        while let Some(name) = map.next_key::<String>()? {
+            let mut fields = self.0.field.iter();
+            let Some(field) = fields.find(|it| it.name() == name || it.json_name() == name) else {
+                map.next_value::<IgnoredAny>()?;
+                continue;
+            };
+            let (before, is_list) = (out.len(), field.label() == Label::Repeated);
+            map.next_value_seed(Value { field, is_list, out: &mut out })?;
+            let place = field.oneof_index.ok_or(field.number());
+            if out.len() > before {
+                if seen.contains(&place) {
+                    return Err(de::Error::custom(format!(
+                        "{name} conflicts with an earlier field"
+                    )));
+                }
+                seen.push(place);
+            }
+        }
+        Ok(out)
+    }
+}
+
+/// Appends a field to `out`.
+struct Value<'a> {
+    field: &'static FieldDescriptorProto,
+    is_list: bool,
+    out: &'a mut Vec<u8>,
+}
+
+impl Value<'_> {
+    /// Returns the type of a single value, if one is expected.
+    fn kind(&self) -> Option<Type> {
+        (!self.is_list).then(|| self.field.r#type())
+    }
+
+    fn invalid<E: de::Error>(&self) -> E {
+        E::custom(format!("invalid value for the field {}", self.field.name()))
+    }
+
+    fn put<E>(self, wire_type: WireType, number: u64, content: &[u8]) -> Result<(), E> {
+        encode_key(self.field.number() as u32, wire_type, self.out);
+        encode_varint(number, self.out);
+        self.out.extend_from_slice(content);
+        Ok(())
+    }
+
+    fn put_bytes<E>(self, bytes: &[u8]) -> Result<(), E> {
+        self.put(WireType::LengthDelimited, bytes.len() as u64, bytes)
+    }
+}
+
+impl<'de> DeserializeSeed<'de> for Value<'_> {
+    type Value = ();
+
+    fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<(), D::Error> {
+        deserializer.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Value<'_> {
+    type Value = ();
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.field.name())
+    }
+
+    fn visit_unit<E: de::Error>(self) -> Result<(), E> {
+        let is_element = self.field.label() == Label::Repeated && !self.is_list;
+        if is_element { Err(self.invalid()) } else { Ok(()) }
+    }
+
+    fn visit_bool<E: de::Error>(self, value: bool) -> Result<(), E> {
+        match self.kind() {
+            Some(Type::Bool) => self.put(WireType::Varint, value.into(), &[]),
+            _ => Err(self.invalid()),
+        }
+    }
+
+    fn visit_i128<E: de::Error>(self, value: i128) -> Result<(), E> {
+        let fits = match self.kind() {
+            Some(Type::Int64) => i64::try_from(value).is_ok(),
+            Some(Type::Uint64) => u64::try_from(value).is_ok(),
+            Some(Type::Enum) => i32::try_from(value).is_ok(),
+            _ => false,
+        };
+        if fits { self.put(WireType::Varint, value as u64, &[]) } else { Err(self.invalid()) }
+    }
+
+    fn visit_i64<E: de::Error>(self, value: i64) -> Result<(), E> {
+        self.visit_i128(value.into())
+    }
+
+    fn visit_u64<E: de::Error>(self, value: u64) -> Result<(), E> {
+        self.visit_i128(value.into())
+    }
+
+    fn visit_f64<E: de::Error>(self, value: f64) -> Result<(), E> {
+        let is_exact = value.fract() == 0.0 && value.abs() < EXACT_MAX;
+        if is_exact { self.visit_i128(value as i128) } else { Err(self.invalid()) }
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<(), E> {
+        match self.kind() {
+            Some(Type::String) => self.put_bytes(text.as_bytes()),
+            Some(Type::Bytes) => {
+                let text = text.trim_end_matches('=');
+                let bytes = STANDARD_NO_PAD.decode(text).or_else(|_| URL_SAFE_NO_PAD.decode(text));
+                let bytes = bytes.map_err(|_| self.invalid::<E>())?;
+                self.put_bytes(&bytes)
+            }
+            Some(Type::Enum) => {
+                let mut values = SCHEMA.enums[self.field.type_name()].value.iter();
+                values.find(|it| it.name() == text).map_or(Ok(()), |it| self.visit_i32(it.number()))
+            }
+            _ => match text.parse() {
+                Ok(integer) => self.visit_i128(integer),
+                Err(_) => self.visit_f64(text.parse().unwrap_or(f64::NAN)),
+            },
+        }
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
+        let Value { field, is_list: true, out } = self else { return Err(self.invalid()) };
+        while list.next_element_seed(Value { field, is_list: false, out })?.is_some() {}
+        Ok(())
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<(), A::Error> {
+        if self.kind() != Some(Type::Message) {
+            return Err(self.invalid());
+        }
+        let message = Object(&SCHEMA.messages[self.field.type_name()]).visit_map(map)?;
+        self.put_bytes(&message)
+    }
+}
+
+/// Appends the message called `name` as JSON. It relies on prost, which leaves out defaults and keeps the elements of a
+/// list together. Returns `None` if the message is malformed.
+pub(super) fn print(name: &str, mut message: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let fields = &SCHEMA.messages[name].field;
+    let (mut previous, mut is_list) = (None, false);
+    out.push(b'{');
+    while !message.is_empty() {
+        let (tag, wire_type) = decode_key(&mut message).ok()?;
+        let number = decode_varint(&mut message).ok()?;
+        let content = match wire_type {
+            WireType::Varint => &[],
+            WireType::LengthDelimited => message.split_off(..usize::try_from(number).ok()?)?,
+            _ => return None,
+        };
+        // A store of a later version may have made it.
+        let Some(field) = fields.iter().find(|it| it.number() as u32 == tag) else { continue };
+        let is_new = previous != Some(tag);
+        out.extend((is_new && is_list).then_some(b']'));
+        out.extend(previous.replace(tag).map(|_| b','));
+        if is_new {
+            is_list = field.label() == Label::Repeated;
+            write!(out, "\"{}\":{}", field.name(), if is_list { "[" } else { "" }).ok()?;
+        }
+        print_value(field, number, content, out)?;
+    }
+    out.extend(is_list.then_some(b']'));
+    out.push(b'}');
+    Some(())
+}
+
+fn print_value(
+    field: &FieldDescriptorProto,
+    number: u64,
+    content: &[u8],
+    out: &mut Vec<u8>,
+) -> Option<()> {
+    match field.r#type() {
+        Type::Message => print(field.type_name(), content, out),
+        Type::Bytes => write!(out, "\"{}\"", STANDARD.encode(content)).ok(),
+        Type::String => serde_json::to_writer(out, str::from_utf8(content).ok()?).ok(),
+        Type::Int64 => write!(out, "\"{}\"", number as i64).ok(),
+        Type::Uint64 => write!(out, "\"{number}\"").ok(),
+        Type::Uint32 => write!(out, "{number}").ok(),
+        Type::Bool => write!(out, "{}", number != 0).ok(),
+        Type::Enum => {
+            let mut values = SCHEMA.enums[field.type_name()].value.iter();
+            match values.find(|it| it.number() == number as i32) {
+                Some(value) => write!(out, "\"{}\"", value.name()).ok(),
+                None => write!(out, "{}", number as i32).ok(),
+            }
+        }
+        _ => None,
+    }
+}

@@ -1,0 +1,193 @@
+//! etcd's JSON gateway, for the programs that do not speak gRPC.
+//!
+//! 1. `schema` maps the path to a gRPC method.
+//! 2. `json` converts the request to protobuf. From there it is a gRPC call, with the same tenant, limits and memory.
+//! 3. `json` converts the response back. A stream has a line for each response, and one for its error.
+//!
+//! `health` serves the paths outside the API. The port has refused requests from foreign web sites already.
+//!
+//! What it does not do: WebSockets, CORS, and `/metrics`.
+
+mod health;
+mod json;
+mod schema;
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+
+use axum::Extension;
+use axum::extract::Request;
+use axum::http::header::CONTENT_TYPE;
+use axum::http::request::Parts;
+use axum::http::uri::{PathAndQuery, Uri};
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{IntoResponse as _, Response};
+use bytes::{Buf as _, Bytes};
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use hyper::body::Body as _;
+use serde::de::IgnoredAny;
+use serde_json::json;
+use skerry_etcd::{Error, Result};
+use skerry_security::admission::{Admitted, FREE_BYTES, HEADER_BYTES};
+use tonic::Code;
+use tonic::body::Body;
+
+use self::schema::SCHEMA;
+use super::call::{Call, Messages};
+use super::caller::{Caller, LEADER_HEADER};
+use super::error_of;
+use super::methods::refusal;
+
+const NOT_FOUND: Error = Error::new(Code::NotFound as i32, "Not Found");
+const NOT_POST: Error = Error::new(Code::Unimplemented as i32, "Method Not Allowed");
+const MALFORMED: Error = Error::new(Code::Internal as i32, "skerry: the response is malformed");
+
+pub(super) async fn serve(Extension(caller): Extension<Arc<Caller>>, request: Request) -> Response {
+    let (head, body) = request.into_parts();
+    let served = match schema::grpc_path(head.uri.path()) {
+        Some(path) => call(&caller, path, head, Body::new(body)).await,
+        None => health::serve(&caller, &head).await,
+    };
+    served.unwrap_or_else(|error| {
+        // etcd has dropped `error` in 3.6, but clients that were written before need it.
+        let body = json!({"code": error.code, "message": error.message, "error": error.message});
+        respond(status_of(&error), body.to_string())
+    })
+}
+
+async fn call(
+    caller: &Caller,
+    path: &'static str,
+    mut head: Parts,
+    body: Body,
+) -> Result<Response> {
+    if head.method != Method::POST {
+        return Err(NOT_POST);
+    }
+    let method = SCHEMA.methods.get(path).ok_or_else(|| refusal(path))?;
+    if let Some(value) = head.headers.remove("grpc-metadata-hasleader") {
+        head.headers.insert(LEADER_HEADER, value);
+    }
+    let mut uri = head.uri.into_parts();
+    uri.path_and_query = Some(PathAndQuery::from_static(path));
+    head.uri = Uri::from_parts(uri).map_err(invalid)?;
+    let call = caller.open(&head).await?;
+    let (admitted, input) = (call.admitted.clone(), method.input_type());
+    let requests = if method.client_streaming() {
+        let (texts, call) = (texts(&admitted, &head.headers, body).await?, call.clone());
+        texts.and_then(move |text| Box::pin(request(call.clone(), path, input, text))).boxed()
+    } else {
+        let text = admitted.read_body(&head.headers, body).await.map_err(error_of)?;
+        let request = admitted.time().run(pin!(request(call.clone(), path, input, text))).await?;
+        stream::iter([Ok(request)]).boxed()
+    };
+    let responses = call.serve(path, requests).await;
+    if !method.server_streaming() {
+        let message = responses?.try_next().await?.ok_or(MALFORMED)?;
+        let text = pin!(async { response(&admitted, method.output_type(), message, ["", ""]) });
+        return Ok(respond(StatusCode::OK, admitted.time().run(text).await?));
+    }
+    // Some clients take each chunk of the body for one response.
+    let mut lines = stream::iter([responses]).try_flatten().map_ok(messages).try_flatten().map(
+        move |message| response(&admitted, method.output_type(), message?, ["{\"result\":", "}\n"]),
+    );
+    let first = lines.next().await;
+    let status = if let Some(Err(error)) = &first { status_of(error) } else { StatusCode::OK };
+    let lines = stream::unfold(Some(stream::iter(first).chain(lines)), |mut lines| async {
+        Some(match lines.as_mut()?.next().await? {
+            Ok(line) => (Ok::<_, Infallible>(line), lines),
+            Err(error) => (Ok(last_line(&error)), None),
+        })
+    });
+    Ok(respond(status, axum::body::Body::from_stream(lines)))
+}
+
+/// Returns the JSON values in the body of a stream. If it has no length, each is served as soon as it has arrived.
+async fn texts(call: &Admitted, headers: &HeaderMap, body: Body) -> Result<Messages> {
+    let (rest, chunks) = match body.size_hint().exact() {
+        Some(_) => {
+            (call.read_body(headers, body).await.map_err(error_of)?, stream::empty().boxed())
+        }
+        None => (Bytes::new(), call.read_chunks(body).map_err(error_of).boxed()),
+    };
+    Ok(Box::pin(stream::try_unfold((rest, chunks), |(mut rest, mut chunks)| async {
+        // A body may hold a million requests that have no response.
+        tokio::task::consume_budget().await;
+        loop {
+            let mut values = serde_json::Deserializer::from_slice(&rest).into_iter::<IgnoredAny>();
+            match (values.next(), values.byte_offset()) {
+                (Some(Ok(_)), end) => return Ok(Some((rest.split_to(end), (rest, chunks)))),
+                (Some(Err(error)), _) if !error.is_eof() => return Err(invalid(error)),
+                (Some(Err(_)), _) if rest.len() > FREE_BYTES => {
+                    return Err(invalid(format!(
+                        "a request of a stream is incomplete after {FREE_BYTES} bytes"
+                    )));
+                }
+                (Some(Err(_)), _) => {}
+                (None, _) => rest = Bytes::new(),
+            }
+            match chunks.try_next().await? {
+                Some(chunk) => rest = [rest, chunk].concat().into(),
+                None if rest.is_empty() => return Ok(None),
+                None => return Err(invalid("the body ends inside a request")),
+            }
+        }
+    })))
+}
+
+async fn request(call: Call, path: &str, name: &str, text: Bytes) -> Result<Bytes> {
+    let message = json::parse(name, &text).map_err(invalid)?;
+    let requests = call.requests(path, &HeaderMap::new(), Body::empty())?;
+    Ok(requests.converted(message, text).await.map_err(error_of)?.bytes)
+}
+
+/// Splits responses that share a frame.
+fn messages(mut frame: Bytes) -> impl stream::Stream<Item = Result<Bytes>> {
+    stream::iter(std::iter::from_fn(move || {
+        let length = frame.get(1..HEADER_BYTES)?.get_u32() as usize;
+        Some(Ok(frame.split_to(frame.len().min(HEADER_BYTES + length))))
+    }))
+}
+
+fn response(call: &Arc<Admitted>, name: &str, message: Bytes, around: [&str; 2]) -> Result<Bytes> {
+    let mut text = Vec::from(around[0]);
+    message.get(HEADER_BYTES..).and_then(|it| json::print(name, it, &mut text)).ok_or(MALFORMED)?;
+    text.extend(around[1].bytes());
+    text.shrink_to_fit();
+    // The command is done, so the text is sent in any case. Without memory of its own it keeps that of the message.
+    let mut memory = call.response_memory();
+    let kept = (!memory.try_resize(text.len())).then_some(message);
+    Ok(call.outgoing(text, (memory, kept)))
+}
+
+/// Has the fields of etcd 3.4 too, which Patroni and APISIX read.
+fn last_line(error: &Error) -> Bytes {
+    let (Error { code, message }, status) = (error, status_of(error).as_u16());
+    let error = json!({"code": code, "message": message, "grpc_code": code, "http_code": status});
+    format!("{{\"error\":{error}}}\n").into()
+}
+
+fn respond(status: StatusCode, body: impl Into<axum::body::Body>) -> Response {
+    (status, [(CONTENT_TYPE, "application/json")], body.into()).into_response()
+}
+
+fn invalid(reason: impl ToString) -> Error {
+    Error { code: Code::InvalidArgument.into(), message: reason.to_string().into() }
+}
+
+fn status_of(error: &Error) -> StatusCode {
+    match error.code.into() {
+        Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
+            StatusCode::BAD_REQUEST
+        }
+        Code::Unauthenticated => StatusCode::UNAUTHORIZED,
+        Code::PermissionDenied => StatusCode::FORBIDDEN,
+        Code::NotFound => StatusCode::NOT_FOUND,
+        Code::ResourceExhausted => StatusCode::TOO_MANY_REQUESTS,
+        Code::Unimplemented => StatusCode::NOT_IMPLEMENTED,
+        Code::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
+        Code::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
