@@ -1,12 +1,13 @@
-//! `skerry demo`: three short live demos of a cluster managing itself.
+//! `skerry demo`: four short live demos of a cluster managing itself.
 //!
 //! * *split*: clients write, and one region becomes many;
 //! * *balance*: a store joins, another dies, and replicas are rebalanced;
-//! * *failover*: the store with the most leaders is killed while clients write, and no acknowledged write is lost.
+//! * *failover*: the store with the most leaders is killed while clients write, and no acknowledged write is lost;
+//! * *watch*: the leader of an etcd tenant is killed, and no watcher misses an event.
 //!
 //! Each starts its own cluster in a scratch directory ([`stage`]), shows it as the scheduler reports it
 //! ([`cluster_view`], [`frame`]), prints a summary and cleans up. Output is full-screen on a terminal and plain text
-//! otherwise ([`screen`]). The [`director`] runs the steps in [`split`], [`balance`] and [`failover`].
+//! otherwise ([`screen`]). The [`director`] runs the steps in [`split`], [`balance`], [`failover`] and [`watch`].
 
 use clap::{Args, ValueEnum};
 
@@ -25,6 +26,7 @@ mod scheduler_failover;
 pub(crate) mod screen;
 mod split;
 mod stage;
+mod watch;
 
 /// Configuration of every demo: frequent heartbeats keep the display current.
 const COMMON: &str =
@@ -66,6 +68,8 @@ enum Scenario {
     Balance,
     /// A store is killed while clients write: the gap is measured, nothing is lost
     Failover,
+    /// The leader of an etcd tenant is killed while clients watch it: no event is missed
+    Watch,
 }
 
 impl Scenario {
@@ -73,7 +77,7 @@ impl Scenario {
         match self {
             Scenario::Split => split::CONFIG,
             Scenario::Balance => balance::CONFIG,
-            Scenario::Failover => failover::CONFIG,
+            Scenario::Failover | Scenario::Watch => failover::CONFIG,
         }
     }
 
@@ -82,6 +86,7 @@ impl Scenario {
             Scenario::Split => "split",
             Scenario::Balance => "balance",
             Scenario::Failover => "failover",
+            Scenario::Watch => "watch",
         }
     }
 }
@@ -114,6 +119,7 @@ async fn show(arguments: &Arguments) -> std::result::Result<String, Stop> {
         Scenario::Balance => balance::play(&mut director, stores).await?,
         Scenario::Failover if scheduler => scheduler_failover::play(&mut director, stores).await?,
         Scenario::Failover => failover::play(&mut director, stores).await?,
+        Scenario::Watch => watch::play(&mut director, stores).await?,
     };
     let words = match arguments.json {
         true => format!("{}\n", director.json()),

@@ -128,6 +128,18 @@ fn a_store_dies_and_nothing_acknowledged_is_lost() {
     assert_eq!(number(&facts, "lost"), 0, "{facts}");
 }
 
+#[test]
+fn the_leader_of_an_etcd_tenant_dies_and_no_watcher_misses_an_event() {
+    // One of four stores has no replica, and relays its watches.
+    let facts = watch("watch", 4, 14);
+    assert!(
+        number(&facts, "events") >= 16 * number(&facts, "writes_acknowledged").max(5),
+        "{facts}"
+    );
+    assert!(number(&facts, "watches_resumed") > 0, "{facts}");
+    assert_eq!((number(&facts, "missed"), number(&facts, "repeated")), (0, 0), "{facts}");
+}
+
 /// Leaves a demo in the middle by `leave`; the terminal, the processes and the disk must be as before.
 fn leave_by(leave: impl FnOnce(&mut Terminal)) {
     let ground = Ground::new();

@@ -73,6 +73,8 @@ pub(super) struct ClientStats {
     pub(super) acknowledged: u64,
     /// Writes with an unknown outcome.
     pub(super) failed: u64,
+    /// That watchers have got.
+    pub(super) events: u64,
     /// The longest wait for an acknowledgement since the last mark.
     pub(super) longest: Duration,
     /// Acknowledged writes per second, the newest last.
@@ -133,7 +135,7 @@ impl DemoClients {
             failed: self.shared.failed.load(Ordering::Relaxed),
             longest: Duration::from_micros(self.shared.longest_us.load(Ordering::Relaxed)),
             rates: self.rates.clone(),
-            check: None,
+            ..ClientStats::default()
         }
     }
 

@@ -24,7 +24,7 @@ use crate::process::{StopSignals, say};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of one step: many times its normal duration.
-const PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const PATIENCE: Duration = Duration::from_secs(120);
 /// The cluster is quiet after this long without operators: longer than balancers need to create one.
 const QUIET: Duration = Duration::from_millis(1_500);
 
@@ -119,6 +119,11 @@ impl Director {
         self.scene.count.clone().or_else(|| self.last_count.clone()).unwrap_or_default()
     }
 
+    /// Displays the statistics of a demo's own clients.
+    pub(super) fn show_count(&mut self, count: ClientStats) {
+        self.last_count = Some(count);
+    }
+
     /// Time since the demo began.
     fn passed(&self) -> Duration {
         SystemClock.monotonic() - self.began
@@ -148,15 +153,18 @@ impl Director {
                 return Ok(took);
             }
             if took > PATIENCE {
-                let (act, seen) = (&self.scene.act, frame::line(&self.scene));
-                let reason = format!("timed out after {PATIENCE:?}: {act}; last seen: {seen}");
-                return Err(Stop::Failed(Error(reason)));
+                return Err(self.timed_out());
             }
             tokio::select! {
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
                 () = self.signals.next() => return Err(Stop::Quit),
             }
         }
+    }
+
+    pub(super) fn timed_out(&self) -> Stop {
+        let (act, seen) = (&self.scene.act, frame::line(&self.scene));
+        Stop::Failed(Error(format!("timed out after {PATIENCE:?}: {act}; last seen: {seen}")))
     }
 
     /// Displays the cluster for `time`.

@@ -299,6 +299,9 @@ fn count_line(count: &ClientStats, width: usize) -> Line<'static> {
         count.acknowledged,
         count.longest.as_millis()
     );
+    if count.events > 0 {
+        text += &format!(", {} events", count.events);
+    }
     if count.failed > 0 {
         text += &format!(", {} given up", count.failed);
     }

@@ -18,6 +18,7 @@ const CONFIG_FILE: &str = "skerry.toml";
 pub(super) struct DemoCluster {
     /// Their addresses.
     schedulers: Vec<String>,
+    etcd_addresses: Vec<String>,
     servers: Vec<Server>,
     /// Assigned to servers, which may not be listening.
     ports: Vec<u16>,
@@ -43,6 +44,7 @@ impl DemoCluster {
         std::fs::write(supervisor.directory().join(CONFIG_FILE), config).map_err(failed)?;
         let mut cluster = DemoCluster {
             schedulers: Vec::new(),
+            etcd_addresses: Vec::new(),
             servers: Vec::new(),
             ports: Vec::new(),
             supervisor,
@@ -62,12 +64,18 @@ impl DemoCluster {
 
     /// Starts another store and returns its address.
     pub(super) fn add_store(&mut self) -> Result<String> {
-        let (address, status) = (self.free_address()?, self.free_address()?);
+        let (address, status, etcd) =
+            (self.free_address()?, self.free_address()?, self.free_address()?);
         let scheduler = &self.schedulers.join(",");
         let words =
             ["server", "--addr", &address, "--status-addr", &status, "--scheduler-addr", scheduler];
         let number = self.servers.len() - self.schedulers.len() + 1;
-        self.add(format!("store-{number}"), &address, &words)?;
+        self.add(
+            format!("store-{number}"),
+            &address,
+            &[&words[..], &["--etcd-addr", &etcd]].concat(),
+        )?;
+        self.etcd_addresses.push(etcd);
         Ok(address)
     }
 
@@ -103,6 +111,10 @@ impl DemoCluster {
 
     pub(super) fn schedulers(&self) -> Vec<String> {
         self.schedulers.clone()
+    }
+
+    pub(super) fn etcd_addresses(&self) -> &[String] {
+        &self.etcd_addresses
     }
 
     /// Fails if a process has exited unexpectedly.
