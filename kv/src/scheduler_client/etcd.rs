@@ -18,6 +18,7 @@ use skerry_etcd::reader::Reader;
 use skerry_etcd::{Error, Host, Result, TenantId};
 use skerry_proto::etcd::{DEFAULT_NAME, check_name};
 use skerry_proto::etcdpb::{Cursor, Report, SyncRequest, SyncResponse, Tenant, Usage};
+use skerry_proto::etcdserverpb::AlarmType;
 use skerry_proto::types::StoreId;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -147,7 +148,7 @@ impl EtcdTenants {
         local: impl Fn() -> Vec<TenantId>,
         changed: impl Fn(TenantId),
     ) {
-        let (mut cursor, mut has_records) = (None, false);
+        let mut cursor = None;
         loop {
             let number = self.rounds_begun.fetch_add(1, Ordering::SeqCst) + 1;
             if let Some(response) = self.exchange(&host, cursor).await {
@@ -159,14 +160,17 @@ impl EtcdTenants {
                 }
                 let SyncResponse { is_complete, default_refusal, .. } = response;
                 self.answered.send_replace(Round { number, is_complete, default_refusal });
-            } else if !has_records {
+            } else if cursor.is_none() {
+                // In every round, because replicas start one by one.
                 let mut own = SyncResponse::default();
                 for id in local() {
+                    if self.get(id).is_some() {
+                        continue;
+                    }
                     own.tenants.extend(self.report(&host, id).await.ok().and_then(|it| it.record));
                 }
                 self.install(&own).into_iter().for_each(&changed);
             }
-            has_records = true;
             let is_unused = self.records().by_id.is_empty() && local().is_empty();
             sleep(PAUSE_MIN).await;
             let pause = if is_unused { PAUSE_UNUSED } else { PAUSE };
@@ -213,11 +217,11 @@ impl EtcdTenants {
             let usage = Usage {
                 bytes: reader.state.bytes,
                 revision: reader.state.revision,
-                has_alarm: false,
+                has_alarm: reader.state.has_alarm(AlarmType::Nospace),
                 is_loading: reader.check_open(known.as_deref()) == Err(Error::TENANT_LOADING),
                 is_deleted: reader.state.is_deleted,
             };
-            let record = known.as_deref().cloned();
+            let record = reader.record()?.or_else(|| known.as_deref().cloned());
             Ok(Report { tenant_id: id.0, record, usage: Some(usage) })
         };
         host.read(id, read).await

@@ -27,7 +27,8 @@ export const region = (found, { overview }) =>
         h("p.quiet.small", "The scheduler’s explanation"),
         h("ul.explanation", found.explanation.map((line) => h("li", h("code", line)))))));
 
-function range({ start_key, end_key }) {
+function range({ start_key, end_key, etcd_tenant }) {
+  if (etcd_tenant) return `etcd tenant ${etcd_tenant}`;
   if (start_key === null) return h("span.quiet", "hidden");
   const bound = (key, open) => key ? h("code.key", key) : open;
   return [bound(start_key, "first key"), " to ", bound(end_key, "last key")];

@@ -1,4 +1,4 @@
-// What keyspaces and limited clients store, beside their quotas.
+// What keyspaces, limited clients and etcd tenants store, beside their quotas.
 
 import { h } from "../dom.js";
 import { bytes, count } from "../format.js";
@@ -8,15 +8,15 @@ export const tenants = {
   id: "tenants",
   title: "Tenants",
   render: ({ overview: { tenants } }) => tenants.count === 0
-    ? note("There are no keyspaces or limited clients.")
+    ? note("There are no keyspaces, limited clients or etcd tenants.")
     : h("div.stack",
       h("ul.rows", tenants.first.map(row)),
       tenants.count > tenants.first.length && details(`${count(tenants.count - tenants.first.length)} more`, command(tenants.command))),
 };
 
-function row({ tenant, stored_bytes, quota_bytes }) {
+function row({ tenant, stored_bytes, quota_bytes, has_alarm }) {
   const hasQuota = quota_bytes !== null;
-  const isOver = hasQuota && stored_bytes >= quota_bytes;
+  const isOver = has_alarm || hasQuota && stored_bytes >= quota_bytes;
   return h("li", { "data-key": tenant },
     h("div.bar", h("h3", tenant), isOver && pill("warning", "Over its quota")),
     h("p.quiet.small", `${bytes(stored_bytes)} stored${hasQuota ? ` of ${bytes(quota_bytes)}` : ", no quota"}`),

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use skerry_base::time::entropy;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
+use slog::info;
 
 use super::handler::{Answer, Api, Json};
 use super::input::{parsed, refused};
@@ -66,10 +67,6 @@ impl EtcdTenantShape {
             },
         }
     }
-
-    pub(super) fn all(cluster: &Cluster) -> Vec<EtcdTenantShape> {
-        cluster.etcd_tenants().iter().map(|it| EtcdTenantShape::new(cluster, it)).collect()
-    }
 }
 
 pub(super) fn router() -> Router<Api> {
@@ -83,7 +80,8 @@ async fn list(State(api): State<Api>) -> Answer<Vec<EtcdTenantShape>> {
     if !api.wait_until(|| api.leader_state.cluster().knows_all_etcd_tenants()).await {
         return Err(Error::EtcdTenantsUnknown.into());
     }
-    Ok(Json(EtcdTenantShape::all(&api.leader_state.cluster())))
+    let cluster = api.leader_state.cluster();
+    Ok(Json(cluster.etcd_tenants().iter().map(|it| EtcdTenantShape::new(&cluster, it)).collect()))
 }
 
 async fn show(State(api): State<Api>, Path(name): Path<String>) -> Answer<EtcdTenantShape> {
@@ -95,6 +93,7 @@ async fn create(State(api): State<Api>, body: Bytes) -> Answer<EtcdTenantShape> 
     let (new, state) = (parsed(&body)?, &api.leader_state);
     api.wait_until(|| state.cluster().knows_all_etcd_tenants()).await;
     let tenant = state.decide(|cluster, _| cluster.create_etcd_tenant(new, entropy())).await?;
+    info!(state.logger, "created an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
     api.wait_until(|| state.split_for_etcd_tenant(TenantId(tenant.id))).await;
     Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
 }
@@ -115,6 +114,7 @@ async fn change(
 async fn delete(State(api): State<Api>, Path(name): Path<String>) -> Answer<EtcdTenantShape> {
     let state = &api.leader_state;
     let tenant = state.decide(|cluster, _| cluster.delete_etcd_tenant(&name)).await?;
+    info!(state.logger, "deleted an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
     api.wait_until(|| state.cluster().etcd_tenants().get(TenantId(tenant.id)).is_none()).await;
     Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
 }

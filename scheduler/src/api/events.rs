@@ -90,6 +90,16 @@ impl Api {
                 (format!("{name} was changed to {value}"), format!("{name} was reset"));
             seen.insert(name, info(value, now_ms, text, ending));
         }
+        // One subject for all: the log is saved whole, and there may be thousands.
+        if let Some(newest) = cluster.etcd_tenants().iter().last() {
+            let (count, name) = (cluster.etcd_tenants().iter().len(), &newest.name);
+            let text = format!("The number of etcd tenants is {count}; the newest is {name}");
+            let ending = "The last etcd tenant was deleted".to_string();
+            seen.insert(
+                "etcd".into(),
+                info(format!("{count} {}", newest.id), now_ms, text, ending),
+            );
+        }
         for store in facts.stores.iter().filter(|it| it.liveness == Liveness::Offline) {
             let name = format!("Store {}", store.record.title());
             let (text, ending) =

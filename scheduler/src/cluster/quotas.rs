@@ -13,12 +13,15 @@ use skerry_proto::keyspacepb::KeyspaceMeta;
 use skerry_proto::nodepb::Quotas;
 use skerry_proto::tenant;
 
+use super::etcd_tenants::EtcdSettings;
 use super::{Cluster, Decision, invalid};
 use crate::error::Result;
 use crate::state::keyspace::is_living;
 use crate::state::moment::Moment;
 
 const KEY: &str = "/skerry/quotas";
+/// Begins the name of an etcd tenant, whose quota is in its record and is enforced by its leader.
+pub(crate) const ETCD: &str = "etcd/";
 
 /// Bytes, by the name that a tenant has in heartbeats.
 type ByTenant = BTreeMap<String, u64>;
@@ -26,17 +29,21 @@ type ByTenant = BTreeMap<String, u64>;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TenantUsage {
-    /// `keyspace/NAME` or `client/NAME`.
+    /// `keyspace/NAME`, `client/NAME` or `etcd/NAME`.
     pub tenant: String,
     pub stored_bytes: u64,
     pub quota_bytes: Option<u64>,
+    /// An etcd tenant refuses writes from the first one that does not fit.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_alarm: bool,
 }
 
 impl TenantUsage {
     /// How much of its quota it uses, rounded down. From 100 on, its values are refused.
     pub fn percent(&self) -> Option<u128> {
         let stored = 100 * u128::from(self.stored_bytes);
-        self.quota_bytes.map(|quota| stored.checked_div(quota.into()).unwrap_or(100))
+        let percent = stored.checked_div(self.quota_bytes?.into()).unwrap_or(100);
+        Some(if self.has_alarm { percent.max(100) } else { percent })
     }
 }
 
@@ -47,8 +54,18 @@ impl Cluster {
         let mut tenants =
             Vec::from_iter(self.tenant_names(&quotas, &usage).into_iter().map(|(tenant, id)| {
                 let stored_bytes = usage.get(&id).copied().unwrap_or(0);
-                TenantUsage { tenant, stored_bytes, quota_bytes: quotas.get(&id).copied() }
+                let quota_bytes = quotas.get(&id).copied();
+                TenantUsage { tenant, stored_bytes, quota_bytes, has_alarm: false }
             }));
+        tenants.extend(self.etcd_tenants.iter().map(|it| {
+            let usage = self.etcd_tenants.usage(it).unwrap_or_default();
+            TenantUsage {
+                tenant: format!("{ETCD}{}", it.name),
+                stored_bytes: usage.bytes,
+                quota_bytes: Some(it.quota_bytes),
+                has_alarm: usage.has_alarm,
+            }
+        }));
         tenants.sort_by_key(|it| Reverse((it.percent(), it.stored_bytes)));
         tenants
     }
@@ -56,6 +73,13 @@ impl Cluster {
     /// Sets or removes the quota of one of [`Cluster::tenants`].
     pub fn set_quota(&self, tenant: &str, bytes: Option<u64>, now: Moment) -> Result<Decision<()>> {
         self.settings()?;
+        if let Some(name) = tenant.strip_prefix(ETCD) {
+            let to = EtcdSettings { quota_bytes: bytes.or(Some(u64::MAX)), ..Default::default() };
+            return Ok(Decision {
+                answer: (),
+                changes: self.change_etcd_tenant(name, to)?.changes,
+            });
+        }
         let mut quotas = self.quotas();
         let id = self.tenant_names(&quotas, &self.usage(now)).remove(tenant).ok_or_else(|| {
             invalid(format!("there is no tenant {tenant:?}; `skerry ctl quota list` shows keyspaces and limited clients"))

@@ -577,6 +577,7 @@ fn parse_peer(text: &str) -> Peer {
 
 mod collection;
 mod coverage;
+mod etcd_tenants;
 mod extremes;
 mod invariants;
 mod merges;

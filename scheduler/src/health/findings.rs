@@ -8,7 +8,7 @@ use skerry_proto::types::Ts;
 
 use super::{Command, Condition, Facts, Finding, Level, command};
 use crate::cluster::explain::short;
-use crate::cluster::quotas::TenantUsage;
+use crate::cluster::quotas::{ETCD, TenantUsage};
 use crate::cluster::summaries::StoreSummary;
 use crate::gc::Phase;
 use crate::health::backups::BARRIER_PREFIX;
@@ -255,7 +255,10 @@ fn quotas(facts: &Facts) -> Vec<Finding> {
             _ => "over",
         };
         let title = format!("The tenant {} is {state} its quota", usage.tenant);
-        let advice = "Beyond it, only reads and deletes work. Delete data, or raise the quota.";
+        let advice = match usage.tenant.starts_with(ETCD) {
+            true => "Beyond it, puts fail. Compact its history, or raise the quota.",
+            false => "Beyond it, only reads and deletes work. Delete data, or raise the quota.",
+        };
         Some(
             Finding::new(Level::Warning, title, advice)
                 .of(&usage.tenant)

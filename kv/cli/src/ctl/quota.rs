@@ -43,8 +43,7 @@ fn list(WithJson { shape: tenants, json }: WithJson<Vec<TenantUsage>>) -> Answer
     let mut rows = vec![titled(&["tenant", "stored", "quota", "values"])];
     for it in &tenants {
         let (stored, quota) = (it.stored_bytes, it.quota_bytes);
-        let values =
-            if quota.is_some_and(|quota| stored >= quota) { "refused" } else { "accepted" };
+        let values = if it.percent() >= Some(100) { "refused" } else { "accepted" };
         rows.push(vec![
             it.tenant.clone(),
             size(stored),
@@ -55,7 +54,7 @@ fn list(WithJson { shape: tenants, json }: WithJson<Vec<TenantUsage>>) -> Answer
     let text = if rows.len() > 1 {
         table(&rows)
     } else {
-        "There are no keyspaces or limited clients.\n".to_string()
+        "There are no keyspaces, limited clients or etcd tenants.\n".to_string()
     };
     Answer { text, json }
 }

@@ -72,6 +72,7 @@ pub(super) async fn one(
         let (cluster, now) = (api.leader_state.cluster(), api.leader_state.now());
         let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
         let (survey, explanation) = (Survey::new(&cluster, now)?, cluster.explain(id, now)?);
+        let etcd_tenant = cluster.etcd_tenant_in(&record.region).map(|it| it.name.clone());
         drop(cluster);
         let replica = |peer: &Peer| {
             let role = match (record.is_led_from(peer.store()), peer.is_learner()) {
@@ -92,6 +93,7 @@ pub(super) async fn one(
             "condition": survey.condition(&record),
             "start_key": key(&region.start_key),
             "end_key": key(&region.end_key),
+            "etcd_tenant": etcd_tenant,
             "size_mib": record.size_mib,
             "keys": record.keys,
             "read_bytes": rates.bytes_read,

@@ -1,0 +1,154 @@
+//! The life of etcd's tenants, in the simulated cluster of the placement scripts.
+
+use skerry_proto::etcdpb::{Report, Tenant, Usage};
+use skerry_proto::pdpb::CheckPolicy;
+
+use super::model::Truth;
+use super::world::World;
+use super::*;
+use crate::cluster::control::AdminRequest;
+use crate::cluster::etcd_tenants::{NOT_SPLIT, NewEtcdTenant, TENANTS_MAX};
+
+/// Returns three stores with one region, which have not been upgraded.
+fn old_world() -> World {
+    let (mut world, first) = (World::new(), parse_region("r9000 c1v1 [,) p9001@s1"));
+    let founded =
+        world.cluster.bootstrap(Some(new_store(1, None, None)), Some(first.clone()), world.now());
+    world.take(founded).unwrap();
+    (1..=3).for_each(|id| world.register(new_store(id, None, None)).unwrap());
+    let (id, leader) = (first.region_id(), Some(first.peers[0]));
+    let report = RegionHeartbeatRequest {
+        region: Some(first),
+        leader,
+        approximate_size: 1,
+        ..Default::default()
+    };
+    world.regions.insert(id, Truth { report, empty: BTreeSet::new() });
+    world.all_report();
+    (0..30).for_each(|_| world.pass(false));
+    world
+}
+
+fn world_with(names: &[&str]) -> (World, Vec<Tenant>) {
+    let mut world = old_world();
+    world.upgrade(&[1, 2, 3]).unwrap();
+    let tenants = names.iter().map(|name| world.create(name, "").unwrap()).collect();
+    world.all_report();
+    (world, tenants)
+}
+
+impl World {
+    /// `fields` are further ones of the request, each after a comma. Leaves the split to the checker.
+    fn create(&mut self, name: &str, fields: &str) -> std::result::Result<Tenant, String> {
+        let new = serde_json::from_str::<NewEtcdTenant>(&format!(r#"{{"name":"{name}"{fields}}}"#));
+        let decision = self.cluster.create_etcd_tenant(new.map_err(|it| it.to_string())?, 7);
+        self.take(decision).map_err(|error| error.to_string())
+    }
+
+    fn leader_reports(&mut self, tenant: &Tenant, is_deleted: bool) {
+        let leader = self.cluster.etcd_region(TenantId(tenant.id)).unwrap().leader.unwrap();
+        let usage = Some(Usage { is_deleted, ..Usage::default() });
+        let report = Report { tenant_id: tenant.id, record: Some(tenant.clone()), usage };
+        let of_other = self.cluster.report_etcd_tenants(StoreId::new(9), vec![report.clone()]);
+        assert_eq!(of_other, Decision { answer: vec![tenant.id], changes: vec![] });
+        let decision = self.cluster.report_etcd_tenants(leader.store(), vec![report]);
+        self.take(Ok(decision)).unwrap();
+    }
+
+    fn delete(&mut self, tenant: &Tenant) {
+        self.take(self.cluster.delete_etcd_tenant(&tenant.name)).unwrap();
+        self.leader_reports(tenant, false);
+        assert!(self.create(&tenant.name, "").unwrap_err().contains("still being deleted"));
+        self.leader_reports(tenant, true);
+    }
+
+    fn tenants_with_regions(&self) -> Vec<u32> {
+        (1..100).filter(|id| self.cluster.etcd_region(TenantId(*id)).is_some()).collect()
+    }
+}
+
+#[test]
+fn each_limit_on_a_new_tenant_decides_alone() {
+    assert!(old_world().create("a", "").unwrap_err().contains("upgrade finish"));
+    let (mut world, _) = world_with(&["taken", &"a".repeat(48)]);
+    for name in ["", "A", "a.b", "a:1", "-a", "a-", &"a".repeat(49)] {
+        assert!(world.create(name, "").unwrap_err().contains("lowercase"), "{name}");
+    }
+    assert!(world.create("taken", "").unwrap_err().contains("exists already"));
+    for (fields, words) in [
+        (r#","quota_bytes":0"#, "32 GiB"),
+        (r#","quota_bytes":34359738369"#, "32 GiB"),
+        (r#","retention_ms":1,"retention_revisions":1"#, "not both"),
+        (r#","retention_ms":999999999999"#, "too long"),
+        (r#","progress_notify_interval_ms":99"#, "100 ms"),
+        (r#","preferred_id":4294967295"#, "all ids"),
+        (r#","quota":1"#, "unknown field"),
+    ] {
+        assert!(world.create("a", fields).unwrap_err().contains(words), "{fields}");
+    }
+    assert_eq!(world.create("a", r#","quota_bytes":34359738368,"preferred_id":1"#).unwrap().id, 3);
+    let cursor = world.cluster.etcd_tenants_since(None).cursor;
+    assert_eq!(world.create("b", r#","preferred_id":7"#).unwrap().id, 7);
+    assert_eq!(world.cluster.etcd_tenants_since(cursor).tenants.len(), 1);
+    (4..TENANTS_MAX).for_each(|number| drop(world.create(&format!("t{number}"), "").unwrap()));
+    assert!(world.create("c", "").unwrap_err().contains("at most 10000"));
+    assert_eq!(world.cluster.etcd_tenants_since(cursor).tenants.len(), TENANTS_MAX);
+}
+
+#[test]
+fn a_tenant_is_neither_split_nor_merged_until_its_data_is_gone() {
+    let (mut world, tenants) = world_with(&["a", "b", "c", "d"]);
+    let (id, now) = (world.cluster.etcd_region(TenantId(2)).unwrap().id(), world.now());
+    let halve = AdminRequest::Split { policy: CheckPolicy::Approximate, keys: vec![] };
+    assert_eq!(world.cluster.add_operator(id, &halve, now).unwrap_err().to_string(), NOT_SPLIT);
+    let unused = [TenantId(77).start_key().to_vec().into()];
+    assert_eq!(world.cluster.split_at(&unused, now).unwrap_err().to_string(), NOT_SPLIT);
+    world.take(world.cluster.delete_etcd_tenant("a")).unwrap();
+    world.hours(2);
+    assert_eq!(world.tenants_with_regions(), [1, 2, 3, 4]);
+
+    [0, 2, 3].into_iter().for_each(|at| world.delete(&tenants[at]));
+    world.hours(2);
+    let limit = serde_json::Map::from_iter([("split-size-mib".to_string(), 100.into())]);
+    world.cluster.install(vec![Change::Settings(limit)], now);
+    world.regions.get_mut(&id).unwrap().report.approximate_size = 1 << 30;
+    world.all_report();
+    // Before it, behind it, and behind the last id that was used.
+    assert_eq!((world.tenants_with_regions(), world.regions.len()), (vec![2], 4));
+}
+
+#[test]
+fn tenants_spread_over_the_stores() {
+    let (mut world, _) = world_with(&[]);
+    world.upgrade(&[4, 5, 6]).unwrap();
+    (0..90).for_each(|number| drop(world.create(&format!("t{number}"), "").unwrap()));
+    world.hours(1);
+    for held in (1..=6).map(|id| world.cluster.regions.on(StoreId::new(id))) {
+        let counts = (held.replicas.len(), held.leaders.len());
+        assert!(matches!(counts, (40..=52, 11..=19)), "{counts:?}");
+    }
+}
+
+#[test]
+fn a_scheduler_without_its_records_finds_them_before_it_creates_a_tenant() {
+    let (mut world, first) = world_with(&["a"]);
+    let mut copy = Storage::new(world.engine.clone()).load().unwrap();
+    copy.extend(world.cluster.take_region_changes());
+    world.delete(&first[0]);
+    let [a, b, c] = ["a", "b", "c"].map(|name| world.create(name, "").unwrap());
+    world.all_report();
+    world.delete(&c);
+
+    world.cluster = Cluster::restore(world.cluster.id, &Default::default(), copy, world.now());
+    let unknown = Err(Error::EtcdTenantsUnknown.to_string());
+    assert_eq!(world.create("b", ""), unknown);
+    world.hours(2);
+    assert_eq!(world.tenants_with_regions(), [1, 2, 3, 4]);
+    for (tenant, is_deleted) in [(&a, false), (&first[0], true), (&c, true), (&b, false)] {
+        assert_eq!(world.create("b", ""), unknown);
+        world.leader_reports(tenant, is_deleted);
+    }
+    assert_eq!(world.cluster.etcd_tenant("a").unwrap(), &a);
+    assert_eq!(world.cluster.etcd_tenants_since(None).tenants, [a, b]);
+    assert_eq!(world.create("c", "").unwrap().id, 5);
+}
