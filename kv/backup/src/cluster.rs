@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use futures_util::future::LocalBoxFuture;
+use futures_util::stream::{self, LocalBoxStream};
 use skerry_client::Client;
+use skerry_proto::etcdpb::{ExportRequest, ExportResponse};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 
 use crate::error::Result;
-use crate::manifest::About;
+use crate::manifest::{About, EtcdTenant};
 
 /// What a backup needs from its cluster.
 pub trait Cluster {
@@ -33,4 +35,14 @@ pub trait Cluster {
     ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>>;
 
     fn about(&self) -> LocalBoxFuture<'_, Result<About>>;
+
+    /// Returns the ids, names and settings of etcd's tenants.
+    fn etcd_tenants(&self) -> LocalBoxFuture<'_, Result<Vec<EtcdTenant>>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    /// Makes one attempt at `etcdpb.Backup/Export`.
+    fn export_etcd(&self, _request: ExportRequest) -> LocalBoxStream<'_, Result<ExportResponse>> {
+        Box::pin(stream::empty())
+    }
 }

@@ -5,6 +5,7 @@
 //!    is renewed, so a backup that dies leaves nothing behind for long.
 //! 3. Take a cut of the raw pairs, and with it the backup's timestamp (`cut`).
 //! 4. Bring every piece up to that timestamp (`export`). Raw pieces go first, because stores must keep their views.
+//!    The tenants of etcd's API go last, each at its revision of that time (`etcd`).
 //! 5. Write the manifest.
 //!
 //! If the cluster fails in step 4, the backup goes back to step 3 and keeps the pieces that it has. It does the same
@@ -27,6 +28,7 @@ use crate::cut::Cut;
 use crate::draft::Draft;
 use crate::encryption::sha256;
 use crate::error::{Error, Result};
+use crate::etcd::EtcdExporter;
 use crate::export::{Exporter, Task};
 use crate::jobs::{Workers, in_turns};
 use crate::manifest::{File, Manifest, is_raw, spaces};
@@ -46,6 +48,9 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(10);
 const SCHEDULED_HISTORY_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// How often the progress is saved for a later run to resume.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+/// The same among etcd tenants, where each save is a whole one; and how many of them are read at once.
+const ETCD_SAVE_INTERVAL: Duration = Duration::from_secs(20);
+const ETCD_PARALLEL: usize = 4;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
@@ -232,7 +237,27 @@ impl Run<'_> {
         self.run_tasks("reading raw keys", tasks, cut, draft).await?;
         is_pinned.set(false);
         cut.send_step(self.cluster.client(), Step::Release).await;
-        self.run_tasks("reading transactional keys", rest, cut, draft).await
+        self.run_tasks("reading transactional keys", rest, cut, draft).await?;
+        self.read_etcd_tenants(cut.ts, draft).await
+    }
+
+    async fn read_etcd_tenants(&self, ts: u64, draft: &mut Draft) -> Result<()> {
+        let Run { cluster, repository, meter, .. } = *self;
+        let (exporter, clock) =
+            (EtcdExporter { cluster, repository, meter, ts }, cluster.client().transport());
+        let tenants = draft.etcd_tasks(cluster.etcd_tenants().await?);
+        meter.begin("reading etcd tenants", tenants.len());
+        let runs = stream::iter(&tenants).map(async |it| (it.id, exporter.run(it).await));
+        let (mut results, mut saved_at) = (runs.buffer_unordered(ETCD_PARALLEL), clock.now());
+        while let Some((id, tenant)) = results.next().await {
+            draft.record_etcd(id, tenant?);
+            meter.step();
+            if clock.now() >= saved_at + ETCD_SAVE_INTERVAL {
+                draft.save(repository, self.began.0.get()).await?;
+                saved_at = clock.now();
+            }
+        }
+        Ok(())
     }
 
     async fn run_tasks(

@@ -15,7 +15,9 @@ use skerry_proto::types::Ts;
 
 use crate::error::Result;
 use crate::export::{Exported, Past, Task};
-use crate::manifest::{About, FORMAT, Gap, Manifest, Piece, is_raw};
+use crate::manifest::{
+    About, EtcdTenant, FORMAT, FORMAT_WITHOUT_ETCD, Gap, Manifest, Piece, is_raw,
+};
 use crate::meter::Meter;
 use crate::planted::planted;
 use crate::repository::Repository;
@@ -33,6 +35,7 @@ pub(crate) struct Draft {
     pieces: BTreeMap<(Space, Bytes), Piece>,
     retired: Vec<Piece>,
     gaps: Vec<Gap>,
+    etcd_tenants: BTreeMap<u32, EtcdTenant>,
     corrupted: Vec<String>,
     verified_to: String,
     /// See [`Manifest::progress_ts`].
@@ -56,12 +59,13 @@ impl Draft {
             previous.number + 1,
             Some(previous.ts).filter(|_| !previous.cluster.lacks_deletion_records),
         );
-        let Manifest { cluster_id, pieces, verified_to, progress_ts, .. } = previous;
+        let Manifest { cluster_id, pieces, etcd_tenants, verified_to, progress_ts, .. } = previous;
         Draft::resumed(Manifest {
             number,
             cluster_id,
             since,
             pieces,
+            etcd_tenants,
             verified_to,
             progress_ts,
             ..Manifest::default()
@@ -79,6 +83,7 @@ impl Draft {
             pieces: BTreeMap::new(),
             retired,
             gaps,
+            etcd_tenants: unfinished.etcd_tenants.into_iter().map(|it| (it.id, it)).collect(),
             corrupted,
             verified_to,
             progress_ts,
@@ -98,10 +103,12 @@ impl Draft {
         meter: &Meter<'_>,
     ) -> Result<()> {
         planted!(LostFileOverlooked, return Ok(()));
-        let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files).collect();
+        let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files);
+        let files = files.chain(self.etcd_tenants.values().flat_map(EtcdTenant::files)).collect();
         let corrupted =
             verify_in_turn(repository, files, parts, &mut self.verified_to, meter).await?;
         self.pieces.retain(|_, piece| piece.files().all(|file| !corrupted.contains(&file.name)));
+        self.etcd_tenants.retain(|_, it| it.files().all(|file| !corrupted.contains(&file.name)));
         self.since = self.since.filter(|_| corrupted.is_empty());
         self.corrupted.extend(corrupted);
         Ok(())
@@ -163,6 +170,23 @@ impl Draft {
         }
     }
 
+    /// Keeps only the `listed` etcd tenants, and returns them with the parts that they have so far.
+    pub(crate) fn etcd_tasks(&mut self, listed: Vec<EtcdTenant>) -> Vec<EtcdTenant> {
+        let mut before = std::mem::take(&mut self.etcd_tenants);
+        for EtcdTenant { id, name, settings, .. } in listed {
+            let known = before.remove(&id).unwrap_or_default();
+            self.etcd_tenants.insert(id, EtcdTenant { id, name, settings, ..known });
+        }
+        self.etcd_tenants.values().cloned().collect()
+    }
+
+    pub(crate) fn record_etcd(&mut self, id: u32, tenant: Option<EtcdTenant>) {
+        self.etcd_tenants.remove(&id);
+        self.etcd_tenants.extend(tenant.map(|tenant| (id, tenant)));
+        // Increments have no tenants.
+        self.whole_save = None;
+    }
+
     /// Saves the progress of the run that began at `ts`.
     pub(crate) async fn save(&mut self, repository: &Repository, ts: u64) -> Result<()> {
         self.saves += 1;
@@ -174,7 +198,7 @@ impl Draft {
         let saved = match whole {
             None => self.unfinished(),
             Some(_) => Manifest {
-                format: FORMAT,
+                format: FORMAT_WITHOUT_ETCD,
                 since: self.since,
                 progress_ts: self.progress_ts,
                 pieces,
@@ -192,7 +216,7 @@ impl Draft {
     /// Returns the draft as it is, to be [resumed](Draft::resumed).
     pub(crate) fn unfinished(&self) -> Manifest {
         Manifest {
-            format: FORMAT,
+            format: if self.etcd_tenants.is_empty() { FORMAT_WITHOUT_ETCD } else { FORMAT },
             number: self.number,
             cluster_id: self.cluster_id,
             since: self.since,
@@ -200,6 +224,7 @@ impl Draft {
             pieces: self.pieces.values().cloned().collect(),
             retired: self.retired.clone(),
             gaps: self.gaps.clone(),
+            etcd_tenants: self.etcd_tenants.values().cloned().collect(),
             corrupted: self.corrupted.clone(),
             verified_to: self.verified_to.clone(),
             progress_ts: self.progress_ts,

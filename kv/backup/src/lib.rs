@@ -43,7 +43,7 @@
 //! | `verify`, `expire` | check and delete backups, without a cluster |
 //! | `access` | what a store needs to open a repository |
 //! | `jobs` | has stores write and read the files in an object store |
-//! | `export` | backs up one piece |
+//! | `export`, `etcd` | back up one piece; one tenant of etcd's API |
 //! | `draft` | the manifest of a backup under way |
 //! | `create`, `restore`, `import` | make a backup; restore one; copy from another cluster |
 //! | `serve`, `plain` | run a job on a store; copy from and to lines of JSON |
@@ -70,6 +70,7 @@ mod cut;
 mod draft;
 pub mod encryption;
 mod error;
+pub mod etcd;
 pub mod expire;
 mod export;
 pub mod import;

@@ -10,7 +10,9 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
 
 /// The number of this format. A manifest with a higher one is refused.
-pub const FORMAT: u32 = 3;
+pub const FORMAT: u32 = 4;
+/// The format of a manifest without etcd tenants, which the release before can read.
+pub(crate) const FORMAT_WITHOUT_ETCD: u32 = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -32,6 +34,9 @@ pub struct Manifest {
     pub retired: Vec<Piece>,
     /// The exceptions to `since`.
     pub gaps: Vec<Gap>,
+    /// By id.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub etcd_tenants: Vec<EtcdTenant>,
     /// The names of the files that this backup could not take over. It has read their keys anew.
     #[serde(rename = "damaged")]
     pub corrupted: Vec<String>,
@@ -111,6 +116,35 @@ pub struct File {
     pub stored_bytes: u64,
 }
 
+/// A tenant of etcd's API at one revision.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct EtcdTenant {
+    pub id: u32,
+    pub name: String,
+    /// As the scheduler's JSON has them.
+    pub settings: serde_json::Value,
+    pub revision: i64,
+    pub keys: u64,
+    /// Shows a store that the tenant has not changed.
+    #[serde(with = "in_base64")]
+    pub digest: Bytes,
+    /// Its leases, and then its keys.
+    pub parts: Vec<EtcdPart>,
+}
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct EtcdPart {
+    #[serde(with = "in_base64")]
+    pub digest: Bytes,
+    pub file: File,
+}
+
+impl EtcdTenant {
+    pub fn files(&self) -> impl Iterator<Item = &File> {
+        self.parts.iter().map(|part| &part.file)
+    }
+}
+
 impl Manifest {
     pub fn has_keyspaces(&self) -> bool {
         !self.cluster.keyspaces.is_empty()
@@ -122,7 +156,12 @@ impl Manifest {
     }
 
     pub fn files(&self) -> impl Iterator<Item = &File> {
-        self.pieces.iter().chain(&self.retired).flat_map(Piece::files)
+        let of_etcd = self.etcd_tenants.iter().flat_map(EtcdTenant::files);
+        self.pieces.iter().chain(&self.retired).flat_map(Piece::files).chain(of_etcd)
+    }
+
+    pub fn etcd_keys(&self) -> u64 {
+        self.etcd_tenants.iter().map(|tenant| tenant.keys).sum()
     }
 
     /// Returns the number of transactional or raw pairs at the backup's timestamp.

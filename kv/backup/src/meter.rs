@@ -43,7 +43,7 @@ impl<'a> Meter<'a> {
         }
     }
 
-    pub(crate) fn begin(&self, stage: &'static str, steps: usize) {
+    pub fn begin(&self, stage: &'static str, steps: usize) {
         self.change(|progress| {
             *progress = Progress { stage, all: steps as u64, done: 0, bytes: 0 }
         });
@@ -59,17 +59,17 @@ impl<'a> Meter<'a> {
         rate.and_then(|rate| rate.try_into().ok()).unwrap_or(usize::MAX)
     }
 
-    pub(crate) fn step(&self) {
+    pub fn step(&self) {
         self.change(|progress| progress.done += 1);
     }
 
     /// Counts bytes that are no load on a cluster.
-    pub(crate) fn count(&self, bytes: u64) {
+    pub fn count(&self, bytes: u64) {
         self.change(|progress| progress.bytes += bytes);
     }
 
     /// Counts bytes, and waits for as long as the limit demands.
-    pub(crate) async fn spend(&self, bytes: u64) {
+    pub async fn spend(&self, bytes: u64) {
         self.count(bytes);
         self.spent.update(|spent| spent + bytes);
         let Some((clock, limit)) = &self.limit else { return };

@@ -14,7 +14,7 @@ use crate::manifest::{Gap, Manifest, Piece, first_flaw, is_raw, spaces};
 use crate::repository::Repository;
 
 pub struct Moment<'a> {
-    pub(crate) repository: &'a Repository,
+    pub repository: &'a Repository,
     pub manifest: &'a Manifest,
     pub ts: u64,
     /// They cover all keys of each space, in order.

@@ -18,6 +18,7 @@ use std::future::Future;
 use std::sync::Arc;
 
 use skerry_proto::deadlock::deadlock_server::DeadlockServer;
+use skerry_proto::etcdpb::backup_server::BackupServer;
 use skerry_proto::etcdpb::etcd_server::EtcdServer;
 use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::repairpb::repair_server::RepairServer;
@@ -52,7 +53,7 @@ pub(crate) mod status;
 
 use deadlocks::DeadlockService;
 use dispatch::Dispatch;
-use etcd::{EtcdService, Forwarded};
+use etcd::{EtcdService, Exports, Forwarded};
 use forwarding::Forwarder;
 use kv_service::KvService;
 use repair::RepairService;
@@ -142,6 +143,7 @@ pub async fn serve(
         .add_service(DeadlockServer::new(deadlocks).max_decoding_message_size(WAIT_BYTES_MAX))
         .add_service(RepairServer::new(repair));
     if let Some(etcd) = etcd.clone() {
+        routes = routes.add_service(BackupServer::new(Exports::new(etcd.clone())));
         routes = routes.add_service(
             EtcdServer::new(Forwarded(etcd)).max_decoding_message_size(between_stores),
         );

@@ -7,6 +7,7 @@
 //! 4. A command that needs the leader is sent there by `forward`, and `leaders` knows where that is. A stream that
 //!    needs a replica goes there by `relay`. Both arrive at the other store's main port, in `receiver`.
 //! 5. `activity` counts each tenant's calls, and ends its streams when they cannot go on.
+//! 6. `export` sends a tenant to a backup.
 //!
 //! **Invariant.** A call reaches only the tenant of its caller. Between stores a tenant is named by its id, which only
 //! nodes and admins may do. Checked by `a_certificate_reaches_only_its_tenant_on_any_store_and_port`.
@@ -42,6 +43,7 @@ use crate::transport::resolver::Resolver;
 mod activity;
 mod call;
 mod caller;
+mod export;
 mod forward;
 mod gateway;
 mod leaders;
@@ -55,6 +57,7 @@ mod runtime;
 mod stores;
 mod watch;
 
+pub(super) use self::export::Exports;
 pub(super) use self::receiver::Forwarded;
 
 /// Streams and waiting calls for each allowed connection: one for watches, and one for leases.
