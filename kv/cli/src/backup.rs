@@ -6,26 +6,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, LocalBoxFuture};
+use futures_util::stream::{LocalBoxStream, TryStreamExt as _};
 use serde_json::{Value, json};
 use skerry_backup::Repository;
 use skerry_backup::create::Cluster;
 use skerry_backup::jobs::Workers;
-use skerry_backup::manifest::{About, KeyspaceSettings};
+use skerry_backup::manifest::{About, EtcdTenant, KeyspaceSettings};
 use skerry_backup::target::WallClock;
 use skerry_base::time::{Clock, ClusterClock, SystemClock};
-use skerry_client::grpc::{GrpcOptions, SchedulerClient};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient, describe};
 use skerry_client::{Client, Options};
+use skerry_proto::etcd::{TenantId, is_reserved};
+use skerry_proto::etcdpb::{ExportRequest, ExportResponse};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
 use skerry_raftstore::engine::format;
 use skerry_scheduler::api::calendar;
+use skerry_scheduler::api::etcd::EtcdTenantShape;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::NewKeyspace;
 use skerry_scheduler::api::shapes::{KeyspaceShape, KeyspacesShape, StatusShape};
 use skerry_security::Dialer;
 
 use crate::error::{Error, Result};
+use crate::etcd::{EtcdAdmin, is_temporary};
 use crate::http::Http;
 
 pub(crate) mod schedule;
@@ -40,6 +45,7 @@ pub(crate) struct Connected {
     pub(crate) client: Client,
     pub(crate) scheduler: Arc<SchedulerClient>,
     pub(crate) http: Http,
+    pub(crate) etcd: EtcdAdmin,
     pub(crate) id: u64,
     /// The data format in use; 0 if the scheduler is too old to say.
     pub(crate) format: u32,
@@ -62,7 +68,9 @@ impl Connected {
         if let Some(now_ms) = status.now_ms {
             clock.set(now_ms);
         }
-        Ok(Connected { client: client.with_options(options), scheduler, http, id, format, clock })
+        let (client, etcd) =
+            (client.with_options(options), EtcdAdmin::new(scheduler.clone(), schedulers));
+        Ok(Connected { client, scheduler, http, etcd, id, format, clock })
     }
 
     pub(crate) fn wall_clock(&self) -> WallClock {
@@ -170,6 +178,39 @@ impl Cluster for Connected {
 
     fn about(&self) -> LocalBoxFuture<'_, skerry_backup::Result<About>> {
         Box::pin(async { self.describe().await.map_err(|it| skerry_backup::Error::Refused(it.0)) })
+    }
+
+    fn etcd_tenants(&self) -> LocalBoxFuture<'_, skerry_backup::Result<Vec<EtcdTenant>>> {
+        Box::pin(async {
+            // An older scheduler has no such list. But a rebuilt one also has an old format, until it finds a tenant.
+            let regions = self.scheduler.region(&TenantId::END.start_key()).await;
+            let last = regions.map_err(skerry_client::Error::from)?.region;
+            if self.format < format::ETCD && last.is_some_and(|it| !is_reserved(&it.start_key)) {
+                return Ok(Vec::new());
+            }
+            let listed = self.etcd.list().await.map_err(|it| skerry_client::Error::Busy(it.0))?;
+            let tenant = |EtcdTenantShape { id, name, settings, .. }| EtcdTenant {
+                id,
+                name,
+                settings: json!(settings),
+                ..EtcdTenant::default()
+            };
+            Ok(listed.into_iter().map(tenant).collect())
+        })
+    }
+
+    fn export_etcd(
+        &self,
+        request: ExportRequest,
+    ) -> LocalBoxStream<'_, skerry_backup::Result<ExportResponse>> {
+        let tenant = TenantId(request.tenant_id);
+        Box::pin(self.etcd.export(request).map_err(move |status| {
+            let reason = format!("{tenant} cannot be read: {}", describe(&status));
+            match is_temporary(&status) {
+                true => skerry_client::Error::Busy(reason).into(),
+                false => skerry_backup::Error::Refused(reason),
+            }
+        }))
     }
 }
 

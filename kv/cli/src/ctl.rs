@@ -31,6 +31,7 @@ mod balancer;
 mod behind;
 mod checkpoint;
 mod diagnose;
+mod etcd;
 mod events;
 mod gauge;
 mod gc;
@@ -93,6 +94,9 @@ enum Command {
     /// Show and limit what keyspaces and limited clients store
     #[command(subcommand)]
     Quota(quota::Command),
+    /// Create and manage the tenants of etcd's API
+    #[command(subcommand)]
+    Etcd(Box<etcd::Command>),
     /// Back up and restore the cluster's keys
     #[command(subcommand)]
     Backup(backup::Command),
@@ -164,6 +168,9 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Config(arguments) => settings::run(arguments, &http).await,
             Command::Gc(command) => gc::run(command, &http).await,
             Command::Quota(command) => quota::run(command, &http).await,
+            Command::Etcd(command) => {
+                etcd::run(*command, &addresses, arguments.certs.as_deref(), is_json).await
+            }
             Command::Backup(command) => backup::run(command, &addresses, is_json).await,
             Command::Import(arguments) => transfer::import(*arguments, &addresses, is_json).await,
             Command::Export(arguments) => transfer::export(*arguments, &addresses, is_json).await,
@@ -188,7 +195,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Txn(command) => {
                 pairs::with_client(&addresses, async |client| txn::run(command, client).await).await
             }
-            Command::Region(Regions { id, .. }) => regions(&scheduler.await?, id).await,
+            Command::Region(Regions { id, .. }) => regions(&scheduler.await?, &http, id).await,
             Command::Tso => timestamp(&scheduler.await?).await,
         }
     })?;
@@ -196,7 +203,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     verdict
 }
 
-async fn regions(scheduler: &SchedulerClient, wanted: Option<u64>) -> Result<Answer> {
+async fn regions(scheduler: &SchedulerClient, http: &Http, wanted: Option<u64>) -> Result<Answer> {
     let mut regions = scheduler.regions(b"", REGIONS_MAX).await?;
     if let Some(id) = wanted {
         regions.retain(|found| found.region.as_ref().is_some_and(|region| region.id == id));
@@ -205,12 +212,13 @@ async fn regions(scheduler: &SchedulerClient, wanted: Option<u64>) -> Result<Ans
             return Err(Error(reason));
         }
     }
+    let tenants = etcd::names_by_region(&regions, http).await;
     let heading = ["id", "start", "end", "epoch", "leader", "stores"].map(String::from).to_vec();
     let mut rows = vec![heading];
     let mut list = Vec::new();
     for found in &regions {
         let Some(region) = &found.region else { continue };
-        let epoch = region.epoch();
+        let (epoch, tenant) = (region.epoch(), tenants.get(&region.id));
         let leader = found.leader.map_or(0, |leader| leader.store_id);
         let stores: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
         let bound = |key: &[u8], open: &str| match key {
@@ -219,8 +227,8 @@ async fn regions(scheduler: &SchedulerClient, wanted: Option<u64>) -> Result<Ans
         };
         rows.push(vec![
             region.id.to_string(),
-            bound(&region.start_key, "(first)"),
-            bound(&region.end_key, "(last)"),
+            tenant.map_or(bound(&region.start_key, "(first)"), |name| format!("(etcd {name})")),
+            tenant.map_or(bound(&region.end_key, "(last)"), |_| String::new()),
             format!("{}.{}", epoch.conf_ver, epoch.version),
             if leader == 0 { "none".to_string() } else { format!("store {leader}") },
             stores.iter().map(u64::to_string).collect::<Vec<_>>().join(","),
@@ -233,6 +241,7 @@ async fn regions(scheduler: &SchedulerClient, wanted: Option<u64>) -> Result<Ans
             "version": epoch.version,
             "leader_store": leader,
             "stores": stores,
+            "etcd_tenant": tenant,
         }));
     }
     Ok(Answer { text: table(&rows) + &why_several(&regions), json: Value::from(list) })

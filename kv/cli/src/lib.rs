@@ -22,6 +22,7 @@
 //! | `cluster` | the client as benchmarks and demos use it |
 //! | `peers` | how benchmarks reach etcd and Redis |
 //! | `supervisor` | the server processes of benchmarks and demos |
+//! | `etcd` | the tenants of etcd's API, as an admin reaches them |
 //! | `backup` | a running cluster as backups need it; scheduled backups |
 //! | `heal` | runs a store, and replaces its corrupted data |
 //! | `kubernetes` | the zone of a Kubernetes node |
@@ -63,6 +64,7 @@ mod config;
 mod ctl;
 mod demo;
 mod error;
+mod etcd;
 mod etcd_port;
 mod flags;
 mod heal;

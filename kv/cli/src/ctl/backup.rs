@@ -30,6 +30,7 @@ use crate::error::{Error, Result};
 use crate::security::dialer;
 use crate::text::table;
 
+mod etcd;
 mod place;
 mod restore;
 
@@ -223,6 +224,7 @@ fn in_json(manifest: &Manifest) -> Value {
         "repaired_files": manifest.corrupted,
         "transactional_pairs": manifest.pairs(false),
         "raw_pairs": manifest.pairs(true),
+        "etcd_keys": manifest.etcd_keys(),
         "files": manifest.files().count(),
         "stored_bytes": stored_bytes(manifest),
     })
@@ -238,16 +240,21 @@ fn restorable(manifest: &Manifest) -> String {
 fn described(manifest: &Manifest) -> Answer {
     let keyspaces = Vec::from_iter(manifest.cluster.keyspaces.keys().map(String::as_str));
     let (transactional, raw) = (manifest.pairs(false), manifest.pairs(true));
+    let tenants = || manifest.etcd_tenants.iter();
     let rows = [
         ("backup", format!("{} of cluster {}", manifest.number, manifest.cluster_id)),
         ("taken", format!("{}, timestamp {}", time_of(manifest.ts), manifest.ts)),
         ("restores", restorable(manifest)),
         ("keys", format!("{transactional} transactional, {raw} raw")),
         ("keyspaces", keyspaces.join(", ")),
+        ("etcd", some_of(tenants().map(|it| format!("{} with {} keys", it.name, it.keys)))),
         ("files", format!("{}, {}", manifest.files().count(), size(stored_bytes(manifest)))),
     ];
     let rows = rows.into_iter().filter(|(_, is)| !is.is_empty());
     let mut json = in_json(manifest);
+    json["etcd_tenants"] = tenants()
+        .map(|it| json!({ "name": it.name, "revision": it.revision, "keys": it.keys }))
+        .collect();
     (json["keyspaces"], json["settings"]) = (keyspaces.into(), manifest.cluster.settings.clone());
     Answer { text: table(&Vec::from_iter(rows.map(|(what, is)| vec![what.to_string(), is]))), json }
 }
@@ -281,7 +288,7 @@ async fn list(repository: &Repository) -> Result<Answer> {
         rows.push(vec![
             number.to_string(),
             time_of(manifest.ts),
-            (manifest.pairs(false) + manifest.pairs(true)).to_string(),
+            (manifest.pairs(false) + manifest.pairs(true) + manifest.etcd_keys()).to_string(),
             size(stored_bytes(&manifest)),
             error.unwrap_or_else(|| restorable(&manifest)),
         ]);

@@ -20,6 +20,7 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::{KeyspaceConfig, NewKeyspace, NewState, ResetTs};
 
+use super::etcd::{EtcdRestore, EtcdSelection};
 use super::place::{Place, keys_of, some_of, with_jobs};
 use crate::backup::{Connected, time_of, ts_before};
 use crate::ctl::answer::Answer;
@@ -52,6 +53,8 @@ pub(crate) struct Arguments {
     selection: Selection,
     #[command(flatten)]
     destination: Destination,
+    #[command(flatten)]
+    etcd: EtcdSelection,
     /// Leave out the keys of missing and corrupt files, and list their ranges
     #[arg(long, aliases = ["skip-corrupt", "skip-damaged"])]
     skip_corrupted: bool,
@@ -93,6 +96,9 @@ pub(super) async fn run(
 ) -> Result<Answer> {
     let repository = arguments.place.open()?;
     let cluster = Connected::to(schedulers, dialer()).await?;
+    if arguments.etcd.etcd_tenant.is_some() {
+        return restore_etcd_tenant(&cluster, &repository, &arguments, is_json).await;
+    }
     let run =
         Run::find(&cluster, repository.location(), &arguments.selection, &arguments.destination)
             .await?;
@@ -124,6 +130,44 @@ pub(super) async fn run(
         "left_out": left_out, "notes": notes,
     });
     Ok(with_jobs(Answer { text, json }, &workers))
+}
+
+async fn restore_etcd_tenant(
+    cluster: &Connected,
+    repository: &Repository,
+    arguments: &Arguments,
+    is_json: bool,
+) -> Result<Answer> {
+    let (manifest, ts) = choose(repository, arguments, None).await?;
+    let (moment, mut notes) = (Moment::new(repository, &manifest, ts)?, Vec::new());
+    let written = with_gauge(is_json, async |meter| {
+        let meter =
+            meter.limited(cluster.client.transport(), arguments.selection.bytes_per_second());
+        let etcd = check_etcd(cluster, &moment, arguments, &mut Vec::new(), &meter).await?;
+        etcd.run(cluster, repository, &mut notes, &meter).await
+    });
+    let pairs = written.await?;
+    let text = format!("restored {pairs} keys\n{}\n", notes.concat());
+    Ok(Answer { text, json: json!({ "pairs": pairs, "notes": notes }) })
+}
+
+/// Returns the etcd tenants that are selected and can be restored.
+async fn check_etcd(
+    cluster: &Connected,
+    moment: &Moment<'_>,
+    arguments: &Arguments,
+    left_out: &mut Vec<String>,
+    meter: &Meter<'_>,
+) -> Result<EtcdRestore> {
+    let Arguments { selection, destination, .. } = arguments;
+    let keyspace = selection.keyspace.as_ref().or(destination.into_keyspace.as_ref());
+    if keyspace.is_some() || selection.keys_into(destination) != Keys::default() {
+        return Ok(EtcdRestore::default());
+    }
+    let mut etcd = EtcdRestore::select(moment, &arguments.etcd).await?;
+    left_out.extend(etcd.check_names(cluster, destination).await?);
+    left_out.extend(skipped(etcd.check_files(moment.repository, meter).await?, arguments)?);
+    Ok(etcd)
 }
 
 /// Returns the backup and the timestamp to restore. A restore that resumes keeps to those that it began with.
@@ -168,6 +212,7 @@ async fn restore(
     let contents =
         check_backup(&mut restore, from, workers, moment, arguments, &mut restored.left_out, meter)
             .await?;
+    let etcd = check_etcd(cluster, moment, arguments, &mut restored.left_out, meter).await?;
 
     let existing = cluster.keyspaces().await?;
     for (keyspace, (_, name)) in &names {
@@ -205,8 +250,10 @@ async fn restore(
         .map(|(keyspace, client)| (*keyspace, Target::new(client, &keys, cluster.wall_clock())))
         .collect();
     run.begin(Some((manifest.number, moment.ts)), destination).await?;
+    // First, before a client's request creates an empty `default`.
+    restored.pairs = etcd.run(cluster, moment.repository, &mut restored.notes, meter).await?;
     let written = restore.run(&targets, run, from, workers, meter).await;
-    restored.pairs = written
+    restored.pairs += written
         .map_err(|error| run.interrupted(&error, &format!("--overwrite --at {}", moment.ts)))?;
     run.end().await?;
     Ok(restored)
@@ -286,14 +333,19 @@ async fn check_backup(
     corrupted.extend(unknown.map(|id| {
         format!("the keys of keyspace id {id}, because the old cluster had no such keyspace")
     }));
+    left_out.extend(skipped(corrupted, arguments)?);
+    Ok(contents)
+}
+
+/// Fails unless what is corrupted may be left out.
+fn skipped(corrupted: Vec<String>, arguments: &Arguments) -> Result<Vec<String>> {
     if !corrupted.is_empty() && !arguments.skip_corrupted {
         let corrupted = some_of(corrupted.into_iter());
         return Err(Error(format!(
             "cannot restore {corrupted}. Nothing was written; --skip-corrupted restores the rest"
         )));
     }
-    left_out.extend(corrupted);
-    Ok(contents)
+    Ok(corrupted)
 }
 
 /// Checks that every store would take these keys.

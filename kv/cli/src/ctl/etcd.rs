@@ -1,0 +1,219 @@
+//! `skerry ctl etcd`: creates and manages the tenants of etcd's API, and prints what their clients need.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use humantime::{format_duration, parse_duration};
+use serde_json::json;
+use skerry_base::config::ByteSize;
+use skerry_base::size::size;
+use skerry_client::grpc::SchedulerClient;
+use skerry_proto::etcd::TenantId;
+use skerry_proto::pdpb;
+use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
+use skerry_security::authority::Folder;
+
+use self::clients::Certificate;
+use super::answer::{Answer, titled};
+use crate::cert::DAYS;
+use crate::error::{Error, Result};
+use crate::etcd::{EtcdAdmin, parse_name};
+use crate::http::{Http, decoded};
+use crate::security::dialer;
+use crate::text::table;
+
+mod clients;
+mod import;
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Create a tenant, which its clients take for an etcd cluster, and print how to reach it
+    Create(Settings),
+    /// List the tenants, with their sizes and settings
+    List,
+    /// Print again how to reach a tenant
+    Show(Name),
+    /// Limit what a tenant stores, history included; beyond that it can still read, delete and compact
+    Quota {
+        #[command(flatten)]
+        tenant: Name,
+        /// At most 32GiB
+        size: ByteSize,
+    },
+    /// Change a tenant's settings
+    Set(Settings),
+    /// Renew the certificate of a tenant's clients, or issue a further one
+    Cert {
+        #[command(flatten)]
+        tenant: Name,
+        /// Names a further certificate, which can be revoked alone
+        #[arg(long, value_name = "NAME", value_parser = parse_name)]
+        holder: Option<String>,
+        /// How long it is valid
+        #[arg(long, default_value_t = DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
+        days: u64,
+    },
+    /// Delete a tenant with all its keys; its certificates open nothing afterwards
+    Delete(Name),
+    /// Create a tenant as a copy of a running etcd, with its leases
+    Import {
+        #[command(flatten)]
+        settings: Settings,
+        #[command(flatten)]
+        source: import::Arguments,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Name {
+    /// The tenant: lowercase letters, digits and hyphens
+    #[arg(value_parser = parse_name)]
+    name: String,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Settings {
+    #[command(flatten)]
+    tenant: Name,
+    /// What it may store, history included: at first 8GiB, at most 32GiB
+    #[arg(long, value_name = "SIZE")]
+    quota: Option<ByteSize>,
+    /// Keep only the history of this time, such as 1h, or this many revisions; 0, as at first, keeps all
+    #[arg(long, value_name = "TIME|REVISIONS", value_parser = parse_retention)]
+    auto_compaction_retention: Option<EtcdSettings>,
+    /// How often a quiet watch that asks for progress gets it: at first 10m
+    #[arg(long, value_name = "TIME", value_parser = parse_ms)]
+    watch_progress_notify_interval: Option<u64>,
+}
+
+fn parse_ms(text: &str) -> std::result::Result<u64, humantime::DurationError> {
+    Ok(parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX))
+}
+
+fn parse_retention(text: &str) -> std::result::Result<EtcdSettings, humantime::DurationError> {
+    Ok(match text.parse() {
+        Ok(count) => EtcdSettings { retention_revisions: Some(count), ..EtcdSettings::default() },
+        Err(_) => EtcdSettings { retention_ms: Some(parse_ms(text)?), ..EtcdSettings::default() },
+    })
+}
+
+impl From<Settings> for NewEtcdTenant {
+    fn from(given: Settings) -> NewEtcdTenant {
+        let settings = EtcdSettings {
+            quota_bytes: given.quota.map(|size| size.bytes()),
+            progress_notify_interval_ms: given.watch_progress_notify_interval,
+            ..given.auto_compaction_retention.unwrap_or_default()
+        };
+        NewEtcdTenant { name: given.tenant.name, settings, ..NewEtcdTenant::default() }
+    }
+}
+
+pub(super) async fn run(
+    command: Command,
+    schedulers: &[String],
+    certs: Option<&Path>,
+    is_json: bool,
+) -> Result<Answer> {
+    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+    let (admin, folder) = (&EtcdAdmin::new(Arc::new(scheduler), schedulers), certs.map(Folder::at));
+    let certificate = |tenant: &_, holder| Some(Certificate::of(folder.clone()?, tenant, holder));
+    let created = async |tenant: EtcdTenantShape, text: String| {
+        let certificate = certificate(&tenant, None);
+        // The authority may be another program, or on another machine.
+        let note = certificate.as_ref().and_then(|it| it.issue(DAYS).err());
+        let text = text + &note.map_or(String::new(), |reason| format!("WARNING: {reason}\n"));
+        clients::describe(admin, &tenant, certificate, text).await
+    };
+    match command {
+        Command::Create(settings) => {
+            let tenant = admin.create(settings.into()).await?;
+            let text = format!("Created the etcd tenant {}.\n", tenant.name);
+            created(tenant, text).await
+        }
+        Command::Import { settings, source } => {
+            let (tenant, report) = import::run(admin, settings.into(), source, is_json).await?;
+            let mut answer = created(tenant, report.text).await?;
+            answer.json["import"] = report.json;
+            Ok(answer)
+        }
+        Command::List => {
+            admin.list().await.map(|all| Answer { text: listed(&all), json: json!(all) })
+        }
+        Command::Show(Name { name }) => {
+            let tenant = admin.get(&name).await?;
+            clients::describe(admin, &tenant, certificate(&tenant, None), listed([&tenant])).await
+        }
+        Command::Quota { tenant, size } => {
+            let settings = EtcdSettings { quota_bytes: Some(size.bytes()), ..Default::default() };
+            change(admin, &tenant.name, settings).await
+        }
+        Command::Set(settings) => {
+            let NewEtcdTenant { name, settings, .. } = settings.into();
+            change(admin, &name, settings).await
+        }
+        Command::Cert { tenant, holder, days } => {
+            let tenant = admin.get(&tenant.name).await?;
+            let certificate = certificate(&tenant, holder);
+            let missing = || Error("name the folder of certificates with --certs".to_string());
+            certificate.as_ref().ok_or_else(missing)?.issue(days)?;
+            let text = format!("Issued a certificate for {days} days. Earlier ones stay valid.\n");
+            clients::describe(admin, &tenant, certificate, text).await
+        }
+        Command::Delete(Name { name }) => {
+            let tenant = admin.delete(&name).await?;
+            let rest =
+                if tenant.state == "deleted" { "" } else { " Its data is still to be removed." };
+            Ok(Answer {
+                text: format!("Deleted the etcd tenant {name}.{rest}\n"),
+                json: json!(tenant),
+            })
+        }
+    }
+}
+
+/// Returns the names of the tenants among `regions`, if the caller may read them.
+pub(super) async fn names_by_region(
+    regions: &[pdpb::Region],
+    http: &Http,
+) -> BTreeMap<u64, String> {
+    if regions.iter().flat_map(|it| &it.region).all(|it| TenantId::of_region(it).is_none()) {
+        return BTreeMap::new();
+    }
+    let tenants: Vec<EtcdTenantShape> = http.get(paths::ETCD_TENANTS).await.unwrap_or_default();
+    tenants.into_iter().filter_map(|it| Some((it.region_id?, it.name))).collect()
+}
+
+async fn change(admin: &EtcdAdmin, name: &str, settings: EtcdSettings) -> Result<Answer> {
+    let json = admin.http.post(&paths::with(paths::ETCD_TENANT, name), &settings).await?;
+    Ok(Answer { text: listed([&decoded(json.clone())?]), json })
+}
+
+fn listed<'a>(tenants: impl IntoIterator<Item = &'a EtcdTenantShape>) -> String {
+    let mut rows = vec![titled(&[
+        "tenant", "state", "stored", "quota", "revision", "history", "region", "leader",
+    ])];
+    for it in tenants {
+        let history = match (it.settings.retention_ms, it.settings.retention_revisions) {
+            (Some(ms @ 1..), _) => format_duration(Duration::from_millis(ms)).to_string(),
+            (_, Some(count @ 1..)) => format!("{count} revisions"),
+            _ => "until compacted".to_string(),
+        };
+        let cells = [
+            Some(it.name.clone()),
+            Some(it.state.clone()),
+            it.stored_bytes.map(size),
+            it.settings.quota_bytes.map(size),
+            it.revision.map(|revision| revision.to_string()),
+            Some(history),
+            it.region_id.map(|id| id.to_string()),
+            it.leader_store_id.map(|id| format!("store {id}")),
+        ];
+        rows.push(cells.map(|cell| cell.unwrap_or_else(|| "-".to_string())).into());
+    }
+    if rows.len() > 1 { table(&rows) } else { "There are no etcd tenants.\n".to_string() }
+}

@@ -1,0 +1,206 @@
+//! `skerry ctl etcd import`: copies a running etcd through its API. The keys are those of one revision. Leases have no
+//! history, and are read just after it.
+
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+
+use clap::Args;
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use prost::Message as _;
+use serde_json::json;
+use skerry_backup::Meter;
+use skerry_client::grpc::{describe, endpoint};
+use skerry_kv::config::address::plain;
+use skerry_proto::etcdpb::{Lease, Load};
+use skerry_proto::etcdserverpb::auth_client::AuthClient;
+use skerry_proto::etcdserverpb::kv_client::KvClient;
+use skerry_proto::etcdserverpb::lease_client::LeaseClient;
+use skerry_proto::etcdserverpb::{
+    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
+};
+use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
+use skerry_security::Dialer;
+use tonic::metadata::MetadataMap;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use crate::ctl::answer::Answer;
+use crate::ctl::gauge::with_gauge;
+use crate::error::{Error, Result};
+use crate::etcd::{EtcdAdmin, in_time, is, with_retries};
+
+/// etcd limits a page only by its keys. Their number follows the size of the page before.
+const PAGE_KEYS_FIRST: i64 = 8;
+const PAGE_KEYS_MAX: i64 = 2_048;
+const PAGE_BYTES: usize = 4 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
+const LEASES_AT_ONCE: usize = 32;
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(crate) struct Arguments {
+    /// One member of the etcd, such as https://10.0.0.1:2379
+    source: String,
+    /// For TLS: the authority of the source, as for etcdctl
+    #[arg(long, value_name = "FILE", requires = "cert")]
+    cacert: Option<PathBuf>,
+    /// A client certificate for the source
+    #[arg(long, value_name = "FILE", requires = "key")]
+    cert: Option<PathBuf>,
+    /// Its key
+    #[arg(long, value_name = "FILE", requires = "cacert")]
+    key: Option<PathBuf>,
+    /// A user of the source that may read all keys
+    #[arg(long, value_name = "NAME:PASSWORD", env = "ETCDCTL_USER", hide_env_values = true)]
+    user: Option<String>,
+}
+
+pub(super) async fn run(
+    admin: &EtcdAdmin,
+    new: NewEtcdTenant,
+    arguments: Arguments,
+    is_json: bool,
+) -> Result<(EtcdTenantShape, Answer)> {
+    let source = Source::connect(arguments).await?;
+    let (revision, keys) = source.now().await?;
+    let leases = source.leases().await.map_err(unreadable)?;
+    let (lease_count, mut missed) = (leases.len(), 0);
+    let fill = async |id| {
+        with_gauge(is_json, async |meter| {
+            meter.begin("copying keys", keys as usize);
+            source.copy(revision, leases, &meter, async |load| admin.load(id, load).await).await
+        })
+        .await?;
+        missed = source.now().await?.0 - revision;
+        Ok(())
+    };
+    let tenant = admin.create_filled(new, revision, fill).await?;
+    let mut text =
+        format!("Imported {keys} keys and {lease_count} leases as of revision {revision}.\n");
+    text += &match missed {
+        0 => "The source was not written meanwhile.\n".to_string(),
+        _ => format!(
+            "WARNING: the source was written meanwhile. The copy lacks its last {missed} revisions.\n"
+        ),
+    };
+    let json = json!({ "keys": keys, "leases": lease_count, "source_revision": revision, "missed_revisions": missed });
+    Ok((tenant, Answer { text, json }))
+}
+
+struct Source {
+    channel: Channel,
+    /// Has the user's token.
+    metadata: MetadataMap,
+}
+
+impl Source {
+    async fn connect(Arguments { source, cacert, cert, key, user }: Arguments) -> Result<Source> {
+        let dialer = match (cacert, cert, key) {
+            (Some(ca), Some(cert), Some(key)) => Dialer::with_files(ca, cert, key)?,
+            _ if source.starts_with("https:") => {
+                return Err(Error("a source with TLS needs --cacert, --cert and --key".into()));
+            }
+            _ => Dialer::default(),
+        };
+        let (channel, mut metadata) =
+            (dialer.lazy(&endpoint(&plain(&source))?), MetadataMap::new());
+        if let Some(user) = user {
+            let (name, password) = user.split_once(':').unwrap_or((&user, ""));
+            let request = AuthenticateRequest { name: name.into(), password: password.into() };
+            let response = in_time(AuthClient::new(channel.clone()).authenticate(request)).await;
+            metadata.insert("token", response.map_err(unreadable)?.into_inner().token.parse()?);
+        }
+        let source = Source { channel, metadata };
+        // Without retries, so that a wrong address fails at once.
+        in_time(source.range(RangeRequest { limit: 1, ..everything() }))
+            .await
+            .map_err(unreadable)?;
+        Ok(source)
+    }
+
+    fn request<T>(&self, message: T) -> Request<T> {
+        Request::from_parts(self.metadata.clone(), Default::default(), message)
+    }
+
+    async fn range(&self, request: RangeRequest) -> tonic::Result<RangeResponse> {
+        let mut client =
+            KvClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        Ok(client.range(self.request(request)).await?.into_inner())
+    }
+
+    /// Returns the revision, and the number of keys.
+    async fn now(&self) -> Result<(i64, i64)> {
+        let count = || self.range(RangeRequest { count_only: true, ..everything() });
+        let response = with_retries(count).await.map_err(unreadable)?;
+        Ok((response.header.unwrap_or_default().revision, response.count))
+    }
+
+    async fn leases(&self) -> tonic::Result<Vec<Lease>> {
+        let client =
+            || LeaseClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
+        let list = async || client().lease_leases(self.request(LeaseLeasesRequest {})).await;
+        let read = async |id| {
+            let request = || self.request(LeaseTimeToLiveRequest { id, keys: false });
+            let found = with_retries(async || client().lease_time_to_live(request()).await)
+                .await?
+                .into_inner();
+            // etcd rounds the remaining time down. A lease that has just ended has none.
+            let ttl_s = found.granted_ttl.max(1);
+            Ok(Lease { id, ttl_s, remaining_s: found.ttl.saturating_add(1).clamp(1, ttl_s) })
+        };
+        let listed = with_retries(list).await?.into_inner().leases;
+        stream::iter(listed).map(|it| read(it.id)).buffered(LEASES_AT_ONCE).try_collect().await
+    }
+
+    async fn copy(
+        &self,
+        revision: i64,
+        mut leases: Vec<Lease>,
+        meter: &Meter<'_>,
+        write: impl AsyncFn(Load) -> Result<()>,
+    ) -> Result<()> {
+        let mut known = BTreeSet::from_iter(leases.iter().map(|lease| lease.id).chain([0]));
+        let mut request = RangeRequest { revision, limit: PAGE_KEYS_FIRST, ..everything() };
+        loop {
+            let page = match with_retries(|| self.range(request.clone())).await {
+                // The page may be too large for either end.
+                Err(it)
+                    if request.limit > 1
+                        && matches!(it.code(), Code::OutOfRange | Code::ResourceExhausted) =>
+                {
+                    request.limit = 1;
+                    continue;
+                }
+                page => page.map_err(unreadable)?,
+            };
+            let bytes = page.encoded_len();
+            let next =
+                page.kvs.last().filter(|_| page.more).map(|kv| [&kv.key[..], b"\0"].concat());
+            for kv in &page.kvs {
+                // Its lease has ended since the revision, and will do so here.
+                let ended = Lease { id: kv.lease, ttl_s: 1, remaining_s: 1 };
+                leases.extend(known.insert(kv.lease).then_some(ended));
+                meter.step();
+            }
+            write(Load { leases: std::mem::take(&mut leases), kvs: page.kvs, revision: 0 }).await?;
+            meter.spend(bytes as u64).await;
+            let Some(next) = next else { return Ok(()) };
+            let limit = if bytes < PAGE_BYTES { request.limit * 2 } else { request.limit / 2 };
+            (request.key, request.limit) = (next.into(), limit.clamp(1, PAGE_KEYS_MAX));
+        }
+    }
+}
+
+fn everything() -> RangeRequest {
+    RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() }
+}
+
+fn unreadable(status: Status) -> Error {
+    Error(match is(&status, skerry_etcd::Error::COMPACTED) {
+        true => {
+            "the source was compacted during the import; stop its clients, and try again".into()
+        }
+        false => format!("the source cannot be read: {}", describe(&status)),
+    })
+}
