@@ -1,0 +1,203 @@
+//! Tenants go in and out: backups, restores, and imports from a real etcd.
+
+use std::net::SocketAddr;
+use std::process::{Child, Command, Stdio};
+
+use prost::Message as _;
+use skerry_proto::etcdpb::backup_client::BackupClient;
+use skerry_proto::etcdpb::{ExportRequest, Load};
+use skerry_proto::etcdserverpb::lease_client::LeaseClient;
+use skerry_proto::etcdserverpb::*;
+use skerry_tests::etcd::{Etcd, block_on, everything, next};
+use skerry_tests::not_tested;
+use skerry_tests::process::{Ground, binary, ctl, free_port};
+use skerry_tests::wait::until;
+use tonic::Code;
+
+use super::tenants::{json, listed, until_shown};
+
+const LEASE: i64 = 7;
+
+/// A process that is killed when it is dropped.
+struct Running(Child);
+
+impl Running {
+    fn start(command: &mut Command, words: &str) -> std::io::Result<Running> {
+        command
+            .args(words.split(' '))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .map(Running)
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let _ = (self.0.kill(), self.0.wait());
+    }
+}
+
+/// Writes `count` values of 100 kB, and a key with two versions and a lease. Returns all.
+fn fill(etcd: &Etcd, count: usize) -> RangeResponse {
+    for number in 0..count {
+        etcd.put(&format!("key-{number}"), &format!("{number:04}").repeat(25_000))
+            .expect("the tenant responds");
+    }
+    etcd.put("leased", "1").expect("the tenant responds");
+    block_on(
+        LeaseClient::new(etcd.channel()).lease_grant(LeaseGrantRequest { id: LEASE, ttl: 900 }),
+    )
+    .expect("the tenant responds");
+    block_on(etcd.kv().put(PutRequest {
+        key: "leased".into(),
+        lease: LEASE,
+        ..Default::default()
+    }))
+    .expect("the tenant responds");
+    etcd.range(everything()).expect("the tenant responds")
+}
+
+#[track_caller]
+fn assert_copy(copy: &Etcd, original: &RangeResponse) {
+    let found = copy.range(everything()).expect("the tenant responds");
+    assert!(found.kvs == original.kvs, "{} keys differ from {}", found.count, original.count);
+    let (new, old) =
+        (found.header.expect("the tenant responds"), original.header.expect("the tenant responds"));
+    assert_eq!(new.revision, old.revision + 1_000_000_000);
+    assert_ne!(new.cluster_id, old.cluster_id);
+    let past = copy.range(RangeRequest { revision: old.revision, ..everything() });
+    assert!(past.expect_err("the past is compacted").message().contains("compacted"));
+    let request = LeaseTimeToLiveRequest { id: LEASE, keys: true };
+    let lease = block_on(LeaseClient::new(copy.channel()).lease_time_to_live(request))
+        .expect("the tenant responds")
+        .into_inner();
+    assert!(lease.granted_ttl == 900 && lease.ttl > 300 && lease.keys == ["leased"], "{lease:?}");
+}
+
+#[test]
+fn tenants_are_backed_up_by_their_changes_and_restored_with_their_cluster() {
+    let ground = Ground::new();
+    let old = ground.playground().start();
+    let (at, shop) = (old.addresses().scheduler, Etcd::at(old.etcd_address()).tenant("shop"));
+    let [folder, key] = ["backups", "key"].map(|name| ground.path(name).display().to_string());
+    let backup = |at: SocketAddr, words: &str| {
+        json(at, &format!("backup {words} {folder} --key-file {key}"))
+    };
+    let files = || std::fs::read_dir(ground.path("backups/data")).unwrap().count();
+    json(at, &format!("backup keygen {key}"));
+    for words in ["create gone", "create shop --quota 1GiB", "create empty"] {
+        json(at, &format!("etcd {words}"));
+    }
+    let first = fill(&shop, 40);
+    assert_eq!(backup(at, "create")["etcd_keys"], 41);
+    let count = files();
+    assert!(count > 3, "{count}");
+    assert_eq!(backup(at, "create")["read_bytes"], 0);
+    json(at, "etcd delete gone");
+    shop.put("key-17", &"x".repeat(100_000)).unwrap();
+    let third = backup(at, "create")["ts"].as_u64().unwrap();
+    assert_eq!(files(), count + 1);
+
+    backup(at, &format!("restore --etcd-tenant shop --into-etcd-tenant before --at {}", third - 1));
+    assert_copy(&shop.tenant("before"), &first);
+    assert_eq!(backup(at, "expire --keep 0s")["deleted_files"], 1);
+    assert_eq!(backup(at, "verify")["files"], count);
+
+    // Its stores take less at once than a part has.
+    let small = ground.file("small.toml", "[storage]\nentry-size-max = \"1MiB\"\n");
+    let new =
+        ground.playground().with("--data-dir", ground.path("new")).with("--config", small).start();
+    let at = new.addresses().scheduler;
+    assert_eq!(backup(at, "restore")["pairs"], 41);
+    assert_eq!(listed(at), ["shop:2", "empty:3"]);
+    assert_eq!(json(at, "etcd show shop")["quota_bytes"], 1 << 30);
+    assert_copy(&Etcd::at(new.etcd_address()).tenant("shop"), &shop.range(everything()).unwrap());
+}
+
+#[test]
+fn a_restore_overwrites_no_tenant_and_serves_no_half() {
+    let ground = Ground::new();
+    let cluster = ground.playground().start();
+    let (at, etcd) = (cluster.addresses().scheduler, Etcd::at(cluster.etcd_address()));
+    let (original, folder) = (fill(&etcd, 60), ground.path("backups").display().to_string());
+    json(at, &format!("backup every 1h {folder}"));
+    until_shown(at, "backup status", "backup 1, taken");
+    ctl(at, &format!("backup restore {folder}")).assert_failed(&["default exists already"]);
+
+    let restore = format!("backup restore {folder} --etcd-tenant default --into-etcd-tenant copy");
+    let slow = format!("ctl --scheduler-addr {at} {restore} --rate 1");
+    let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
+    until_shown(at, "etcd list", "loading");
+    drop(running);
+    assert_eq!(etcd.tenant("copy").get("key-0").unwrap_err().code(), Code::Unavailable);
+    ctl(at, &restore).assert_failed(&["has not ended"]);
+
+    let file = std::fs::read_dir(ground.path("backups/data")).unwrap().next().unwrap().unwrap();
+    std::fs::remove_file(file.path()).unwrap();
+    ctl(at, &format!("{restore} --restart")).assert_failed(&["is missing", "Nothing was written"]);
+    let repaired = json(at, &format!("backup create {folder}"));
+    assert_eq!(repaired["etcd_tenants"].as_array().unwrap().len(), 1);
+    json(at, &format!("{restore} --restart"));
+    assert_copy(&etcd.tenant("copy"), &original);
+}
+
+#[test]
+fn an_export_stays_at_its_revision_through_a_compaction() {
+    let ground = Ground::new();
+    let cluster = ground.playground().start();
+    let etcd = Etcd::at(cluster.etcd_address());
+    // More than the stream's buffers hold.
+    let original = fill(&etcd, 150);
+    let client = BackupClient::new(Etcd::at(cluster.addresses().store).channel());
+    let request = ExportRequest { tenant_id: 1, known: Vec::new() };
+    let mut parts = block_on(client.max_decoding_message_size(usize::MAX).export(request)).unwrap();
+    let (mut response, mut kvs) = (next(parts.get_mut()).unwrap(), Vec::new());
+    let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
+    block_on(etcd.kv().delete_range(all)).unwrap();
+    let revision = etcd.put("later", "").unwrap();
+    block_on(etcd.kv().compact(CompactionRequest { revision, physical: true })).unwrap();
+    while response.revision == 0 {
+        kvs.extend(Load::decode(response.part).unwrap().kvs);
+        response = next(parts.get_mut()).unwrap();
+    }
+    assert!(kvs == original.kvs && response.revision == revision - 2);
+}
+
+#[test]
+fn a_real_etcd_is_imported_with_its_leases() {
+    let ground = Ground::new();
+    let (address, peers) = (format!("127.0.0.1:{}", free_port()), free_port());
+    let flags = format!(
+        "--data-dir={} --listen-client-urls=http://{address} --advertise-client-urls=http://{address} \
+         --listen-peer-urls=http://127.0.0.1:{peers}",
+        ground.path("etcd").display()
+    );
+    let Ok(_etcd) = Running::start(&mut Command::new("etcd"), &flags) else {
+        return not_tested("an import from etcd", "etcd is not installed");
+    };
+    let (cluster, source) = (ground.playground().start(), Etcd::at(&address));
+    let (at, ours) = (cluster.addresses().scheduler, Etcd::at(cluster.etcd_address()));
+    until("etcd serves", || source.get("a").ok());
+    let original = fill(&source, 30);
+    let import =
+        |name: &str| json(at, &format!("etcd import {name} http://{address}"))["import"].take();
+    assert_eq!(import("quiet")["missed_revisions"], 0);
+    assert_copy(&ours.tenant("quiet"), &original);
+
+    let report = std::thread::scope(|scope| {
+        let importing = scope.spawn(|| import("busy"));
+        while !importing.is_finished() {
+            source.put("written", "meanwhile").unwrap();
+        }
+        importing.join().unwrap()
+    });
+    assert_ne!(report["missed_revisions"], 0);
+    let revision = report["source_revision"].as_i64().unwrap();
+    let then = source.range(RangeRequest { revision, ..everything() }).unwrap();
+    assert!(ours.tenant("busy").range(everything()).unwrap().kvs == then.kvs);
+
+    ctl(at, &format!("etcd import none 127.0.0.1:{}", free_port()))
+        .assert_failed(&["cannot be read"]);
+    assert_eq!(listed(at), ["quiet:1", "busy:2"]);
+}

@@ -1,0 +1,144 @@
+//! `skerry ctl etcd`: the life of tenants, their certificates, and schedulers that have lost their records.
+
+use std::net::SocketAddr;
+use std::process::Command;
+
+use serde_json::Value;
+use skerry_client::Dialer;
+use skerry_client::grpc::SchedulerClient;
+use skerry_tests::client::http;
+use skerry_tests::etcd::{Etcd, block_on};
+use skerry_tests::process::{Ground, Launch, ctl};
+use skerry_tests::wait::until;
+use tonic::Code;
+
+/// Runs a command that must succeed.
+#[track_caller]
+pub(super) fn json(scheduler: SocketAddr, words: &str) -> Value {
+    let ended = ctl(scheduler, &format!("--json {words}"));
+    ended.assert_clean();
+    serde_json::from_str(&ended.stdout).expect("it prints JSON")
+}
+
+/// Returns each tenant as `name:id`.
+pub(super) fn listed(scheduler: SocketAddr) -> Vec<String> {
+    let shown = |it: &Value| format!("{}:{}", it["name"].as_str().expect("a name"), it["id"]);
+    json(scheduler, "etcd list").as_array().expect("a list").iter().map(shown).collect()
+}
+
+#[track_caller]
+pub(super) fn until_shown(scheduler: SocketAddr, words: &str, text: &str) {
+    until(text, || ctl(scheduler, words).stdout.contains(text).then_some(()));
+}
+
+#[test]
+fn a_tenant_is_created_filled_enlarged_and_deleted() {
+    let ground = Ground::new();
+    let cluster = ground.replicated_playground().start();
+    let (at, shop) =
+        (cluster.addresses().scheduler, Etcd::at(cluster.etcd_address()).tenant("shop"));
+    assert!(shop.get("a").unwrap_err().message().contains("there is no etcd tenant shop"));
+    let created = json(at, "etcd create shop --quota 64KiB");
+    let ports = created["endpoints"].as_array().unwrap().iter().map(|url| {
+        let port = url.as_str().unwrap().strip_prefix("http://shop.localhost:").unwrap();
+        Etcd::at(format!("127.0.0.1:{port}")).tenant("shop")
+    });
+    let put_at_each = || Vec::from_iter(ports.clone().map(|it| it.put("a", "1").unwrap()));
+    assert_eq!(put_at_each(), [2, 3, 4]);
+    until_shown(at, "region", "(etcd shop)");
+
+    let large = "x".repeat(70_000);
+    assert_eq!(shop.put("b", &large).unwrap_err().code(), Code::ResourceExhausted);
+    until_shown(at, "health", "The tenant etcd/shop is over its quota");
+    assert_eq!(json(at, "etcd show shop")["state"], "full");
+    assert!(http(at, "GET", "/metrics").1.contains(r#"quota_bytes{tenant="etcd/shop"} 65536"#));
+    assert!(http(at, "GET", "/page/overview").1.contains("etcd/shop"));
+    ctl(at, "etcd quota shop 33GiB").assert_failed(&["at most 32 GiB"]);
+    json(at, "etcd quota shop 1MiB");
+    until("the quota has arrived", || shop.put("b", &large).ok());
+    until_shown(at, "etcd set shop --auto-compaction-retention 1h", " 1h ");
+    until_shown(at, "etcd set shop --auto-compaction-retention 9", "9 revisions");
+    until_shown(at, "events", "the newest is shop");
+
+    json(at, "etcd delete shop");
+    until_shown(at, "etcd list", "no etcd tenants");
+    assert_eq!(shop.get("a").unwrap_err().code(), Code::NotFound);
+    assert_eq!(json(at, "etcd create shop")["id"], 2);
+    assert_eq!(put_at_each(), [2, 3, 4]);
+}
+
+#[test]
+fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
+    let ground = Ground::new();
+    let certs = ground.path("certs");
+    let cert = |verb: &str| Launch::of("cert").with("--dir", &certs).argument(verb);
+    cert("create").run_to_end().assert_clean();
+    let cluster = ground.playground().with("--certs", &certs).with("--log-level", "info").start();
+    let at = cluster.addresses().scheduler;
+    let admin = |words: &str| json(at, &format!("--certs {} {words}", certs.display()));
+    let dialer = |issued: &Value| {
+        let [ca, cert, key] = ["cacert", "cert", "key"].map(|it| issued[it].as_str().unwrap());
+        Dialer::with_files(ca, cert, key).unwrap()
+    };
+    let issued = [admin("etcd create shop"), admin("etcd cert shop --holder till")];
+    let [first, till] = issued.each_ref().map(|it| Etcd::with(cluster.etcd_address(), dialer(it)));
+    assert_eq!([&first, &till].map(|it| it.put("a", "1").unwrap()), [2, 3]);
+    let refused = block_on(SchedulerClient::connect_with(&[at.to_string()], dialer(&issued[0])));
+    assert!(refused.err().unwrap().to_string().contains("lacks the role"));
+
+    cert("revoke").argument(issued[1]["cert"].as_str().unwrap()).run_to_end().assert_clean();
+    until("it is revoked", || till.get("a").err());
+    first.get("a").unwrap();
+
+    let place = ground.path("backups").display().to_string();
+    admin(&format!("backup create {place}"));
+    admin("etcd delete shop");
+    let restored = admin(&format!("backup restore {place} --etcd-tenant shop"));
+    assert!(restored["notes"].to_string().contains("need a new certificate"));
+    assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
+    let renewed = Etcd::with(cluster.etcd_address(), dialer(&admin("etcd cert shop")));
+    assert_eq!(renewed.get("a").unwrap().unwrap(), "1");
+
+    std::fs::remove_dir_all(ground.path("certs-authority")).unwrap();
+    let unsigned = admin("etcd create other");
+    assert!(unsigned["cert"].is_null() && unsigned["common_name"] == "etcd:other:3");
+    until("the audit", || cluster.stderr().find("DELETE /pd/api/v1/etcd/shop"));
+}
+
+#[test]
+fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
+    let ground = Ground::new();
+    let (launch, data, copy) = (ground.scheduler(), ground.path("scheduler"), ground.path("copy"));
+    let (at, scheduler) = (launch.addresses().scheduler, launch.start());
+    let server = ground.server(at);
+    let store = server.start();
+    json(at, "etcd create old");
+    scheduler.stop();
+    assert!(Command::new("cp").arg("-R").args([&data, &copy]).status().unwrap().success());
+    let scheduler = launch.start();
+    for words in ["create shop --quota 1MiB", "create last", "delete last", "delete old"] {
+        json(at, &format!("etcd {words}"));
+    }
+    Etcd::at(store.etcd_address()).tenant("shop").put("a", "1").unwrap();
+
+    scheduler.stop();
+    store.stop();
+    let store = server.start();
+    let shop = Etcd::at(store.etcd_address()).tenant("shop");
+    assert_eq!(shop.put("a", "2").unwrap(), 3);
+
+    std::fs::remove_dir_all(&data).unwrap();
+    std::fs::rename(&copy, &data).unwrap();
+    let scheduler = launch.start();
+    assert_eq!(json(at, "etcd create new")["id"], 4);
+    json(at, "etcd delete new");
+    until("the deletions are known", || (listed(at) == ["shop:2"]).then_some(()));
+
+    scheduler.stop();
+    std::fs::remove_dir_all(&data).unwrap();
+    let _scheduler = launch.with("--recover", server.addresses().status.to_string()).start();
+    assert_eq!(listed(at), ["shop:2"]);
+    assert_eq!(json(at, "etcd show shop")["quota_bytes"], 1 << 20);
+    assert_eq!(json(at, "etcd create new")["id"], 5);
+    assert_eq!(shop.put("a", "3").unwrap(), 4);
+}
