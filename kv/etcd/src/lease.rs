@@ -65,7 +65,7 @@ impl Deadlines {
         self.set(id, ttl_s, now + Duration::from_secs(ttl_s));
     }
 
-    /// Renews a short lease after a leader's view of `term`, and returns its TTL. On `None` the sequencer must decide.
+    /// Renews a lease after a leader's view of `term`, and returns its TTL. On `None` the sequencer must decide.
     pub(crate) fn keep_alive(
         &mut self,
         id: i64,
@@ -73,11 +73,10 @@ impl Deadlines {
         now: Duration,
         config: &Config,
     ) -> Option<u64> {
-        let (ttl_s, _) = *self.by_id.get(&id)?;
-        (self.term == Some(term) && !config.is_long_lease(ttl_s)).then(|| {
-            self.renew(id, ttl_s, now);
-            ttl_s
-        })
+        let (ttl_s, _) = *self.by_id.get(&id).filter(|_| self.term == Some(term))?;
+        // A long one too, or it could expire while its keep-alive waits for the sequencer.
+        self.renew(id, ttl_s, now);
+        (!config.is_long_lease(ttl_s)).then_some(ttl_s)
     }
 
     pub(crate) fn remove(&mut self, id: i64) {

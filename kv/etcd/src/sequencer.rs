@@ -265,7 +265,7 @@ impl Sequencer {
 
     fn input(&self, leadership: &mut Leadership, view: RegionView, record: Arc<Tenant>) -> Input {
         let now = self.host.runtime.now();
-        // During a long revision, the keep-alives of long leases have to wait. So expiry waits too.
+        // No lease can be revoked during a long revision, so all may still be kept alive.
         if leadership.started.is_some() && !leadership.state.has_pending {
             let expired = std::iter::from_fn(|| lock(&self.deadlines).take_expired(now));
             leadership.expired.extend(expired.take(BATCH_EXPIRED_MAX - leadership.expired.len()));

@@ -124,6 +124,18 @@ fn refused_batches_reach_no_client_and_a_few_do_not_renew_leases() {
 }
 
 #[test]
+fn a_long_lease_does_not_expire_while_its_keep_alive_waits_behind_a_batch() {
+    let fixture = Fixture::new();
+    fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 60 })).unwrap();
+    fixture.wait(Duration::from_millis(59_990));
+    fixture.world().writes = vec![Err(Error::REFUSED); 10].into();
+    let slow = fixture.etcd.execute(TENANT, Request::Put(put("a", "")), unlimited());
+    assert!(fixture.at_once(std::pin::pin!(slow)).is_none());
+    let renewed = fixture.execute(Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 }));
+    assert!(matches!(renewed, Ok(Response::LeaseKeepAlive(it)) if it.ttl == 60), "{renewed:?}");
+}
+
+#[test]
 fn a_lost_response_is_a_timeout_for_a_write_and_a_retry_for_a_read() {
     for (request, is_retried) in
         [(Request::Put(put("a", "")), false), (Request::Range(everything()), true)]
