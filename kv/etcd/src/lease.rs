@@ -15,6 +15,7 @@ use std::time::Duration;
 use skerry_proto::types::Term;
 
 use crate::host::Config;
+use crate::planted::planted;
 use crate::rows::LeaseRow;
 
 #[derive(Default)]
@@ -76,6 +77,7 @@ impl Deadlines {
         let (ttl_s, _) = *self.by_id.get(&id).filter(|_| self.term == Some(term))?;
         // A long one too, or it could expire while its keep-alive waits for the sequencer.
         self.renew(id, ttl_s, now);
+        planted!(LongKeepAliveNotSaved, return Some(ttl_s));
         (!config.is_long_lease(ttl_s)).then_some(ttl_s)
     }
 

@@ -28,11 +28,11 @@ pub enum Planted {
     FailedCompareAnsweredEarly,
     /// The sequencer takes further requests after its view.
     ViewOlderThanRequests,
-    /// A write is sent again after its outcome was unknown.
+    /// A put is sent again after its outcome was unknown.
     UnknownWriteRetried,
     /// A read sees the rows of a revision that is not finished.
     StateRowIgnored,
-    /// A new leader drops the rest of a long revision.
+    /// The rest of a long revision is dropped unless the leader remembers where it goes on.
     PendingStepsForgotten,
     /// Compaction removes the deletes of the compacted revision itself.
     DeleteAtCompactionRemoved,
@@ -44,6 +44,8 @@ pub enum Planted {
     DeadlinesSurviveTerm,
     /// A long lease starts anew with each leader.
     LeaseDeadlineNotSaved,
+    /// A keep-alive leaves the old deadline in a long lease's row.
+    LongKeepAliveNotSaved,
     /// A put leaves its key attached to the old lease.
     KeyStaysAttached,
     /// A progress request is answered while a watcher of the stream still lacks events.

@@ -99,7 +99,7 @@ impl Etcd {
                 **request,
                 Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_) | Request::LeaseLeases(_)
             );
-        planted!(UnknownWriteRetried, let may_repeat = true);
+        planted!(UnknownWriteRetried if matches!(**request, Request::Put(_)), let may_repeat = true);
         let mut deadline = host.runtime.now() + host.config.request_timeout;
         while host.runtime.now() < deadline {
             let attempt = async {

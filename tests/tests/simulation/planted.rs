@@ -226,6 +226,7 @@ fn bugs_planted_in_etcd_are_found() {
         (Etcd(KeepAliveAtDeposedLeader), ETCD.settings, 1),
         (Etcd(DeadlinesSurviveTerm), ETCD.settings, 1),
         (Etcd(LeaseDeadlineNotSaved), ETCD.settings, 1),
+        (Etcd(LongKeepAliveNotSaved), ETCD.settings, 1),
         (Etcd(KeyStaysAttached), ETCD.settings, 1),
         (Store(ReadFloorIgnored), ETCD.settings, 1),
     ]);

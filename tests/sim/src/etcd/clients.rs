@@ -18,8 +18,8 @@ use super::server::{Effect, Service};
 use crate::invariants::Broken;
 use crate::trace::{MILLISECOND, Moment, SECOND};
 
-/// The longest pause between two requests. Half of all follow at once.
-const PAUSE_MAX: Moment = 400 * MILLISECOND;
+/// Most pauses end at a multiple of this, so that requests meet although there are few.
+const PERIOD: Moment = 250 * MILLISECOND;
 
 /// What the world and all clients share.
 pub(crate) struct Shared {
@@ -84,8 +84,10 @@ impl Client {
                 let request = self.draw(|draw| draw.request());
                 self.call(request).await?;
             }
-            if self.rng.percent(50) {
-                self.pause(PAUSE_MAX).await;
+            match self.rng.below(10) {
+                0..4 => self.service.link.pause(PERIOD - self.shared.now.get() % PERIOD).await,
+                4 => self.pause(PERIOD).await,
+                _ => {}
             }
         }
         Ok(())

@@ -152,7 +152,7 @@ impl History {
         }
         self.counts.push("etcd: compacted automatically");
         let Tenant { retention_ms, retention_revisions, .. } = *self.record;
-        // Its time counts from when its batch was computed, which was after the batch before.
+        // Its age counts from when its batch was computed, and so at most from when the state before first appeared.
         let older = self.stages.iter().rfind(|it| it.state.revision < state.compacted);
         let before = self.stages.iter().find(|it| Some(&it.state) == older.map(|it| &it.state));
         let is_due = (1..=state.revision - state.compacted).contains(&(retention_revisions as i64))

@@ -24,7 +24,7 @@ use futures_util::FutureExt as _;
 use skerry_base::random::Rng;
 use skerry_etcd::host::{Config, Replicas as _};
 use skerry_etcd::reader::Reader;
-use skerry_etcd::{Error, Response, TenantId};
+use skerry_etcd::{Error, Request, Response, TenantId};
 use skerry_proto::etcd::QUOTA_BYTES_DEFAULT;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::metapb::{DiskUsage, Peer, Region};
@@ -70,6 +70,11 @@ pub(crate) enum EtcdEvent {
     HandOver {
         region: u64,
         heir: Peer,
+    },
+    /// A request that changes nothing reaches a sequencer at the end of its hang.
+    Probe {
+        node: usize,
+        tenant: TenantId,
     },
     Disturb,
 }
@@ -126,6 +131,15 @@ impl World {
         Client { node, tenant, service, shared: self.etcd_shared(), rng: Rng::new(self.rng.draw()) }
     }
 
+    /// Has a new client send one request, if the store runs.
+    fn call_etcd(&mut self, node: usize, tenant: TenantId, request: Request) {
+        if self.nodes[node].etcd.is_some() {
+            let mut client = self.etcd_client(node, tenant);
+            self.etcd_server(node).spawn(async move { client.call(request).await });
+            self.wake_etcd(node);
+        }
+    }
+
     pub(crate) fn plan_etcd_event(&mut self, after: Moment, event: EtcdEvent) {
         self.queue.plan(self.now + after, Event::Etcd(Box::new(event)));
     }
@@ -155,6 +169,9 @@ impl World {
                 self.serve_forwarded(from, node, *forwarded)
             }
             EtcdEvent::HandOver { region, heir } => self.hand_over(region, heir),
+            EtcdEvent::Probe { node, tenant } => {
+                self.call_etcd(node, tenant, Request::LeaseLeases(Default::default()))
+            }
             EtcdEvent::Disturb => self.disturb_tenants(),
         }
         Ok(())
@@ -199,7 +216,10 @@ impl World {
                     Some(way) => self.reply(to, way, reply, *result),
                     None => self.break_connection(to, reply),
                 },
-                Effect::Hang(tenant, span) => self.move_leader_and_back(tenant, span),
+                Effect::Hang(tenant, span) => {
+                    self.move_leader_and_back(tenant, span);
+                    self.plan_etcd_event(span - MILLISECOND, EtcdEvent::Probe { node, tenant });
+                }
                 Effect::Trace(line) => self.trace.tell(self.now, self.nodes[node].id, || line),
             }
         }

@@ -136,11 +136,11 @@ impl World {
                 || state.revision - state.compacted.max(1) <= record.retention_revisions as i64
         })?;
         self.until_tenants("a compaction ends", |world, history| {
-            let (state, mut client) = (&history.stage().state, world.etcd_client(0, history.id()));
+            let state = &history.stage().state;
             let request =
                 Request::Compact(CompactionRequest { revision: state.revision, physical: false });
             if state.compacted < state.revision {
-                world.etcd_server(0).spawn(async move { client.call(request).await });
+                world.call_etcd(0, history.id(), request);
             }
             state.removed == state.revision
         })?;
