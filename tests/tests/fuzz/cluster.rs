@@ -1,6 +1,7 @@
 //! A scheduler and three stores with TLS, and an honest client that owns the foreign data.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 
 use bytes::Bytes;
 use skerry_client::grpc::{SchedulerClient, endpoint};
@@ -9,6 +10,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_security::Dialer;
 use skerry_security::authority::{Authority, Folder, Subject};
+use skerry_tests::etcd::Etcd;
 use skerry_tests::http::{Http, Response};
 use skerry_tests::process::{Ground, Process};
 use skerry_tests::text_from_environment;
@@ -21,6 +23,9 @@ use crate::keys::{KEYSPACE, Keys, SECRET};
 
 /// The name of the limited client's certificate.
 pub(crate) const LIMITED: &str = "limited";
+
+/// The certificate of the first etcd tenant.
+pub(crate) const TENANT: &str = "etcd:own:1";
 
 const COLLECTING: &str =
     "scheduler.gc-life-time-ms = 2000\nscheduler.gc-interval-ms = 500\ngc.poll-interval-ms = 100";
@@ -50,7 +55,8 @@ pub(crate) struct Cluster {
     stores: BTreeMap<u64, TikvClient>,
     /// The fuzzer's connections, by store; `None` is the scheduler.
     channels: BTreeMap<Option<u64>, Channel>,
-    fuzzer: Dialer,
+    pub(crate) fuzzer: Dialer,
+    admin: Http,
     process: Process,
     _ground: Ground,
 }
@@ -62,7 +68,9 @@ impl Cluster {
         let folder = Folder::at(&ground.path("certs"));
         let authority = Authority::open_or_create(&folder).expect("the directory is ours");
         authority.issue_roles(&[], 100).expect("the directory is ours");
-        authority.issue(LIMITED, &Subject::client(LIMITED, 100)).expect("the directory is ours");
+        for name in [LIMITED, TENANT] {
+            authority.issue(name, &Subject::client(name, 100)).expect("the directory is ours");
+        }
         let config = format!(
             "security.limited-clients = [{{ name = '{LIMITED}', {} }}]\nstorage.lock-wait-ms = 10\n{}",
             keys.limit(),
@@ -100,7 +108,17 @@ impl Cluster {
                 admin.ask("POST /pd/api/v2/keyspaces", body.as_bytes()).await.expect("it is ready");
             assert_eq!(made.json()["id"], id);
         }
-        Cluster { keys, collects, scheduler, stores, channels, fuzzer, process, _ground: ground }
+        Cluster {
+            keys,
+            collects,
+            scheduler,
+            stores,
+            channels,
+            fuzzer,
+            admin,
+            process,
+            _ground: ground,
+        }
     }
 
     pub(crate) fn http(
@@ -108,6 +126,16 @@ impl Cluster {
         request: http::Request,
     ) -> impl Future<Output = (http::Request, Option<Response>)> + use<> {
         http::send(self.fuzzer.clone(), self.process.addresses().scheduler, request)
+    }
+
+    /// Creates the tenant of [`TENANT`]. Returns an etcd port, the owner's client, and the fuzzer's for each store.
+    pub(crate) async fn etcd(&mut self) -> (SocketAddr, Etcd, Vec<Etcd>) {
+        let made = self.admin.ask("POST /pd/api/v1/etcd", br#"{"name": "own"}"#).await;
+        assert_eq!(made.expect("it is ready").json()["id"], 1);
+        let (address, stores) =
+            (self.process.etcd_address(), self.scheduler.stores().await.expect("it is ready"));
+        let ports = stores.iter().map(|store| Etcd::with(&store.etcd_address, self.fuzzer.clone()));
+        (address, Etcd::with(address, self.scheduler.dialer().clone()), ports.collect())
     }
 
     pub(crate) fn channel(&self, store: Option<u64>) -> Channel {
@@ -152,6 +180,7 @@ impl Cluster {
             stores: self.stores.keys().copied().collect(),
             timestamps,
             foreign_ts,
+            revision: 0,
         }
     }
 

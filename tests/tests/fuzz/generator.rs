@@ -31,6 +31,8 @@ pub(crate) struct Wave {
     pub(crate) timestamps: [u64; 6],
     /// The start of the transaction that has the foreign locks.
     pub(crate) foreign_ts: u64,
+    /// Of the fuzzer's etcd tenant.
+    pub(crate) revision: u64,
 }
 
 pub(crate) struct Generator<'a> {
@@ -137,6 +139,8 @@ impl<'a> Generator<'a> {
             "min_commit_ts" | "max_commit_ts" | "txn_infos" | "ttl" | "ttls" => {
                 self.rng.percent(60)
             }
+            "ignore_value" | "ignore_lease" | "lease" | "range_end" => self.rng.percent(70),
+            name if name.contains("revision") => self.rng.percent(70),
             // Without keys these search the region, and without a commit they roll back.
             "keys" | "commit_version" if self.is_inside("ResolveLock") => self.rng.percent(50),
             "keys" if self.is_inside("PessimisticRollback") => self.rng.percent(50),
@@ -222,7 +226,8 @@ impl<'a> Generator<'a> {
             "ts" | "status" | "target" => self.pick(&timestamps[2..]),
             "keyspace_id" | "id" => self.pick(&[0, KEYSPACE.into(), u32::MAX.into()]),
             "region_id" | "regions_id" | "ids" => self.route().region_id,
-            "store_id" => self.pick(stores),
+            _ if has(&["revision"]) => (self.wave.revision + 4).saturating_sub(self.rng.below(12)),
+            "store_id" | "targetID" => self.pick(stores),
             _ if has(&["_ts", "version", "safe_point"]) => self.pick(&timestamps[2..]),
             _ if has(&["_locks"]) => self.pick(&timestamps[..3]),
             _ if has(&["ttl", "limit"]) => self.pick(&[0, 1, 100]),

@@ -56,7 +56,7 @@ fn transaction(wave: &Wave, rng: &mut Rng) -> String {
     json!({"if": conditions, "then": then, "else": otherwise}).to_string()
 }
 
-fn damage(text: &mut String, rng: &mut Rng) {
+pub(crate) fn damage(text: &mut String, rng: &mut Rng) {
     let at = rng.index(text.len() + 1);
     if rng.percent(10) && text.get(at..=at).is_some() {
         text.replace_range(

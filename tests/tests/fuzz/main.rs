@@ -6,6 +6,8 @@
 //!    After each wave it gets new keys, timestamps and routes. Each wave also has requests for keys over `http`.
 //! 3. In the end the cluster must still serve, and stop without a panic.
 //!
+//! `etcd` does the same on the ports of etcd's API.
+//!
 //! **Invariant.** A limited client neither sees nor changes foreign data. The other roles must do both, which shows
 //! that the checks can fail.
 //!
@@ -13,6 +15,7 @@
 //! the timestamps or the order of arrival; so only `make nightly` runs this, and each finding needs a test of its own.
 
 mod cluster;
+mod etcd;
 mod generator;
 mod http;
 mod keys;
@@ -53,6 +56,12 @@ struct Tally {
 }
 
 impl Tally {
+    fn print(&self) {
+        for (path, (sent, succeeded)) in &self.calls {
+            println!("{succeeded:>6} of {sent:>6} without an error: {path}");
+        }
+    }
+
     fn count_http(&mut self, (request, response): (http::Request, Option<Response>)) {
         let (sent, succeeded) = self.calls.entry(request.name).or_default();
         *sent += 1;
@@ -128,9 +137,7 @@ async fn fuzz(holder: &str, layouts: &[Keys]) {
             );
         }
     }
-    for (path, (sent, succeeded)) in &tally.calls {
-        println!("{succeeded:>6} of {sent:>6} without an error: {path}");
-    }
+    tally.print();
     println!("{} requests in {:.0?}", seeds * REQUESTS_PER_SEED, watch.elapsed());
     for name in ESSENTIAL {
         assert!(tally.calls[&format!("/tikvpb.Tikv/{name}")].1 > 0, "no {name} has succeeded");

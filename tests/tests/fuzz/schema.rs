@@ -18,7 +18,9 @@ pub(crate) struct Call {
 
 impl Call {
     pub(crate) fn is_for_store(&self) -> bool {
-        ["/tikvpb.", "/repairpb.", "/deadlock."].iter().any(|it| self.path.starts_with(it))
+        ["/tikvpb.", "/repairpb.", "/deadlock.", "/etcdpb.Etcd/", "/etcdpb.Backup/"]
+            .iter()
+            .any(|it| self.path.starts_with(it))
     }
 
     /// Whether this is a message without an error at its top level.
@@ -38,6 +40,9 @@ impl Call {
         let is_one_of = |names: &[&str]| names.iter().any(|name| self.path.contains(name));
         match table::of_call(&self.path) {
             Some(Access::Node) => 1,
+            _ if is_one_of(&["KV/Put", "KV/Txn", "KV/Range", "Watch/Watch"]) => 20,
+            // These hold up the writes of their wave.
+            _ if is_one_of(&["/Alarm", "/MoveLeader"]) => 1,
             // These outdate the routes of their wave, or never end.
             _ if is_one_of(&["Split", "Scatter", "Watch"]) => 1,
             // These make the states that other calls meet.
