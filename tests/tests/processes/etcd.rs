@@ -1,5 +1,7 @@
 //! etcd's API, as real processes serve it.
 
 mod backups;
+mod forwarding;
+mod port;
 mod reserved;
 mod tenants;

@@ -63,7 +63,7 @@ pub(super) use self::receiver::Forwarded;
 /// Streams and waiting calls for each allowed connection: one for watches, and one for leases.
 const STREAMS_PER_CONNECTION: usize = 2;
 /// However few connections are allowed, each may have many streams.
-const STREAMS_MIN: usize = 8_192;
+const STREAMS_MIN: usize = 1_024;
 
 const STOPPED: Error = Error::new(tonic::Code::Unavailable as i32, "etcdserver: server stopped");
 
