@@ -9,6 +9,7 @@ spec:
     app.kubernetes.io/component: node
   ports:
     - {name: scheduler, port: 2379, targetPort: scheduler}
+    - {name: etcd, port: 20200, targetPort: etcd}
 ---
 apiVersion: v1
 kind: Service
@@ -25,3 +26,4 @@ spec:
     - {name: scheduler, port: 2379, targetPort: scheduler}
     - {name: store, port: 20160, targetPort: store}
     - {name: status, port: 20180, targetPort: status}
+    - {name: etcd, port: 20200, targetPort: etcd}

@@ -103,6 +103,7 @@ spec:
             - {name: store, containerPort: 20160}
             - {name: status, containerPort: 20180}
             - {name: probes, containerPort: 20190}
+            - {name: etcd, containerPort: 20200}
           # Answers from the first moment, so a slow start needs no startup probe.
           livenessProbe:
             httpGet: {path: /livez, port: probes}

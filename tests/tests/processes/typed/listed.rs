@@ -73,6 +73,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("--release", Left("a flag of cargo")),
     ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
     ("pip install tikv- ...", Left("tests/src/python.rs installs these packages")),
+    ("etcdctl --endpoints 127.0.0.1:20200 ...", Left("tests/clients/etcd/lock_test.go types it")),
     ("go get ...", Left("tests/tests/processes/languages.rs builds with that version")),
     ("apt-get ...", Left("installs packages, as root")),
     ("perf record ...", Left("profiles processes that the user chooses")),
