@@ -126,6 +126,15 @@ pub trait Cluster: Send + Sync {
     ) -> BoxFuture<'_, Result<Response>>;
 }
 
+/// A tenant's blocking work waits only for that of the same lane.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    /// Ranges and old events. Clients may ask for any number, and each may take seconds.
+    Scans,
+    /// The sequencer, new events and single rows. As in etcd, no read holds up writes or leases.
+    Urgent,
+}
+
 /// Time, chance and tasks.
 pub trait Runtime: Send + Sync {
     /// The monotonic clock.
@@ -139,7 +148,7 @@ pub trait Runtime: Send + Sync {
     fn spawn(&self, task: BoxFuture<'static, ()>);
 
     /// Runs `work` on a thread that may wait for the disk, in the tenant's fair turn. Drops it if the store stops.
-    fn spawn_blocking(&self, tenant: TenantId, work: Box<dyn FnOnce() + Send>);
+    fn spawn_blocking(&self, tenant: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>);
 }
 
 /// Returns whether a response may take this many bytes of memory in all. It is called while the response grows, on any
@@ -147,21 +156,32 @@ pub trait Runtime: Send + Sync {
 pub type Allowance = Arc<dyn Fn(usize) -> bool + Send + Sync>;
 
 impl Host {
-    /// Runs `read` on this thread if it needs only a few cached rows. Otherwise runs it again where it may block.
-    pub async fn read<T: Send + 'static>(
+    /// [`Host::read_in`] for [`Lane::Urgent`].
+    pub fn read<T: Send + 'static>(
         &self,
         tenant: TenantId,
+        read: impl Fn() -> Result<T> + Send + 'static,
+    ) -> impl Future<Output = Result<T>> {
+        self.read_in(tenant, Lane::Urgent, read)
+    }
+
+    /// Runs `read` on this thread if it needs only a few cached rows. Otherwise runs it again where it may block.
+    pub async fn read_in<T: Send + 'static>(
+        &self,
+        tenant: TenantId,
+        lane: Lane,
         read: impl Fn() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         match cache_only::run(&read) {
             Some(result) => result,
-            None => self.read_blocking(tenant, read).await,
+            None => self.read_blocking(tenant, lane, read).await,
         }
     }
 
     pub async fn read_blocking<T: Send + 'static>(
         &self,
         tenant: TenantId,
+        lane: Lane,
         read: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let (sender, receiver) = oneshot::channel();
@@ -170,7 +190,7 @@ impl Host {
                 let _ = sender.send(read());
             }
         };
-        self.runtime.spawn_blocking(tenant, Box::new(work));
+        self.runtime.spawn_blocking(tenant, lane, Box::new(work));
         receiver.await.unwrap_or(Err(Error::REFUSED))
     }
 

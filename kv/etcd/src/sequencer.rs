@@ -33,7 +33,7 @@ use skerry_raftstore::message::RegionView;
 use crate::batch::{Input, Output};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
-use crate::host::{Allowance, Consistency, Host, lock};
+use crate::host::{Allowance, Consistency, Host, Lane, lock};
 use crate::lease::Deadlines;
 use crate::planted::planted;
 use crate::reader::Reader;
@@ -219,7 +219,7 @@ impl Sequencer {
             (view.region.clone(), self.input(&mut leadership, view, record.clone()));
         let mut output = match self.jobs.len() <= INLINE_REQUESTS_MAX {
             true => host.read(tenant, move || input.compute()).await?,
-            false => host.read_blocking(tenant, move || input.compute()).await?,
+            false => host.read_blocking(tenant, Lane::Urgent, move || input.compute()).await?,
         };
         planted!(FailedCompareAnsweredEarly, self.answer_failed_compares(&output));
         // From here on, no keep-alive may succeed for a lease that the batch revokes.

@@ -17,7 +17,7 @@ use skerry_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest, RangeResp
 use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result, require};
-use crate::host::{Allowance, Consistency, Host, lock};
+use crate::host::{Allowance, Consistency, Host, Lane, lock};
 use crate::planted::planted;
 use crate::reader::{Reader, key_after};
 use crate::reads::{self, Counts};
@@ -167,7 +167,9 @@ impl Etcd {
         };
         let (host, counts) = (self.host.clone(), self.counts.clone());
         self.host
-            .read(tenant, move || reads::serve(&host, &counts, tenant, &view, &request, &allowance))
+            .read_in(tenant, Lane::Scans, move || {
+                reads::serve(&host, &counts, tenant, &view, &request, &allowance)
+            })
             .await
     }
 

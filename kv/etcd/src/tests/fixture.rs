@@ -23,7 +23,9 @@ use skerry_raftstore::engine::{Durability, Engine as _, WriteBatch};
 use skerry_raftstore::message::RegionView;
 
 use crate::error::require;
-use crate::host::{Allowance, Cluster, Config, Consistency, RaftStatus, Replicas, Runtime, lock};
+use crate::host::{
+    Allowance, Cluster, Config, Consistency, Lane, RaftStatus, Replicas, Runtime, lock,
+};
 use crate::reader::Reader;
 use crate::{Error, Etcd, Host, Request, Response, Result, TenantId};
 
@@ -259,7 +261,7 @@ impl Runtime for Store {
         lock(&self.world).spawned.push(task);
     }
 
-    fn spawn_blocking(&self, _: TenantId, work: Box<dyn FnOnce() + Send>) {
+    fn spawn_blocking(&self, _: TenantId, _: Lane, work: Box<dyn FnOnce() + Send>) {
         lock(&self.world).blocking_reads += 1;
         self.spawn(async { work() }.boxed());
     }

@@ -16,7 +16,7 @@ use skerry_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchReques
 use super::batch::{Batch, End, FREE_BYTES, REVISION_BATCHES};
 use super::group::{Group, StreamId, Wanted};
 use super::{Allowances, NO_REPLICA, Watches, pause};
-use crate::host::{Allowance, Consistency, lock};
+use crate::host::{Allowance, Consistency, Lane, lock};
 use crate::planted::planted;
 use crate::reader::{Reader, key_range};
 use crate::rows::{Position, State};
@@ -219,7 +219,7 @@ impl Stream {
             Err(error) if error == Error::REFUSED => return Ok(Work::Pause),
             view => view?,
         };
-        let reading = host.read_blocking(tenant, move || {
+        let reading = host.read_blocking(tenant, Lane::Scans, move || {
             let reader = Reader::new(view.view, tenant)?;
             reader.check_open(None)?;
             Ok((batch.fill_from_log(&reader)?, batch))

@@ -11,7 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message as _;
 use ring::digest::{SHA256, digest};
-use skerry_etcd::host::Consistency;
+use skerry_etcd::host::{Consistency, Lane};
 use skerry_etcd::reader::{Reader, key_range};
 use skerry_etcd::rows::Position;
 use skerry_etcd::{Error, Result, TenantId};
@@ -104,7 +104,7 @@ impl Export {
             })?;
             Ok((reader, whole, digest_of(&summary)))
         };
-        let (mut reader, whole, digest) = host.read_blocking(tenant, open).await?;
+        let (mut reader, whole, digest) = host.read_blocking(tenant, Lane::Scans, open).await?;
         if !self.known.contains(&digest) {
             for leases in whole.leases.chunks(PART_LEASES_MAX) {
                 self.send(encoded(&Load { leases: leases.to_vec(), ..Load::default() })).await?;
@@ -113,7 +113,7 @@ impl Export {
             while let Some(start) = next {
                 let part;
                 let read = move || Ok((read_part(&reader, &start)?, reader));
-                ((part, next), reader) = host.read_blocking(tenant, read).await?;
+                ((part, next), reader) = host.read_blocking(tenant, Lane::Scans, read).await?;
                 self.send(part).await?;
             }
         }

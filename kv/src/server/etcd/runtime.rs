@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock, entropy};
 use skerry_etcd::TenantId;
-use skerry_etcd::host::Runtime;
+use skerry_etcd::host::{Lane, Runtime};
 use skerry_security::admission::Tenant;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -16,9 +16,11 @@ use super::locked;
 use crate::storage::ReadPool;
 
 /// One read may keep a thread for seconds, so a tenant gets only a few of the pool's 32 or more.
-const THREADS_PER_TENANT: usize = 4;
+const THREADS_PER_LANE: usize = 4;
 
-/// The blocking work of one tenant.
+type Key = (TenantId, Lane);
+
+/// The work in one lane of one tenant.
 #[derive(Default)]
 struct Blocking {
     waiting: VecDeque<Box<dyn FnOnce() + Send>>,
@@ -31,7 +33,7 @@ pub(super) struct Tasks {
     /// `None` once the store stops.
     running: Mutex<Option<JoinSet<()>>>,
     reads: Arc<ReadPool>,
-    blocking: Arc<Mutex<BTreeMap<TenantId, Blocking>>>,
+    blocking: Arc<Mutex<BTreeMap<Key, Blocking>>>,
 }
 
 impl Tasks {
@@ -71,29 +73,29 @@ impl Runtime for Tasks {
         }
     }
 
-    fn spawn_blocking(&self, tenant: TenantId, work: Box<dyn FnOnce() + Send>) {
+    fn spawn_blocking(&self, tenant: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {
         if locked(&self.running).is_none() {
             return;
         }
         let mut all = locked(&self.blocking);
-        let own = all.entry(tenant).or_default();
+        let own = all.entry((tenant, lane)).or_default();
         own.waiting.push_back(work);
-        if own.threads < THREADS_PER_TENANT {
+        if own.threads < THREADS_PER_LANE {
             own.threads += 1;
             let all = self.blocking.clone();
-            self.reads.spawn(Tenant::Etcd(tenant.0), move || run_next(&all, tenant));
+            self.reads.spawn(Tenant::Etcd(tenant.0), move || run_next(&all, (tenant, lane)));
         }
     }
 }
 
-/// Returns `false`, and gives up the thread, if the tenant has no more work.
-fn run_next(all: &Mutex<BTreeMap<TenantId, Blocking>>, tenant: TenantId) -> bool {
+/// Returns `false`, and gives up the thread, if the lane has no more work.
+fn run_next(all: &Mutex<BTreeMap<Key, Blocking>>, key: Key) -> bool {
     let mut all = locked(all);
-    let own = all.get_mut(&tenant).expect("it counts this thread");
+    let own = all.get_mut(&key).expect("it counts this thread");
     let Some(work) = own.waiting.pop_front() else {
         own.threads -= 1;
         if own.threads == 0 {
-            all.remove(&tenant);
+            all.remove(&key);
         }
         return false;
     };
@@ -107,17 +109,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_tenant_whose_reads_do_not_end_leaves_threads_for_others() {
+    async fn scans_that_do_not_end_leave_threads_for_writes_and_for_other_tenants() {
         let tasks = Tasks::new(ReadPool::start(1, 1));
         let (release, stuck) = crossbeam_channel::bounded::<()>(0);
         let (done, finished) = crossbeam_channel::bounded(200);
         for _ in 0..100 {
             let (stuck, done) = (stuck.clone(), done.clone());
-            tasks.spawn_blocking(TenantId(1), Box::new(move || done.send(stuck.recv()).unwrap()));
+            tasks.spawn_blocking(
+                TenantId(1),
+                Lane::Scans,
+                Box::new(move || done.send(stuck.recv()).unwrap()),
+            );
         }
-        tasks.spawn_blocking(TenantId(2), Box::new(move || done.send(Ok(())).unwrap()));
-        assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(Ok(())));
-        assert_eq!(locked(&tasks.blocking)[&TenantId(1)].threads, THREADS_PER_TENANT);
+        for (tenant, lane) in [(2, Lane::Scans), (1, Lane::Urgent)] {
+            let done = done.clone();
+            tasks.spawn_blocking(
+                TenantId(tenant),
+                lane,
+                Box::new(move || done.send(Ok(())).unwrap()),
+            );
+            assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(Ok(())));
+        }
+        assert_eq!(locked(&tasks.blocking)[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
         drop(release);
         tasks.reads.stop();
         assert_eq!((finished.len(), locked(&tasks.blocking).len()), (100, 0));

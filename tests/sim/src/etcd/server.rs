@@ -12,7 +12,9 @@ use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt as _, StreamExt as _};
 use skerry_base::random::Rng;
 use skerry_base::time::Clock;
-use skerry_etcd::host::{Allowance, Cluster, Config, Consistency, RaftStatus, Replicas, Runtime};
+use skerry_etcd::host::{
+    Allowance, Cluster, Config, Consistency, Lane, RaftStatus, Replicas, Runtime,
+};
 use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, Request, Response, Result, TenantId};
 use skerry_kv::storage::etcd::{EtcdReplicas, Observer};
@@ -265,7 +267,7 @@ impl Runtime for Link {
         self.push(Effect::Spawn(task));
     }
 
-    fn spawn_blocking(&self, _: TenantId, work: Box<dyn FnOnce() + Send>) {
+    fn spawn_blocking(&self, _: TenantId, _: Lane, work: Box<dyn FnOnce() + Send>) {
         self.spawn(self.pause(self.random() % (5 * MILLISECOND)).map(|()| work()).boxed());
     }
 }
