@@ -59,6 +59,21 @@ impl Http {
         Ok(Response { status, head, body: Vec::new() })
     }
 
+    pub async fn send_chunk(&mut self, text: &str) -> io::Result<()> {
+        self.0.write_all(format!("{:x}\r\n{text}\r\n", text.len()).as_bytes()).await?;
+        self.0.flush().await
+    }
+
+    /// Returns the next piece of a chunked body. The last is empty.
+    pub async fn receive_chunk(&mut self) -> io::Result<Vec<u8>> {
+        let mut line = String::new();
+        self.0.read_line(&mut line).await?;
+        let mut chunk = vec![0; usize::from_str_radix(line.trim(), 16).map_err(io::Error::other)?];
+        self.0.read_exact(&mut chunk).await?;
+        self.0.read_line(&mut line).await?;
+        Ok(chunk)
+    }
+
     pub async fn ask(&mut self, head: &str, body: &[u8]) -> io::Result<Response> {
         self.send(head, body).await?;
         let mut response = self.receive_head().await?;

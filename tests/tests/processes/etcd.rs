@@ -2,6 +2,7 @@
 
 mod backups;
 mod forwarding;
+mod gateway;
 mod port;
 mod reserved;
 mod tenants;
