@@ -28,6 +28,8 @@ const NO_ID: i64 = -1;
 pub(super) const WATCHERS_MAX: usize = if cfg!(test) { 300 } else { 1 << 18 };
 /// The memory of a watcher, besides its keys.
 const WATCHER_BYTES: usize = 640;
+/// Of all watchers of a stream. The allowance is no such limit: a store's budget grants one reservation of any size.
+const WATCHERS_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// As in etcd, each revision has a response of its own until a stream is this many responses behind.
 const BEHIND_MAX: i64 = 128;
 /// From then on, a response covers up to this many.
@@ -333,7 +335,7 @@ impl Stream {
             return Err("skerry: the watch ID -1 stands for all watchers of a stream");
         } else if group.len() >= WATCHERS_MAX {
             return Err("skerry: this etcd tenant has too many watchers on this store");
-        } else if bytes > FREE_BYTES && !(self.allowance)(bytes) {
+        } else if bytes > WATCHERS_BYTES_MAX || bytes > FREE_BYTES && !(self.allowance)(bytes) {
             return Err(
                 "skerry: no memory for one more watcher: this client has used up its share",
             );

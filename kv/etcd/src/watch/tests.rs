@@ -295,6 +295,7 @@ fn responses_wait_for_memory_and_watchers_are_refused() {
     assert_eq!(client.read(), ["0@3 k0=vvvv k1=vvvv", "0@4 k2=vvvv"]);
 
     let mut other = fixture.client(&watches);
+    assert!(other.create(keys(&"k".repeat(1 << 19), "")).read()[0].contains("no memory"));
     let refused =
         |_: &usize| other.create(all_from(i64::MAX)).read()[0].contains("too many watchers");
     assert_eq!((1..=WATCHERS_MAX).find(refused), Some(WATCHERS_MAX));
