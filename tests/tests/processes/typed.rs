@@ -108,7 +108,8 @@ impl<'a> Stage<'a> {
     fn aimed(&self, script: &str) -> String {
         let here = self.cluster.addresses().scheduler.to_string();
         let script = script.replace("skerry ctl", &format!("skerry ctl --scheduler-addr {here}"));
-        script.replace(USUAL_SCHEDULER, &here)
+        let etcd = self.cluster.etcd_address().to_string();
+        script.replace(USUAL_SCHEDULER, &here).replace("127.0.0.1:20200", &etcd)
     }
 
     /// Runs `script` and returns its output if it succeeds.
