@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use skerry_raftstore::engine::format;
 use skerry_tests::chaos::{Cluster, Placement, WriteLoad, Writers, cut};
+use skerry_tests::etcd::Etcd;
 use skerry_tests::process::{Ground, binary, ctl};
 use skerry_tests::wait::{self, until_async};
 use skerry_tests::{not_tested, text_from_environment};
@@ -35,6 +36,9 @@ fn the_data_of_every_format_is_read_and_upgraded() {
             assert_eq!(said("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
             assert_eq!(said("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
             said("raw put new 5");
+            for key in ["in-a-table", "in-the-log"].into_iter().filter(|_| number >= format::ETCD) {
+                assert_eq!(Etcd::at(process.etcd_address()).get(key).unwrap().unwrap(), "etcd");
+            }
             if expected < format::HISTORY {
                 // An older process may still be there, which records no range deletion and ignores a key.
                 let folder = ground.path("backups").display().to_string();
