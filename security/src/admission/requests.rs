@@ -108,8 +108,12 @@ impl Requests {
 
     /// Returns the messages of a streaming call, up to the first error.
     pub fn all(self) -> impl Stream<Item = Result<Received, Status>> + Send {
-        stream::try_unfold(self, async |mut this| {
-            Ok(this.next().await?.map(|message| (message, this)))
+        // Boxed, so that an idle stream needs only the space for its wait.
+        stream::try_unfold(Box::new(self), async |mut this| {
+            if !this.fill().await? {
+                return Ok(None);
+            }
+            Ok(Box::pin(this.next()).await?.map(|message| (message, this)))
         })
     }
 
