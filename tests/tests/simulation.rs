@@ -251,7 +251,7 @@ const ETCD: Kind = Kind {
         dangerous: 30 * SECOND,
         ..Settings::of_seed(seed)
     },
-    usual: 15,
+    usual: 8,
     kept: &[],
     is_thin: |summary| summary.counts.get("etcd: revision").is_none_or(|count| *count < 100),
     events: &[

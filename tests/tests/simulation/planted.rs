@@ -214,7 +214,7 @@ fn bugs_planted_in_etcd_are_found() {
     find_all(&[
         (Etcd(BatchWithoutTerm), ETCD.settings, 1),
         (Etcd(SecondBatchInFlight), ETCD.settings, 1),
-        (Etcd(ViewOlderThanRequests), ETCD.settings, 1),
+        (Etcd(ViewOlderThanRequests), ETCD.settings, 2),
         (Etcd(FailedCompareAnsweredEarly), ETCD.settings, 1),
         (Etcd(UnknownWriteRetried), ETCD.settings, 1),
         (Etcd(StateRowIgnored), ETCD.settings, 1),

@@ -81,6 +81,8 @@ pub(super) struct Link {
     effects: Mutex<Vec<Effect>>,
     woken: Arc<Woken>,
     is_dangerous: AtomicBool,
+    /// Whether the next task that gets a leader's view hangs with it.
+    pub(super) hangs_next: AtomicBool,
     pub(super) tells: bool,
 }
 
@@ -108,6 +110,7 @@ impl Server {
             effects: Mutex::default(),
             woken: Arc::new(Woken(true.into())),
             is_dangerous: false.into(),
+            hangs_next: false.into(),
             tells,
         });
         let host = Arc::new(Host {
@@ -185,12 +188,16 @@ impl Link {
         receiver.map(drop).boxed()
     }
 
+    async fn hang(&self, tenant: TenantId) {
+        let span = 50 * MILLISECOND + self.random() % (400 * MILLISECOND);
+        self.push(Effect::Hang(tenant, span));
+        self.pause(span).await;
+    }
+
     /// Sometimes holds a task up, as a busy thread would.
     async fn delay(&self, tenant: TenantId, may_hang: bool) {
         if may_hang && self.is_dangerous.load(Relaxed) && self.random().is_multiple_of(HANGS) {
-            let span = 50 * MILLISECOND + self.random() % (400 * MILLISECOND);
-            self.push(Effect::Hang(tenant, span));
-            self.pause(span).await;
+            self.hang(tenant).await;
         } else if self.random().is_multiple_of(10) {
             self.pause(self.random() % (10 * MILLISECOND)).await;
         }
@@ -210,6 +217,9 @@ impl Replicas for Link {
         Box::pin(async move {
             self.delay(tenant, consistency == Consistency::Leader).await;
             let mut view = self.replicas.view(tenant, consistency).await?;
+            if consistency == Consistency::Leader && self.hangs_next.swap(false, Relaxed) {
+                self.hang(tenant).await;
+            }
             self.delay(tenant, consistency == Consistency::Leader).await;
             if self.random().is_multiple_of(5) {
                 view.view =

@@ -5,6 +5,9 @@
 //! * A leader's raft workers stall, so that its store does not learn of a successor.
 //! * A TiKV client destroys a range that covers all tenants.
 
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering::Relaxed;
+
 use bytes::Bytes;
 use skerry_etcd::{Request, TenantId};
 use skerry_kv::storage::ApiVersion;
@@ -61,6 +64,11 @@ impl World {
                 self.trace.count("fault: tenant's leader stalls");
                 self.troubled_at = self.now + self.rng.between(2 * SECOND, 4 * SECOND);
                 self.stall(node, Part::Workers, self.troubled_at);
+            }
+            // No term protects a batch that writes nothing.
+            80..100 => {
+                self.etcd_server(node).service.link.hangs_next.store(true, Relaxed);
+                self.call_etcd(node, tenant, Request::LeaseLeases(Default::default()));
             }
             _ => {}
         }
@@ -179,7 +187,7 @@ impl World {
         let (tenant, newest, state) = (history.id(), history.newest(), &history.stage().state);
         let older = newest.keys.values().filter(|kv| kv.mod_revision < state.revision);
         let log = Vec::from_iter(older.chain(&newest.changes));
-        let heads = std::collections::BTreeSet::from_iter(log.iter().map(|kv| &kv.key));
+        let heads = BTreeSet::from_iter(log.iter().map(|kv| &kv.key));
         let puts = log.iter().filter(|kv| kv.version > 0);
         let bytes: usize = puts.map(|kv| VERSION_BYTES + kv.key.len() + kv.value.len()).sum();
 
