@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, overload, http, fuzz, decoders, projects, audit]
+        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, overload, http, etcd, fuzz, decoders, projects, audit]
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     steps:
@@ -29,4 +29,12 @@ jobs:
           echo "ADVISORY_DB=$RUNNER_TEMP/advisory-db" >>"$GITHUB_ENV"
       - if: matrix.part == 'decoders'
         run: sudo apt-get update -qq && sudo apt-get install -y -qq libclang-rt-dev
+      - if: matrix.part == 'etcd'
+        uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
+        with:
+          go-version-file: tests/clients/etcd/go.mod
+          cache-dependency-path: tests/clients/etcd/go.sum
+      # .ci/setup installs Kubernetes with it.
+      - if: matrix.part == 'etcd'
+        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - run: .ci/run nightly PART=${{ matrix.part }}

@@ -1,0 +1,160 @@
+// `run` adds this file to its copy of go.etcd.io/etcd/tests/v3/framework/integration.
+//
+// Each cluster of a test is a new Skerry cluster, and each member a store's process: stopping a member kills it, and a
+// partition cuts its connections. The member's socket relays bytes to the store's etcd port.
+
+package integration
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/testutil"
+	"go.etcd.io/etcd/client/pkg/v3/types"
+	"go.etcd.io/etcd/server/v3/config"
+	"go.etcd.io/etcd/server/v3/etcdserver"
+	"go.etcd.io/etcd/server/v3/etcdserver/api/v3rpc"
+	"go.etcd.io/etcd/server/v3/storage"
+
+	"skerry/tests/etcd/cluster"
+)
+
+// The tests' time limits are made for etcd with a tick of 10 ms. That is too short for many clusters side by side.
+const tickMs = 25
+
+var settings = []string{
+	fmt.Sprint("raftstore.tick-ms = ", tickMs),
+	// These keep their usual times.
+	fmt.Sprint("raftstore.read-wait-ticks = ", 5000/tickMs),
+	fmt.Sprint("raftstore.unknown-after-ticks = ", 5000/tickMs),
+	fmt.Sprint("raftstore.hang-ticks = ", 2000/tickMs),
+	fmt.Sprint("raftstore.hang-ticks-max = ", 60000/tickMs),
+	// The tests expect a leader to stay where they have found it.
+	"scheduler.leader-schedule-limit = 0",
+	"scheduler.hot-region-schedule-limit = 0",
+}
+
+// store takes the place of a member's server.
+type store struct {
+	// Nil: a test that needs more of etcd's server than the methods below compiles, and panics.
+	*etcdserver.EtcdServer
+	Cfg config.ServerConfig
+
+	cluster *cluster.Cluster
+	tenant  *cluster.Tenant
+	index   int
+	id      types.ID
+	nodes   map[types.ID]*cluster.Node
+	stopped chan struct{}
+}
+
+func (c *Cluster) Launch(t testutil.TB) {
+	t.Logf(cluster.Used)
+	tls := c.Cfg.ClientTLS
+	skerry := cluster.Start(t, cluster.Options{
+		Size: len(c.Members), Config: settings, SchedulerApart: true, Proxies: true, TLS: tls != nil,
+	})
+	interval := cmp.Or(c.Cfg.WatchProgressNotifyInterval, v3rpc.GetProgressReportInterval())
+	tenant := skerry.Create(t, "default",
+		"--quota", fmt.Sprint(cmp.Or(c.Cfg.QuotaBackendBytes, storage.DefaultQuotaBytes), "B"),
+		"--watch-progress-notify-interval", fmt.Sprint(interval.Milliseconds(), "ms"))
+	if tls != nil {
+		// The test's clients take their certificate from here.
+		tls.CertFile, tls.KeyFile, tls.TrustedCAFile = tenant.TLS.CertFile, tenant.TLS.KeyFile, tenant.TLS.TrustedCAFile
+	}
+	nodes := map[types.ID]*cluster.Node{}
+	for i, m := range c.Members {
+		status, err := tenant.Status(i)
+		cluster.Check(t, err)
+		id := types.ID(status.Header.MemberId)
+		nodes[id] = skerry.Nodes[i]
+		m.Server = &store{Cfg: m.ServerConfig, cluster: skerry, tenant: tenant, index: i, id: id, nodes: nodes}
+		cluster.Check(t, m.Launch())
+	}
+}
+
+func (m *Member) Launch() (err error) {
+	s := m.Server
+	if s == nil {
+		return errors.New("the test adds a member")
+	}
+	if m.QuotaBackendBytes != s.Cfg.QuotaBackendBytes {
+		if _, err := s.cluster.Ctl("etcd", "quota", "default", fmt.Sprint(m.QuotaBackendBytes, "B")); err != nil {
+			return err
+		}
+	}
+	s.node().Revive()
+	m.TickMs = tickMs
+	s.Cfg, s.stopped = m.ServerConfig, make(chan struct{})
+	for _, unused := range append(m.PeerListeners, m.ClientListeners...) {
+		unused.Close()
+	}
+	stop := cluster.Relay(m.GRPCListener, s.node().EtcdAddress(), new(sync.Map))
+	m.ServerClosers = []func(){stop, sync.OnceFunc(func() { close(s.stopped) })}
+	m.RaftHandler = new(testutil.PauseableHandler)
+	// Or else Close looks into etcd's files.
+	m.Closed = true
+	if m.Client == nil {
+		m.Client, err = NewClientV3(m)
+	}
+	return err
+}
+
+// Stop also waits until a remaining minority knows no leader. The tests sleep for that, by etcd's tick.
+func (m *Member) Stop(t testutil.TB) {
+	m.replacedStop(t)
+	cluster.Until(t, "a minority has no leader", func() error {
+		running, led := 0, false
+		for i := range m.Server.cluster.Nodes {
+			if status, err := m.Server.tenant.Status(i); err == nil {
+				running, led = running+1, led || status.Leader != 0
+			}
+		}
+		if led && 2*running <= len(m.Server.nodes) {
+			return errors.New("it has one")
+		}
+		return nil
+	})
+}
+
+// Metric returns nothing for the metrics of etcd that have no counterpart.
+func (m *Member) Metric(name string, _ ...string) (string, error) {
+	if name != "etcd_debugging_mvcc_watcher_total" {
+		return "", nil
+	}
+	page, err := cluster.Run("curl", "-sS", "--noproxy", "*", m.Server.node().StatusAddress()+"/metrics")
+	for line := range strings.Lines(page) {
+		if strings.HasPrefix(line, "skerry_etcd_watchers") {
+			return strings.Fields(line)[1], nil
+		}
+	}
+	return "", err
+}
+
+func (s *store) node() *cluster.Node         { return s.nodes[s.id] }
+func (s *store) MemberID() types.ID          { return s.id }
+func (s *store) Leader() types.ID            { return types.ID(s.Lead()) }
+func (s *store) HardStop()                   { s.node().Kill() }
+func (s *store) StopNotify() <-chan struct{} { return s.stopped }
+func (s *store) CutPeer(id types.ID)         { s.node().Cut(s.nodes[id]) }
+func (s *store) MendPeer(id types.ID)        { s.node().Mend(s.nodes[id]) }
+func (s *store) PauseSending()               { s.cluster.Isolate(s.node()) }
+func (s *store) ResumeSending()              { s.cluster.Heal() }
+
+func (s *store) Lead() uint64 {
+	// Callers spin on this.
+	time.Sleep(5 * time.Millisecond)
+	status, _ := s.tenant.Status(s.index)
+	return status.GetLeader()
+}
+
+func (s *store) ReadyNotify() <-chan struct{} {
+	ready := make(chan struct{})
+	// Launch has waited.
+	close(ready)
+	return ready
+}
