@@ -130,7 +130,13 @@ impl Call {
 
     /// Returns the response with its memory.
     pub(super) async fn execute(&self, request: Request) -> Result<(Response, Reservation)> {
-        self.service.execute(self.tenant, request).await
+        // These two name the cause in etcd.
+        let names_cause =
+            matches!(request, Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_));
+        self.service.execute(self.tenant, request).await.map_err(|error| {
+            let lacks_leader = error == Error::TIMEOUT && self.service.is_leaderless(self.tenant);
+            if names_cause && lacks_leader { Error::NO_LEADER } else { error }
+        })
     }
 
     /// Waits for the memory of a stream's next response, and encodes it.
