@@ -13,6 +13,7 @@ use prost::Message as _;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
+use skerry_proto::etcdserverpb::range_request::SortOrder;
 use skerry_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest, RangeResponse};
 use skerry_raftstore::message::RegionView;
 
@@ -231,8 +232,18 @@ struct Chunks {
 impl Chunks {
     async fn next(&mut self, allowance: Allowance) -> Result<RangeResponse> {
         validate::range(&self.page)?;
-        require(!needs_sorting(&self.page), Error::STREAM_SORTED)?;
+        let is_sorted = needs_sorting(&self.page);
+        require(!is_sorted || self.page.sort_order() == SortOrder::None, Error::STREAM_SORTED)?;
         require(!has_filters(&self.page), Error::STREAM_FILTERED)?;
+        if is_sorted {
+            // etcd accepts a target without an order. Pages cannot follow it, so there is one chunk.
+            (self.page.limit, self.left) = (if self.left == i64::MAX { 0 } else { self.left }, 0);
+            let range = Request::Range(self.page.clone());
+            return match self.etcd.execute(self.tenant, range, allowance).await? {
+                Response::Range(response) => Ok(response),
+                _ => Err(Error::CORRUPT),
+            };
+        }
         self.page.limit = self.page.limit.min(self.left);
         let mut response = self.read_page(allowance).await?;
         let (bytes, chunk_bytes) =

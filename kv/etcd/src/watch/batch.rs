@@ -85,7 +85,7 @@ impl Batch {
                 if event.position.revision > self.revision {
                     return Some(End::Whole);
                 }
-                if let Some(end) = self.push(event.event(self.wanted.prev_kv)?) {
+                if let Some(end) = self.push(event.event(self.has_prev_kv())?) {
                     return Some(end);
                 }
             }
@@ -111,7 +111,7 @@ impl Batch {
             } else if read_bytes >= READ_BATCHES * self.batch_bytes {
                 early = Some(None);
             } else if self.wanted.matches(&change.kv.key, change.is_delete()) {
-                let event = reader.event(&change, self.wanted.prev_kv)?;
+                let event = reader.event(&change, self.has_prev_kv())?;
                 early = self.push(event.encode_to_vec().into()).map(Some);
             }
             read_bytes += EVENT_BYTES + change.kv.encoded_len();
@@ -121,6 +121,12 @@ impl Batch {
             self.rows.start = Position::first_of(self.revision + 1);
             Some(End::Whole)
         }))
+    }
+
+    /// Whether the event at the start of `rows` gets one. In etcd, those of the compacted revision have lost it, and
+    /// Kubernetes relies on that to end a watch from before the compaction.
+    fn has_prev_kv(&self) -> bool {
+        self.wanted.prev_kv && self.rows.start.revision > self.wanted.compacted
     }
 
     /// Adds the event at the start of `rows`, or ends the batch.

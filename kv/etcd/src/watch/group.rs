@@ -25,6 +25,8 @@ pub(super) struct Wanted {
     pub(super) puts: bool,
     pub(super) deletes: bool,
     pub(super) prev_kv: bool,
+    /// The compacted revision when the watcher was created.
+    pub(super) compacted: i64,
     pub(super) fragments: bool,
     pub(super) progress: bool,
     /// Progress below this revision would make the client resume too early.

@@ -323,7 +323,7 @@ impl Stream {
         request: &WatchCreateRequest,
         state: &State,
     ) -> std::result::Result<i64, &'static str> {
-        let (wanted, mut id) = (wanted(request, state.revision), request.watch_id);
+        let (wanted, mut id) = (wanted(request, state), request.watch_id);
         let bytes = self.watchers_bytes + memory_of(&wanted);
         if request.start_revision < 0 {
             return Err("etcdserver: mvcc: required revision has been compacted");
@@ -376,7 +376,8 @@ impl Drop for Stream {
     }
 }
 
-fn wanted(request: &WatchCreateRequest, revision: i64) -> Wanted {
+fn wanted(request: &WatchCreateRequest, state: &State) -> Wanted {
+    let &State { revision, compacted, .. } = state;
     // Copies, because a slice would keep the connection's buffer.
     let key = Bytes::copy_from_slice(if request.key.is_empty() { &[0] } else { &request.key });
     let lacks = |filter: FilterType| !request.filters.contains(&filter.into());
@@ -387,6 +388,7 @@ fn wanted(request: &WatchCreateRequest, revision: i64) -> Wanted {
         puts: lacks(FilterType::Noput),
         deletes: lacks(FilterType::Nodelete),
         prev_kv: request.prev_kv,
+        compacted,
         fragments: request.fragment,
         progress: request.progress_notify,
         progress_min: request.start_revision.max(revision),

@@ -251,6 +251,15 @@ fn compaction_cancels_new_watchers_at_once_and_others_only_when_their_events_are
 }
 
 #[test]
+fn only_the_events_of_the_compacted_revision_lack_prev_kv() {
+    let (fixture, watches) = Fixture::watched();
+    (1..4).for_each(|bytes| fixture.set_many(1, bytes));
+    fixture.compact(3, false);
+    let responses = fixture.client(&watches).create(Create { prev_kv: true, ..all_from(3) }).read();
+    assert_eq!(responses, ["0@4 created", "0@4 k0=vv k0=vvv(vv)"]);
+}
+
+#[test]
 fn a_huge_revision_needs_fragments_and_nothing_comes_between_them() {
     let (fixture, watches) = Fixture::watched();
     fixture.set_many(200, 3_000);
