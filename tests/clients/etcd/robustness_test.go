@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -19,6 +20,7 @@ import (
 	"github.com/stretchr/testify/require"
 	"go.etcd.io/etcd/tests/v3/robustness/client"
 	"go.etcd.io/etcd/tests/v3/robustness/identity"
+	"go.etcd.io/etcd/tests/v3/robustness/model"
 	"go.etcd.io/etcd/tests/v3/robustness/report"
 	"go.etcd.io/etcd/tests/v3/robustness/traffic"
 	"go.etcd.io/etcd/tests/v3/robustness/validate"
@@ -90,6 +92,8 @@ func numberFromEnvironment(t *testing.T, name string, usual int) int {
 
 // etcd's traffic on three nodes under one fault, judged by etcd's model.
 func TestRobustness(t *testing.T) {
+	// etcd's 200 ms end too many writes on a busy machine, and each with an unknown outcome doubles the model's search.
+	traffic.RequestTimeout = time.Second
 	var histories, elections, requests, events atomic.Int64
 	t.Cleanup(func() {
 		fmt.Printf("%d valid histories, %d with a new term: %d requests, %d events\n",
@@ -107,6 +111,9 @@ func TestRobustness(t *testing.T) {
 				fault.strike(c, h.tenant, c.Nodes[(h.tenant.Leader()+rand.N(4)/3)%len(c.Nodes)])
 			})
 			h.validate()
+			if i == 0 {
+				h.validateWithLostEvents()
+			}
 			histories.Add(1)
 			if h.hadElection {
 				elections.Add(1)
@@ -196,10 +203,14 @@ func (h *history) startTraffic(ctx context.Context, clients *client.ClientSet, o
 	})
 }
 
-func (h *history) validate() {
+func (h *history) judge() validate.RobustnessResult {
 	config := validate.Config{ExpectRevisionUnique: h.load.ExpectUniqueRevision()}
 	persisted := h.audit.persistedRequests(h.t, h.reports)
-	result := validate.ValidateAndReturnVisualize(h.logger, config, h.reports, persisted, cluster.Patience)
+	return validate.ValidateAndReturnVisualize(h.logger, config, h.reports, persisted, cluster.Patience)
+}
+
+func (h *history) validate() {
+	result := h.judge()
 	if lines := result.Linearization; lines.Status == validate.Failure {
 		page := filepath.Join(os.Getenv("SUITES"), filepath.Base(h.t.Name())+".html")
 		require.NoError(h.t, porcupine.VisualizePath(lines.Model, lines.Info, page))
@@ -210,4 +221,18 @@ func (h *history) validate() {
 	for _, check := range []validate.Result{result.Linearization.Result, result.Watch, result.Serializable} {
 		require.Equal(h.t, validate.Success, check.Status)
 	}
+}
+
+// validateWithLostEvents shows that the checks of watches can fail: all watchers lose the same revisions.
+func (h *history) validateWithLostEvents() {
+	isLost := func(event model.WatchEvent) bool { return event.Revision%50 == 0 }
+	for _, it := range h.reports {
+		for _, watch := range it.Watch {
+			for i, response := range watch.Responses {
+				watch.Responses[i].Events = slices.DeleteFunc(response.Events, isLost)
+			}
+		}
+	}
+	fmt.Println("With events removed on purpose, the validator must find a difference:")
+	require.Regexp(h.t, "broke (Reliable|Resumable)", h.judge().Watch.Message)
 }

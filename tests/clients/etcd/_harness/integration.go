@@ -121,10 +121,10 @@ func (m *Member) Stop(t testutil.TB) {
 	})
 }
 
-// Metric returns nothing for the metrics of etcd that have no counterpart.
+// Metric returns zero for the metrics of etcd that have no counterpart.
 func (m *Member) Metric(name string, _ ...string) (string, error) {
 	if name != "etcd_debugging_mvcc_watcher_total" {
-		return "", nil
+		return "0", nil
 	}
 	page, err := cluster.Run("curl", "-sS", "--noproxy", "*", m.Server.node().StatusAddress()+"/metrics")
 	for line := range strings.Lines(page) {

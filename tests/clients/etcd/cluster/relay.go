@@ -2,13 +2,14 @@ package cluster
 
 import (
 	"context"
+	"encoding/binary"
 	"fmt"
 	"net"
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"sync"
+	"syscall"
 	"time"
 )
 
@@ -34,6 +35,8 @@ func Relay(listener net.Listener, target string, cut *sync.Map) (stop func()) {
 }
 
 func carry(ctx context.Context, in net.Conn, target string, cut *sync.Map) {
+	var group sync.WaitGroup
+	defer group.Wait()
 	defer in.Close()
 	out, err := net.Dial("tcp", target)
 	if err != nil {
@@ -69,28 +72,39 @@ func carry(ctx context.Context, in net.Conn, target string, cut *sync.Map) {
 			}
 		}
 	}
-	go oneWay(in, out)
-	go oneWay(out, in)
+	group.Go(func() { oneWay(in, out) })
+	group.Go(func() { oneWay(out, in) })
 	<-ctx.Done()
 }
 
-// remoteSocket returns the name in /proc of a local connection's other end, or nothing if that is closed.
+// remoteSocket returns the name in /proc of a local connection's other end, or nothing if that is closed. It asks
+// sock_diag(7), because reading /proc/net/tcp can stall a healthy connection for longer than an election timeout.
 func remoteSocket(conn net.Conn) string {
-	hex := func(address net.Addr) string {
-		ip := address.(*net.TCPAddr).IP.To4()
-		return fmt.Sprintf("%X:%04X", []byte{ip[3], ip[2], ip[1], ip[0]}, address.(*net.TCPAddr).Port)
+	const byFamily, inodeOffset = 20, 84
+	from, to := conn.RemoteAddr().(*net.TCPAddr), conn.LocalAddr().(*net.TCPAddr)
+	request := struct {
+		Header           syscall.NlMsghdr
+		Family, Protocol uint8
+		_                [6]byte
+		Ports            [4]byte
+		From, To         [16]byte
+		_                uint32
+		Cookie           int64
+	}{Family: syscall.AF_INET, Protocol: syscall.IPPROTO_TCP, Cookie: -1}
+	request.Header = syscall.NlMsghdr{Len: uint32(binary.Size(request)), Type: byFamily, Flags: syscall.NLM_F_REQUEST}
+	binary.BigEndian.PutUint32(request.Ports[:], uint32(from.Port<<16|to.Port))
+	copy(request.From[:], from.IP.To4())
+	copy(request.To[:], to.IP.To4())
+	fd, _ := syscall.Socket(syscall.AF_NETLINK, syscall.SOCK_DGRAM|syscall.SOCK_CLOEXEC, syscall.NETLINK_INET_DIAG)
+	kernel, answer := os.NewFile(uintptr(fd), "sock_diag"), make([]byte, 1024)
+	defer kernel.Close()
+	if err := binary.Write(kernel, binary.NativeEndian, request); err != nil {
+		panic(err)
 	}
-	ends := hex(conn.RemoteAddr()) + " " + hex(conn.LocalAddr())
-	// The kernel may skip a line while other sockets close.
-	for range 3 {
-		table, _ := os.ReadFile("/proc/net/tcp")
-		for line := range strings.Lines(string(table)) {
-			if strings.Contains(line, ends) {
-				return "socket:[" + strings.Fields(line)[9] + "]"
-			}
-		}
+	if kernel.Read(answer); binary.NativeEndian.Uint16(answer[4:]) != byFamily {
+		return ""
 	}
-	return ""
+	return fmt.Sprintf("socket:[%d]", binary.NativeEndian.Uint32(answer[inodeOffset:]))
 }
 
 func hasOpen(pid int, name string) bool {
