@@ -48,6 +48,8 @@ pub struct Config {
     pub removal_delay: Duration,
     /// Of one tenant. Each takes about 130 bytes of its leader's memory.
     pub leases_max: usize,
+    /// For the events that watchers have yet to get, of all tenants together. Others are read from the log.
+    pub watch_cache_bytes: usize,
 }
 
 impl Config {
@@ -62,6 +64,7 @@ impl Config {
             long_lease: Duration::from_secs(60),
             removal_delay: election_timeout,
             leases_max: 250_000,
+            watch_cache_bytes: 8 * entry_bytes_max,
         }
     }
 

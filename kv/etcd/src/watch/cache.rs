@@ -13,8 +13,6 @@ use crate::host::Config;
 use crate::reader::{Change, Reader};
 use crate::rows::Position;
 
-/// The size of all caches of a store together, in `batch_bytes`.
-const STORE_BATCHES: usize = 64;
 /// A tenant may hold this fraction of what is free, so something is always left for the next.
 const SHARE: usize = 4;
 
@@ -64,7 +62,7 @@ pub(super) struct Cache {
 
 impl Cache {
     pub(super) fn new(config: &Config, store_bytes: Arc<AtomicUsize>) -> Cache {
-        let store_bytes_max = STORE_BATCHES * config.batch_bytes;
+        let store_bytes_max = config.watch_cache_bytes;
         Cache { events: VecDeque::new(), bytes: 0, store_bytes, store_bytes_max }
     }
 

@@ -114,7 +114,11 @@ impl EtcdService {
         let tasks = Arc::new(Tasks::new(parts.reads));
         let host = Arc::new(Host {
             store_id,
-            config: host::Config::new(config.storage.entry_size_max.length(), election_timeout),
+            config: host::Config {
+                // So it follows the memory budget: a 64th of it, at most.
+                watch_cache_bytes: config.server.requests_in_flight_size_max.length() / 4,
+                ..host::Config::new(config.storage.entry_size_max.length(), election_timeout)
+            },
             replicas: replicas.clone(),
             cluster: Arc::new(Forwarder::new(tenants.clone(), leaders.clone(), response_bytes_max)),
             runtime: tasks.clone(),
