@@ -242,7 +242,8 @@ func (s apiserver) watch(ctx context.Context, version int64, count int) error {
 				break
 			}
 			it := event.Object.Metadata
-			if slices.Index([]string{"ADDED", "DELETED"}, event.Type) != seen[it.Name] || it.ResourceVersion <= version {
+			step := slices.Index([]string{"ADDED", "DELETED"}, event.Type)
+			if step != seen[it.Name] || it.ResourceVersion <= version {
 				return fmt.Errorf("%s, after version %d: %+v", s, version, event)
 			}
 			seen[it.Name]++

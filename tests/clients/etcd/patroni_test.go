@@ -110,7 +110,8 @@ func (p *patroni) crash() {
 	p.Kill()
 	file := filepath.Join(p.folder, "data/postmaster.pid")
 	text, _ := os.ReadFile(file)
-	if pid, _ := strconv.Atoi(strings.Split(string(text), "\n")[0]); pid > 0 && syscall.Kill(pid, syscall.SIGQUIT) == nil {
+	pid, _ := strconv.Atoi(strings.Split(string(text), "\n")[0])
+	if pid > 0 && syscall.Kill(pid, syscall.SIGQUIT) == nil {
 		cluster.Until(p.t, "PostgreSQL has ended", func() error {
 			if _, err := os.Stat(file); err == nil {
 				return os.ErrExist

@@ -120,7 +120,8 @@ func startEtcd(s *servers) {
 		s.endpoints = append(s.endpoints, clients)
 		s.processes = append(s.processes, cluster.Spawn(s, "etcd", "--name", host, "--data-dir", s.TempDir(),
 			"--listen-client-urls", clients, "--advertise-client-urls", clients, "--listen-peer-urls", peers,
-			"--initial-advertise-peer-urls", peers, "--initial-cluster", strings.Join(members, ","), "--log-level=error"))
+			"--initial-advertise-peer-urls", peers, "--initial-cluster", strings.Join(members, ","),
+			"--log-level=error"))
 	}
 }
 

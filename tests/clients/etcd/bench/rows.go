@@ -81,7 +81,8 @@ func (s *servers) load(what string, total int, words string) {
 func watch(s *servers) {
 	// One put at a time, so that the events of several are not sent together. The time includes creating the watchers.
 	puts := scaled(100)
-	_, micros := s.benchmark("watch --streams 100 --watch-per-stream 100 --clients 10 --conns 10 --put-rate 5 --put-total", puts)
+	_, micros := s.benchmark(
+		"watch --streams 100 --watch-per-stream 100 --clients 10 --conns 10 --put-rate 5 --put-total", puts)
 	s.report("an event to 10,000 watchers: servers' ms", micros/1e3/float64(puts))
 }
 
@@ -120,7 +121,8 @@ func connections(s *servers) {
 	count, before := scaled(15_000), s.residentKiB()
 	for i := range count {
 		conn, err := grpc.NewClient("passthrough:///"+strings.TrimPrefix(s.endpoints[i%3], "http://"),
-			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithReadBufferSize(0), grpc.WithWriteBufferSize(0))
+			grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithReadBufferSize(0), grpc.WithWriteBufferSize(0))
 		cluster.Check(s, err)
 		s.Cleanup(func() { conn.Close() })
 		stream, err := etcdserverpb.NewWatchClient(conn).Watch(context.Background())
