@@ -92,8 +92,10 @@ async fn a_bad_request_for_timestamps_ends_the_stream_behind_the_good_ones() {
     ];
     for (bad, code) in cases {
         let (requests, mut answers) = served.timestamps().await;
-        for request in [good.clone(), bad, good.clone()] {
-            requests.send(request).await.expect("open");
+        // Reserved first, because the bad request may end the stream before the last one is sent.
+        let places = requests.reserve_many(3).await.expect("open");
+        for (place, request) in places.zip([good.clone(), bad, good.clone()]) {
+            place.send(request);
         }
         let first = within_patience(answers.message()).await.expect("good").expect("open");
         assert_eq!(first.count, 1);
