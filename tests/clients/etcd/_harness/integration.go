@@ -86,6 +86,17 @@ func (m *Member) Launch() (err error) {
 		if _, err := s.cluster.Ctl("etcd", "quota", "default", fmt.Sprint(m.QuotaBackendBytes, "B")); err != nil {
 			return err
 		}
+		// The stores that run take it up within a second, and any of them may lead.
+		for i := range s.cluster.Nodes {
+			for i != s.index {
+				status, err := s.tenant.Status(i)
+				if err != nil {
+					return err
+				} else if status.DbSizeQuota == m.QuotaBackendBytes {
+					break
+				}
+			}
+		}
 	}
 	s.node().Revive()
 	m.TickMs = tickMs
