@@ -73,7 +73,7 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ("etcdserverpb.Watch", Client, &["Watch"]),
     ("etcdserverpb.Lease", Client, &["LeaseGrant", "LeaseRevoke", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"]),
     ("etcdserverpb.Maintenance", Client, &["Alarm", "Status", "Defragment", "Hash", "HashKV", "MoveLeader"]),
-    ("etcdserverpb.Auth", Client, &["AuthStatus", "Authenticate"]),
+    ("etcdserverpb.Auth", Client, &["AuthDisable", "AuthStatus", "Authenticate"]),
     ("v3lockpb.Lock", Client, &["Lock", "Unlock"]),
     ("v3electionpb.Election", Client, &["Campaign", "Proclaim", "Leader", "Observe", "Resign"]),
     ("etcdpb.Etcd", Admin, &["Execute"]),

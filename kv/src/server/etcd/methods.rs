@@ -5,7 +5,7 @@ use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream}
 use skerry_etcd::concurrency::Concurrency;
 use skerry_etcd::{Error, Request, Response, Result};
 use skerry_proto::etcdserverpb::{
-    AuthStatusResponse, HashResponse, RangeStreamResponse, ResponseHeader,
+    AuthDisableResponse, AuthStatusResponse, HashResponse, RangeStreamResponse, ResponseHeader,
 };
 use skerry_proto::shape::Shape;
 use skerry_security::admission::Reservation;
@@ -79,6 +79,9 @@ impl Call {
                 let hashed = self.execute(Request::HashKv(Default::default())).await?.0;
                 let Response::HashKv(hashed) = hashed else { return Err(OTHER_RESPONSE) };
                 self.send(&HashResponse { header: hashed.header, hash: hashed.hash }).await
+            }
+            "/etcdserverpb.Auth/AuthDisable" => {
+                self.send(&AuthDisableResponse { header: self.header().await? }).await
             }
             "/etcdserverpb.Auth/AuthStatus" => {
                 let header = self.header().await?;

@@ -28,6 +28,7 @@ pub(super) fn grpc_path(path: &str) -> Option<&'static str> {
         "maintenance/hash" => "/etcdserverpb.Maintenance/Hash",
         "maintenance/hashkv" => "/etcdserverpb.Maintenance/HashKV",
         "maintenance/transfer-leadership" => "/etcdserverpb.Maintenance/MoveLeader",
+        "auth/disable" => "/etcdserverpb.Auth/AuthDisable",
         "auth/status" => "/etcdserverpb.Auth/AuthStatus",
         "lock/lock" => "/v3lockpb.Lock/Lock",
         "lock/unlock" => "/v3lockpb.Lock/Unlock",
