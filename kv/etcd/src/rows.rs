@@ -127,6 +127,19 @@ impl State {
     pub fn has_alarm(&self, alarm: AlarmType) -> bool {
         self.alarms.iter().any(|it| it.alarm() == alarm)
     }
+
+    pub fn is_over_quota(&self) -> bool {
+        self.refused_bytes > 0
+    }
+
+    /// Returns the gravest alarm that only a client can end.
+    pub fn raised_alarm(&self) -> AlarmType {
+        let alarms = self.alarms.iter().map(AlarmMember::alarm);
+        alarms
+            .filter(|it| *it != AlarmType::Nospace || !self.is_over_quota())
+            .max()
+            .unwrap_or_default()
+    }
 }
 
 /// The tenant had reached `revision` by this time on its clock.

@@ -18,7 +18,6 @@ use skerry_etcd::reader::Reader;
 use skerry_etcd::{Error, Host, Result, TenantId};
 use skerry_proto::etcd::{DEFAULT_NAME, check_name};
 use skerry_proto::etcdpb::{Cursor, Report, SyncRequest, SyncResponse, Tenant, Usage};
-use skerry_proto::etcdserverpb::AlarmType;
 use skerry_proto::types::StoreId;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -217,7 +216,8 @@ impl EtcdTenants {
             let usage = Usage {
                 bytes: reader.state.bytes,
                 revision: reader.state.revision,
-                has_alarm: reader.state.has_alarm(AlarmType::Nospace),
+                has_alarm: reader.state.is_over_quota(),
+                raised_alarm: reader.state.raised_alarm().into(),
                 is_loading: reader.check_open(known.as_deref()) == Err(Error::TENANT_LOADING),
                 is_deleted: reader.state.is_deleted,
             };
