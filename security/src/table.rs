@@ -85,6 +85,8 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ("etcdpb.Backup", Admin, &["Export"]),
     ("gcpb.Gc", Node, &["Report", "RecordRangeDeletion"]),
     ("gcpb.Gc", Client, &["ListRangeDeletions"]),
+    // A barrier holds back the collection of all tenants.
+    ("gcpb.Gc", UnlimitedClient, &["SetWatchBarrier"]),
     ("memberpb.Members", Node, &["Hello", "Join"]),
 ];
 
