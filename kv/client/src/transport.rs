@@ -6,7 +6,7 @@ pub use futures_util::future::BoxFuture;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
 
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::message::{Request, Response};
 
 /// Carries a client's requests. A transport never retries, and needs no timeouts: the client does both.
@@ -22,6 +22,15 @@ pub trait Transport: Send + Sync {
 
     /// Returns a timestamp above all that were issued before this call.
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>>;
+
+    /// Has the scheduler keep the versions after a named watch's checkpoint, or with `None` remove the name.
+    fn set_watch_barrier<'a>(
+        &'a self,
+        _name: &'a str,
+        _checkpoint: Option<Ts>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async { Err(Error::Invalid("this client has no named watches".to_string())) })
+    }
 
     /// Reads a monotonic clock.
     fn now(&self) -> Duration;

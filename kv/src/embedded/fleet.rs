@@ -74,9 +74,6 @@ pub(super) struct Plan {
     logger: Logger,
 }
 
-/// The handles through which the library calls the running stores.
-type Running = (Stores, Arc<SchedulerClient>);
-
 /// Refuses a directory that has data of more than `count` servers.
 fn refuse_other_count(path: &Path, count: u16) -> Result<()> {
     if path.join(store_name(count + 1)).exists() {
@@ -99,7 +96,8 @@ impl Fleet {
         let (stop, stopped) = oneshot::channel();
         let thread = time::spawn("skerry-fleet", move || run_thread(&plan, &started, stopped));
         match running.recv() {
-            Ok((stores, scheduler)) => {
+            Ok(stores) => {
+                let scheduler = Arc::clone(&stores.scheduler);
                 let (transport, client) = InProcess::open(stores);
                 Ok((Fleet { scheduler, transport, stop, thread }, client))
             }
@@ -166,7 +164,7 @@ impl Plan {
 /// The thread's main function.
 fn run_thread(
     plan: &Plan,
-    started: &Sender<Running>,
+    started: &Sender<Stores>,
     stopped: oneshot::Receiver<()>,
 ) -> crate::Result<()> {
     let built = Builder::new_multi_thread()
@@ -184,7 +182,7 @@ fn run_thread(
 /// Runs the servers until `stopped`. The scheduler starts first and stops last.
 async fn serve(
     plan: &Plan,
-    started: &Sender<Running>,
+    started: &Sender<Stores>,
     stopped: oneshot::Receiver<()>,
 ) -> crate::Result<()> {
     let mut config = plan.stores[0].scheduler.clone();
@@ -252,7 +250,7 @@ async fn start_stores(
     scheduler: Scheduler,
     members: Vec<Member>,
     nodes: &mut Vec<Node>,
-) -> crate::Result<Running> {
+) -> crate::Result<Stores> {
     // Startup is never cancelled: the caller blocks until the database is open.
     let (_halt, halted) = watch::channel(false);
     let options = StartOptions { wanted: Some(VERSION), halted };
@@ -270,5 +268,5 @@ async fn start_stores(
     let dead_before = if nodes.len() == 1 { scheduler.timestamp().await } else { Ts::ZERO };
     let services =
         nodes.iter().map(|node| (StoreId::new(node.store_id()), node.service())).collect();
-    Ok((Stores { services, timestamps: Arc::new(scheduler), dead_before }, client))
+    Ok(Stores { services, scheduler: client, timestamps: Arc::new(scheduler), dead_before })
 }

@@ -15,12 +15,14 @@ use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
 
 use crate::node::VIEWS_TIMEOUT;
+use crate::scheduler_client::SchedulerClient;
 use crate::server::kv_service::KvService;
 use crate::txn::Timestamps;
 
 /// The running stores of an embedded database.
 pub(crate) struct Stores {
     pub(crate) services: BTreeMap<StoreId, KvService>,
+    pub(crate) scheduler: Arc<SchedulerClient>,
     pub(crate) timestamps: Arc<dyn Timestamps>,
     /// See [`Transport::dead_before`].
     pub(crate) dead_before: Ts,
@@ -75,6 +77,14 @@ impl Transport for InProcess {
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
         Box::pin(async move { Ok(self.stores()?.timestamps.newest().await) })
+    }
+
+    fn set_watch_barrier<'a>(
+        &'a self,
+        name: &'a str,
+        checkpoint: Option<Ts>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.stores()?.scheduler.set_watch_barrier(name, checkpoint).await })
     }
 
     fn now(&self) -> Duration {

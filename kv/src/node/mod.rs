@@ -294,7 +294,8 @@ impl Node {
             Link::InProcess(_) => {
                 let (services, timestamps) =
                     ([(store_id, self.service())].into(), self.timestamps.clone());
-                InProcess::open(Stores { services, timestamps, dead_before: Ts::ZERO }).1
+                let scheduler = Arc::clone(&scheduler);
+                InProcess::open(Stores { services, scheduler, timestamps, dead_before: Ts::ZERO }).1
             }
         };
         let options = Options { timeout: TXN_STATUS_TIMEOUT, ..Options::default() };

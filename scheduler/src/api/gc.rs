@@ -16,6 +16,7 @@ use super::shapes::{GcBarrier, GcRound, GcShape, GcStore};
 use super::text::hexadecimal;
 use crate::Error;
 use crate::cluster::Decision;
+use crate::cluster::watches::named_watches;
 use crate::gc::round::StoreProgress;
 use crate::gc::{Barrier, BarrierName};
 use crate::persist::Change;
@@ -76,6 +77,7 @@ async fn status(State(api): State<Api>) -> Answer<Value> {
         held_back_by: gc.obstacle,
         first_unresolved_key: gc.unresolved.map(|key| hexadecimal(&key)),
         barriers: gc.marks.barriers(now.wall_ms).map(barrier).collect(),
+        watches: named_watches(&gc.marks, now).collect(),
         last_round: last,
         stores: stores.collect(),
     })))

@@ -14,6 +14,7 @@ use skerry_proto::pdpb::{Member, PeerStats};
 use super::text::{calendar, hexadecimal, size};
 use crate::cluster::store_life::DrainProgress;
 use crate::cluster::summaries::StoreSummary;
+use crate::cluster::watches::NamedWatch;
 use crate::config::durations::duration;
 use crate::health::Finding;
 use crate::state::host::host_name;
@@ -496,6 +497,7 @@ pub struct GcShape {
     pub held_back_by: Option<String>,
     pub first_unresolved_key: Option<String>,
     pub barriers: Vec<GcBarrier>,
+    pub watches: Vec<NamedWatch>,
     pub last_round: Option<GcRound>,
     pub stores: Vec<GcStore>,
 }

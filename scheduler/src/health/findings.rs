@@ -10,6 +10,7 @@ use super::{Command, Condition, Facts, Finding, Level, command};
 use crate::cluster::explain::short;
 use crate::cluster::quotas::{ETCD, TenantUsage};
 use crate::cluster::summaries::StoreSummary;
+use crate::cluster::watches::named_watches;
 use crate::gc::Phase;
 use crate::health::backups::BARRIER_PREFIX;
 use crate::state::stores::{Liveness, SLOW};
@@ -22,6 +23,8 @@ const REPORT_TIME: Duration = Duration::from_secs(10);
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(5);
 /// A recovery puts timestamps a minute ahead.
 const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(120);
+/// A named watch that is further behind gets a warning.
+const WATCH_LAG_SECONDS_MAX: u64 = 600;
 const DAY: Duration = Duration::from_secs(86_400);
 /// A certificate with fewer days left gets a warning.
 pub const CERTIFICATE_DAYS_MIN: u64 = 30;
@@ -29,7 +32,7 @@ pub const CERTIFICATE_DAYS_MIN: u64 = 30;
 type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
 
 /// The most urgent first.
-pub(super) const CHECKS: [Check; 12] = [
+pub(super) const CHECKS: [Check; 13] = [
     ("alarms", alarms),
     ("regions", |facts| {
         [holes(facts), leaderless(facts), unreported(facts)].into_iter().flatten().collect()
@@ -42,6 +45,7 @@ pub(super) const CHECKS: [Check; 12] = [
     ("backups", |facts| Vec::from_iter(backups(facts))),
     ("certificates", certificates),
     ("gc", |facts| Vec::from_iter(collection(facts))),
+    ("watches", watches),
     ("quotas", quotas),
     ("scheduling", scheduling),
 ];
@@ -245,6 +249,20 @@ fn collection(facts: &Facts) -> Option<Finding> {
         Finding::new(Level::Warning, title, format!("Old versions pile up{cause}."))
             .with(command("Show its progress", "gc status")),
     )
+}
+
+fn watches(facts: &Facts) -> Vec<Finding> {
+    let all = facts.collection.iter().flat_map(|gc| named_watches(&gc.marks, facts.now));
+    let late = all.filter(|watch| watch.lag_seconds > WATCH_LAG_SECONDS_MAX);
+    Vec::from_iter(late.map(|watch| {
+        // Not in the title, where each change would be an event.
+        let minutes = watch.lag_seconds / 60;
+        let advice = format!(
+            "Old versions of {minutes} minutes are kept for it. Start its consumer, or remove it."
+        );
+        Finding::new(Level::Warning, format!("The watch {} is behind", watch.name), advice)
+            .with(command("Show all named watches", "watches"))
+    }))
 }
 
 fn quotas(facts: &Facts) -> Vec<Finding> {

@@ -7,7 +7,7 @@ use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
 use skerry_proto::nodepb::{NodeReport, Share, StoreReport, Usage, Watermark};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
-use skerry_proto::types::{ClusterId, StoreId};
+use skerry_proto::types::{ClusterId, StoreId, Ts};
 use skerry_raftstore::engine::format;
 
 use super::{Facts, Survey};
@@ -280,5 +280,44 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
             2 * bytes,
             "the other is not responding"
         );
+    }
+}
+
+fn set_watch(cluster: &mut Cluster, name: &str, checkpoint_s: Option<u64>, now_s: u64) -> bool {
+    let checkpoint = checkpoint_s.map(|seconds| Ts::compose(1_000 * seconds, 0));
+    let decided = cluster.set_watch_barrier(name, checkpoint, at(now_s));
+    decided.map(|it| cluster.install(it.changes, at(now_s))).is_ok()
+}
+
+#[test]
+fn a_named_watch_holds_collection_until_its_checkpoint_is_a_day_old() {
+    let cluster = &mut cluster("");
+    let held_s = |cluster: &Cluster, now_s| {
+        let (_, lowest) = cluster.marks().unwrap().lowest(at(now_s).wall_ms)?;
+        Some(Ts::from(lowest.ts).physical_ms() / 1_000)
+    };
+    assert!(set_watch(cluster, "a", Some(1_000), 1_000));
+    assert_eq!(after(cluster, 1_600, leading()), "");
+    assert_eq!(after(cluster, 1_660, leading()), "Warning: The watch a is behind");
+    assert!(facts(cluster, 1_660).verdict().findings[0].advice.contains("11 minutes"));
+    assert!(set_watch(cluster, "a", Some(1_000), 87_000));
+    assert_eq!([87_399, 87_400].map(|now| held_s(cluster, now)), [Some(700), None]);
+    assert!(set_watch(cluster, "ahead", Some(999_999), 100_000));
+    assert_eq!(held_s(cluster, 186_400), None);
+
+    cluster.install(vec![Change::TxnSafePoint(Ts::compose(200_000_000, 0).get())], at(200_001));
+    assert!(set_watch(cluster, "a", Some(200_001), 200_001));
+    assert_eq!(held_s(cluster, 200_001), Some(200_000));
+}
+
+#[test]
+fn the_names_of_watches_are_plain_and_few() {
+    let cluster = &mut cluster("");
+    for name in ["", "a/b", &"n".repeat(65)] {
+        assert!(!set_watch(cluster, name, Some(1), 1), "{name}");
+    }
+    assert_eq!((0..300).filter(|it| set_watch(cluster, &it.to_string(), Some(1), 1)).count(), 256);
+    for (name, checkpoint) in [("0", Some(2)), ("0", None), ("new", Some(2))] {
+        assert!(set_watch(cluster, name, checkpoint, 2));
     }
 }

@@ -10,6 +10,7 @@ use skerry_proto::gcpb::gc_server::Gc;
 use skerry_proto::gcpb::{
     ListRangeDeletionsRequest, ListRangeDeletionsResponse, RangeDeletion,
     RecordRangeDeletionRequest, RecordRangeDeletionResponse, ReportRequest, ReportResponse,
+    SetWatchBarrierRequest, SetWatchBarrierResponse,
 };
 use skerry_proto::pdpb::*;
 use skerry_proto::region::KeyBounds;
@@ -364,6 +365,19 @@ impl Gc for GcService {
             header,
             deletions: found.unwrap_or_default(),
         })
+    }
+
+    async fn set_watch_barrier(
+        &self,
+        request: Request<SetWatchBarrierRequest>,
+    ) -> Reply<SetWatchBarrierResponse> {
+        let SetWatchBarrierRequest { header, name, checkpoint } = request.into_inner();
+        admit(&self.leader_state, header.as_ref())?;
+        let checkpoint = checkpoint.map(Into::into);
+        let set = self
+            .leader_state
+            .decide(|cluster, now| cluster.set_watch_barrier(&name, checkpoint, now));
+        reply(&self.leader_state, set.await, |header, _| SetWatchBarrierResponse { header })
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Reply<ReportResponse> {

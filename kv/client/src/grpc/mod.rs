@@ -254,6 +254,14 @@ impl Transport for Grpc {
         })
     }
 
+    fn set_watch_barrier<'a>(
+        &'a self,
+        name: &'a str,
+        checkpoint: Option<Ts>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(self.scheduler.set_watch_barrier(name, checkpoint))
+    }
+
     fn now(&self) -> Duration {
         self.created.elapsed()
     }

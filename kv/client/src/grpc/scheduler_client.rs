@@ -297,6 +297,18 @@ impl SchedulerClient {
         Ok(call!(self.get_gc_safe_point(GetGcSafePointRequest {}))?.safe_point)
     }
 
+    /// See [`Transport::set_watch_barrier`](crate::Transport::set_watch_barrier).
+    pub async fn set_watch_barrier(&self, name: &str, checkpoint: Option<Ts>) -> Result<()> {
+        let (name, checkpoint) = (name.to_string(), checkpoint.map(Ts::get));
+        let request = &gcpb::SetWatchBarrierRequest { header: self.header(), name, checkpoint };
+        match call_own!(GcClient, "gc_", self.set_watch_barrier(request)) {
+            Ok(Some(_)) => Ok(()),
+            Ok(None) => Err(Error::Invalid("this scheduler has no named watches".to_string())),
+            Err(Failure::Refused(error)) => Err(Error::Invalid(error.message)),
+            Err(failure) => Err(failure.into()),
+        }
+    }
+
     /// Keeps all versions from `ts` on for `seconds`. Returns the lowest timestamp that is kept.
     pub async fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> Outcome<u64> {
         let response = call!(self.update_service_gc_safe_point(UpdateServiceGcSafePointRequest {

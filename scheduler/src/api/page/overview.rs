@@ -22,6 +22,7 @@ use crate::api::nodes::Node;
 use crate::api::shapes::{EndedShape, OperatorShape};
 use crate::cluster::collection::GcStatus;
 use crate::cluster::summaries::StoreSummary;
+use crate::cluster::watches::named_watches;
 use crate::health::{Facts, command};
 use crate::leader_state::members::Listed;
 use crate::schedule::balance::BalancerStatus;
@@ -185,6 +186,7 @@ fn collection(status: &GcStatus, now: Moment) -> Collection {
         life_time_seconds: status.gc_schedule.life_time.as_secs(),
         held_back_by: status.obstacle.clone(),
         barriers: barriers.collect(),
+        watches: named_watches(&status.marks, now).collect(),
         command: command("Start a round now", "gc run"),
     }
 }

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::shapes::{EndedShape, OperatorShape};
 use crate::cluster::quotas::TenantUsage;
+use crate::cluster::watches::NamedWatch;
 use crate::health::{Command, Finding};
 use crate::state::activity::Sample;
 use crate::state::events::Event;
@@ -121,6 +122,7 @@ pub struct Collection {
     pub life_time_seconds: u64,
     pub held_back_by: Option<String>,
     pub barriers: Vec<BarrierRow>,
+    pub watches: Vec<NamedWatch>,
     pub command: Command,
 }
 
