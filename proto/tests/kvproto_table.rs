@@ -78,6 +78,9 @@ field pdpb.StoreHeartbeatResponse 101 now_ms optional uint64
 field pdpb.StoreHeartbeatResponse 102 watermark nodepb.Watermark
 field pdpb.StoreStats 108 usage nodepb.Usage
 field pdpb.StoreHeartbeatResponse 103 quotas nodepb.Quotas
+field pdpb.StoreHeartbeatResponse 104 standby_writer uint64
+field pdpb.PutStoreResponse 100 standby_writer uint64
+field kvrpcpb.Context 101 standby_writer uint64
 field pdpb.StoreStats 110 settings nodepb.Settings
 field pdpb.StoreHeartbeatResponse 110 overrides nodepb.Overrides
 field raft_serverpb.RaftMessage 102 is_low_priority bool

@@ -82,7 +82,7 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ("repairpb.Repair", Node, &["Digest"]),
     ("repairpb.Repair", Admin, &["ListReplicas", "Rebuild"]),
     ("etcdpb.Tenants", Node, &["Sync"]),
-    ("etcdpb.Backup", Admin, &["Export"]),
+    ("etcdpb.Backup", Admin, &["Export", "Changes"]),
     ("gcpb.Gc", Node, &["Report", "RecordRangeDeletion"]),
     ("gcpb.Gc", Client, &["ListRangeDeletions"]),
     // A barrier holds back the collection of all tenants.

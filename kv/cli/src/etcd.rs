@@ -131,7 +131,7 @@ impl EtcdAdmin {
             // Leases stay before keys.
             let leases = load.leases.split_off(half.min(load.leases.len()));
             let kvs = load.kvs.split_off(half - load.leases.len());
-            stack.extend([Load { leases, kvs, revision: 0 }, load]);
+            stack.extend([Load { leases, kvs, ..Load::default() }, load]);
         }
         Ok(())
     }

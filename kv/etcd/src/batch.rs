@@ -3,7 +3,7 @@
 //! In this order: the rest of a long revision and nothing else; or some compaction, the expired leases, and as many
 //! requests as fit. Each sees the rows of those before it. The computation has no other effect, so it can be repeated.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -275,26 +275,44 @@ impl Input {
     fn load(
         &self,
         evaluation: &mut Evaluation,
-        Load { leases, kvs, revision }: &Load,
+        Load { leases, kvs, revision, changes, clear }: &Load,
     ) -> Result<()> {
         let reader = evaluation.reader;
         if reader.check_open(Some(&self.record)).is_ok() {
             // The last part may be repeated too.
             return require(reader.state.is_loaded && *revision > 0, Error::INVALID_LOAD);
         }
-        let newest = kvs.iter().map(|kv| kv.mod_revision).fold(reader.state.revision, i64::max);
+        let newest = kvs
+            .iter()
+            .chain(changes)
+            .map(|kv| kv.mod_revision)
+            .fold(reader.state.revision, i64::max);
         require(*revision == 0 || *revision > newest, Error::INVALID_LOAD)?;
-        let new_leases = BTreeSet::from_iter(leases.iter().map(|lease| lease.id).chain([0]));
+        let new_leases = BTreeMap::from_iter(leases.iter().map(|lease| (lease.id, *lease)));
         for kv in kvs {
             require(
-                new_leases.contains(&kv.lease) || reader.lease(kv.lease)?.is_some(),
+                kv.lease == 0
+                    || new_leases.contains_key(&kv.lease)
+                    || reader.lease(kv.lease)?.is_some(),
                 Error::LEASE_NOT_FOUND,
             )?;
         }
         // Whatever the quota: a tenant that was over it must be restored too.
         require(self.has_space, Error::NO_SPACE)?;
-        evaluation.steps.extend(leases.iter().copied().map(Step::Grant));
+        evaluation.steps.extend(clear.then_some(Step::Clear(())));
+        if changes.is_empty() {
+            evaluation.steps.extend(leases.iter().copied().map(Step::Grant));
+        }
         evaluation.steps.extend(kvs.iter().cloned().map(Step::Load));
+        // A load may come twice, and must not undo a later one.
+        for kv in changes.iter().filter(|kv| kv.mod_revision >= reader.state.revision) {
+            // Each time, because an earlier change may have removed the lease with its last key.
+            if kv.lease != 0 {
+                let lease = new_leases.get(&kv.lease).ok_or(Error::LEASE_NOT_FOUND)?;
+                evaluation.steps.push(Step::Grant(*lease));
+            }
+            evaluation.steps.push(Step::Replace(kv.clone()));
+        }
         evaluation.steps.extend((*revision > 0).then_some(Step::Open(*revision)));
         Ok(())
     }

@@ -14,6 +14,7 @@
 //! | `host` | the replicas, the other stores, time and tasks |
 //! | `rows` | the layout of a tenant's data |
 //! | `reader` | keys at a revision, and events |
+//! | `changes` | the log, for a continuous backup |
 //! | `validate`, `lease` | checks that need no data; the deadlines of leases |
 //! | `txn`, `writer` | from a request to its response and steps; from steps to rows |
 //! | `reads`, `compaction` | requests that change nothing; removes old versions |
@@ -27,6 +28,7 @@
 //! of this. It knows neither users and roles, nor which tenant a caller belongs to.
 
 mod batch;
+mod changes;
 mod compaction;
 pub mod concurrency;
 mod error;

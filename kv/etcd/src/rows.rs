@@ -271,6 +271,12 @@ pub(crate) enum Step {
     /// Ends a load, at this revision.
     #[prost(int64, tag = 6)]
     Open(i64),
+    /// Replaces or deletes a loaded key, and leaves no history.
+    #[prost(message, tag = 7)]
+    Replace(KeyValue),
+    /// Removes all that was loaded. It is alone in its batch.
+    #[prost(message, tag = 8)]
+    Clear(()),
 }
 
 #[derive(Message)]
@@ -281,7 +287,7 @@ pub(crate) struct Steps {
 
 #[derive(Message)]
 pub(crate) struct StoredStep {
-    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6")]
+    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
     pub(crate) step: Option<Step>,
 }
 
@@ -331,6 +337,7 @@ pub(crate) struct Rows {
     written: BTreeMap<Bytes, Option<Bytes>>,
     /// At least the size of their raft entry.
     pub(crate) written_bytes: usize,
+    is_cleared: bool,
     pub(crate) read_count: Cell<usize>,
     /// After this time reads fail, so that no request keeps a thread for long.
     pub(crate) deadline: Option<(Arc<dyn Runtime>, Duration)>,
@@ -339,7 +346,15 @@ pub(crate) struct Rows {
 impl Rows {
     pub(crate) fn new(view: Arc<dyn View>, tenant: TenantId) -> Rows {
         let (written, read_count) = Default::default();
-        Rows { view, tenant, written, written_bytes: 0, read_count, deadline: None }
+        Rows {
+            view,
+            tenant,
+            written,
+            written_bytes: 0,
+            is_cleared: false,
+            read_count,
+            deadline: None,
+        }
     }
 
     pub(crate) fn get<T: Message + Default>(&self, kind: Kind, key: &[u8]) -> Result<Option<T>> {
@@ -407,11 +422,20 @@ impl Rows {
         self.write(kind, key, None);
     }
 
+    /// Deletes all keys and leases. Reads of this batch still see them.
+    pub(crate) fn clear(&mut self) {
+        self.is_cleared = true;
+        self.written_bytes += FRAMING_BYTES + 2 * PREFIX_BYTES;
+    }
+
     pub(crate) fn into_batch(self, state: &State) -> WriteBatch {
         let mut batch = WriteBatch::new();
         let state_key = self.data_key(Kind::State as u8, &[]);
         if state.is_deleted {
             batch.delete_range(FAMILY, KeyRange::new(self.data_key(0, &[]), state_key.clone()));
+        } else if self.is_cleared {
+            let end = self.data_key(Kind::Pending as u8, &[]);
+            batch.delete_range(FAMILY, KeyRange::new(self.data_key(0, &[]), end));
         }
         for (key, value) in self.written {
             match value {

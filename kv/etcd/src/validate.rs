@@ -76,11 +76,17 @@ fn txn(TxnRequest { compare, success, failure }: &TxnRequest, ops_max: usize) ->
     })
 }
 
-fn load(Load { leases, kvs, revision }: &Load) -> Result<()> {
-    kvs.iter().try_for_each(|kv| key(&kv.key))?;
-    let mut numbers = kvs.iter().flat_map(|kv| [kv.create_revision, kv.mod_revision, kv.version]);
+fn load(load: &Load) -> Result<()> {
+    let Load { leases, kvs, revision, changes, clear } = load;
+    kvs.iter().chain(changes).try_for_each(|kv| key(&kv.key))?;
+    let mut numbers = (kvs.iter().chain(changes.iter().filter(|kv| kv.version != 0)))
+        .flat_map(|kv| [kv.create_revision, kv.mod_revision, kv.version])
+        .chain(changes.iter().map(|kv| kv.mod_revision));
     let is_valid = numbers.all(|number| (1..REVISION_MAX).contains(&number))
         && (0..REVISION_MAX).contains(revision)
+        && (kvs.is_empty() || changes.is_empty())
+        && changes.iter().all(|kv| kv.version != 0 || kv.lease == 0)
+        && (!clear || *load == Load { clear: true, ..Load::default() })
         && leases.iter().all(|lease| lease.id != 0 && (1..=TTL_S_MAX).contains(&lease.ttl_s));
     require(is_valid, Error::INVALID_LOAD)
 }

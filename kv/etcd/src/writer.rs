@@ -89,6 +89,11 @@ impl Writer {
             Step::Grant(lease) => self.grant(lease)?,
             Step::Revoke(lease) => return self.revoke(*lease),
             Step::Load(kv) => self.load(kv)?,
+            Step::Replace(kv) => self.replace(kv)?,
+            Step::Clear(()) => {
+                self.reader.rows.clear();
+                (self.reader.state.revision, self.reader.state.bytes) = (1, 0);
+            }
             Step::Open(revision) => {
                 let state = &mut self.reader.state;
                 [state.revision, state.compacted, state.removing, state.removed] = [*revision; 4];
@@ -117,6 +122,31 @@ impl Writer {
             self.append(kv.key.clone(), None, version, kv.value.clone());
         }
         Ok(())
+    }
+
+    fn replace(&mut self, kv: &KeyValue) -> Result<()> {
+        let head = self.reader.head(&kv.key)?;
+        let Reader { state, rows, last_head } = &mut self.reader;
+        state.revision = state.revision.max(kv.mod_revision);
+        if let Some(head) = head {
+            last_head.take();
+            rows.delete(Kind::Head, &kv.key);
+            rows.delete(Kind::Log, &head.position.key());
+            state.bytes = state.bytes.saturating_sub(head.quota_bytes(&kv.key));
+        }
+        if let Some(lease) = head.map(|it| it.lease).filter(|it| ![0, kv.lease].contains(it)) {
+            rows.delete(Kind::Attachment, &attachment_key(lease, &kv.key));
+            let mut has_keys = false;
+            self.reader.attached(lease, &[], |_| {
+                has_keys = true;
+                stop_if(true)
+            })?;
+            // The log has no revokes, so the leases of a standby would pile up.
+            if !has_keys {
+                self.revoke(lease)?;
+            }
+        }
+        if kv.version > 0 { self.load(kv) } else { Ok(()) }
     }
 
     fn delete_range(&mut self, mut range: KeyRange) -> Result<bool> {

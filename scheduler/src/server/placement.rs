@@ -175,7 +175,7 @@ impl Pd for Placement {
                 info!(self.leader_state.logger, "store refused: {}", error; "store" => id)
             }
         }
-        reply(&self.leader_state, done, |header, _| PutStoreResponse { header })
+        reply(&self.leader_state, done, |header, _| PutStoreResponse { header, standby_writer: 0 })
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
@@ -247,6 +247,7 @@ impl Pd for Placement {
                 now_ms,
                 watermark,
                 quotas,
+                standby_writer: 0,
                 overrides: Some(skerry_proto::nodepb::Overrides { values }),
             },
             None => StoreHeartbeatResponse { header, ..StoreHeartbeatResponse::default() },

@@ -292,7 +292,7 @@ fn a_load_keeps_revisions_and_leases_and_is_served_only_whole() {
         lease: it % 2,
     };
     let leases = vec![Lease { id: 1, ttl_s: 3_600, remaining_s: 30 }];
-    let part = Load { leases, kvs: (0..400).map(kv).collect(), revision: 0 };
+    let part = Load { leases, kvs: (0..400).map(kv).collect(), ..Load::default() };
     assert_eq!(Fixture::new().execute(Request::Load(part.clone())), Err(Error::INVALID_LOAD));
 
     fixture.world().record.needs_load = true;

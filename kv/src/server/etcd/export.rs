@@ -16,7 +16,7 @@ use skerry_etcd::reader::{Reader, key_range};
 use skerry_etcd::rows::Position;
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_proto::etcdpb::backup_server::Backup;
-use skerry_proto::etcdpb::{ExportRequest, ExportResponse, Load};
+use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
@@ -47,6 +47,25 @@ impl Exports {
 
 #[tonic::async_trait]
 impl Backup for Exports {
+    async fn changes(
+        &self,
+        request: Request<ChangesRequest>,
+    ) -> tonic::Result<Response<ChangesResponse>> {
+        let request = request.into_inner();
+        let (host, tenant) = (&self.service.host, TenantId(request.tenant_id));
+        let changes = async {
+            let record = self.service.tenants.find(tenant).await?;
+            let view = host.replicas.view(tenant, Consistency::Linearizable).await?.view;
+            let read = move || {
+                let reader = Reader::new(view, tenant)?;
+                reader.check_open(Some(&record))?;
+                reader.changes_after(&request, PART_BYTES_MAX as usize, farmhash::fingerprint64)
+            };
+            host.read_blocking(tenant, Lane::Scans, read).await
+        };
+        changes.await.map(Response::new).map_err(status_of)
+    }
+
     async fn export(
         &self,
         request: Request<ExportRequest>,
@@ -95,7 +114,7 @@ impl Export {
             // Leases start anew after a restore. Their remaining times would make an idle tenant look changed.
             let mut leases = reader.leases()?;
             leases.iter_mut().for_each(|lease| lease.remaining_s = lease.ttl_s);
-            let whole = Load { leases, revision: reader.state.revision, kvs: vec![] };
+            let whole = Load { leases, revision: reader.state.revision, ..Load::default() };
             // After a forced recovery, a revision may come again with other changes.
             let mut summary = whole.encode_to_vec();
             reader.changes(Position { revision: whole.revision, ordinal: 0 }, |change| {

@@ -183,7 +183,8 @@ impl Source {
                 leases.extend(known.insert(kv.lease).then_some(ended));
                 meter.step();
             }
-            write(Load { leases: std::mem::take(&mut leases), kvs: page.kvs, revision: 0 }).await?;
+            write(Load { leases: std::mem::take(&mut leases), kvs: page.kvs, ..Load::default() })
+                .await?;
             meter.spend(bytes as u64).await;
             let Some(next) = next else { return Ok(()) };
             let limit = if bytes < PAGE_BYTES { request.limit * 2 } else { request.limit / 2 };
