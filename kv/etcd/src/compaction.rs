@@ -84,7 +84,7 @@ pub(crate) fn remove(writer: &mut Writer, rows_max: usize) -> Result<()> {
     Ok(())
 }
 
-fn remove_for(Reader { state, rows, last_head }: &mut Reader, row: &LogRow) -> Result<()> {
+fn remove_for(Reader { state, rows, last_head, .. }: &mut Reader, row: &LogRow) -> Result<()> {
     // The rows of `removing` itself stay for watches. So the next walk visits them again, and must repeat nothing.
     let (due, position) = (state.removed + 1..=state.removing, row.version.position);
     if let Some(previous) = row.version.previous

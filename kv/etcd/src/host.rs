@@ -50,6 +50,8 @@ pub struct Config {
     pub leases_max: usize,
     /// For the events that watchers have yet to get, of all tenants together. Others are read from the log.
     pub watch_cache_bytes: usize,
+    /// For the values that were read last, of all tenants together.
+    pub value_cache_bytes: usize,
 }
 
 impl Config {
@@ -65,6 +67,7 @@ impl Config {
             removal_delay: election_timeout,
             leases_max: 250_000,
             watch_cache_bytes: 8 * entry_bytes_max,
+            value_cache_bytes: 8 * entry_bytes_max,
         }
     }
 

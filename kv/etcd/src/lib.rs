@@ -13,6 +13,7 @@
 //! | `error`, `planted` | etcd's errors; bugs that a test plants |
 //! | `host` | the replicas, the other stores, time and tasks |
 //! | `rows` | the layout of a tenant's data |
+//! | `values`, `read_index` | a cache of values; reads that share a view |
 //! | `reader` | keys at a revision, and events |
 //! | `changes` | the log, for a continuous backup |
 //! | `validate`, `lease` | checks that need no data; the deadlines of leases |
@@ -35,6 +36,7 @@ mod error;
 pub mod host;
 mod lease;
 pub mod planted;
+mod read_index;
 pub mod reader;
 mod reads;
 pub mod rows;
@@ -44,6 +46,7 @@ mod store;
 mod tests;
 mod txn;
 mod validate;
+mod values;
 pub mod watch;
 mod writer;
 

@@ -18,6 +18,7 @@ use crate::planted::planted;
 use crate::rows::{
     CONTINUE, Kind, LeaseRow, LogRow, Position, Rows, State, Version, Visit, attachment_key,
 };
+use crate::values::{Replica, ValueCache};
 
 /// Converts etcd's `key` and `range_end`.
 pub fn key_range(key: &Bytes, range_end: &Bytes) -> KeyRange {
@@ -39,6 +40,8 @@ pub struct Reader {
     pub(crate) rows: Rows,
     /// A compare and the put after it need the same head.
     pub(crate) last_head: RefCell<Option<(Bytes, Option<Version>)>>,
+    /// Only for a reader whose rows are all committed.
+    pub(crate) cache: Option<(Arc<ValueCache>, Replica)>,
 }
 
 /// One row of the log.
@@ -67,7 +70,7 @@ impl Reader {
     pub fn new(view: Arc<dyn View>, tenant: TenantId) -> Result<Reader> {
         let rows = Rows::new(view, tenant);
         let state = rows.get(Kind::State, &[])?.unwrap_or_default();
-        Ok(Reader { state, rows, last_head: RefCell::default() })
+        Ok(Reader { state, rows, last_head: RefCell::default(), cache: None })
     }
 
     /// Fails if the tenant is deleted, or not yet loaded.
@@ -185,10 +188,17 @@ impl Reader {
     }
 
     pub(crate) fn value(&self, entry: &Entry) -> Result<Bytes> {
-        match &entry.value {
-            Some(value) => Ok(value.clone()),
-            None => Ok(self.log_row(entry.version.position)?.value),
+        if let Some(value) = &entry.value {
+            return Ok(value.clone());
         }
+        let position = entry.version.position;
+        let Some((cache, replica)) = &self.cache else { return Ok(self.log_row(position)?.value) };
+        if let Some(value) = cache.get(*replica, position) {
+            return self.rows.count_read(value.len()).map(|()| value);
+        }
+        let LogRow { key, value, .. } = self.log_row(position)?;
+        cache.insert(*replica, position, value.clone(), key.len() + value.len());
+        Ok(value)
     }
 
     pub(crate) fn key_value(&self, key: &[u8], entry: &Entry) -> Result<KeyValue> {

@@ -1,7 +1,7 @@
 //! The requests that change nothing. They skip the sequencer: one view gives both the data and the header's revision.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use prost::Message as _;
 use skerry_proto::etcd::TenantId;
@@ -19,6 +19,7 @@ use crate::host::{Allowance, Consistency, Host, lock};
 use crate::reader::{Reader, key_after};
 use crate::rows::{CONTINUE, OVERHEAD_BYTES, State};
 use crate::txn::{Evaluation, has_filters, needs_sorting};
+use crate::values::ValueCache;
 
 /// The release of etcd whose API this is. Kubernetes turns features on by it.
 pub const VERSION: &str = "3.7.0";
@@ -92,6 +93,7 @@ impl Counts {
 pub(crate) fn serve(
     host: &Host,
     counts: &Counts,
+    values: &Arc<ValueCache>,
     tenant: TenantId,
     view: &RegionView,
     request: &Request,
@@ -101,6 +103,11 @@ pub(crate) fn serve(
         (Reader::new(view.view.clone(), tenant)?, host.cluster.tenant(tenant));
     reader.check_open(record.as_deref())?;
     reader.rows.deadline = Some(host.read_deadline());
+    // A hash is to show what is on the disk.
+    if !matches!(request, Request::HashKv(_)) {
+        let peer_id = view.region.peer_on_store(host.store_id).map_or(0, |peer| peer.id);
+        reader.cache = Some((values.clone(), (tenant, peer_id, view.term.get())));
+    }
     let (state, mut evaluation) = (&reader.state, Evaluation::new(&reader, allowance));
     let mut response = match request {
         Request::Range(range) => Response::Range(counts.range(tenant, &evaluation, range)?),

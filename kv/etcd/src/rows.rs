@@ -59,7 +59,7 @@ pub(crate) enum Kind {
 }
 
 /// A place in the log: a revision, and the number of a change within it, from 0.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Message)]
 pub struct Position {
     #[prost(int64, tag = 1)]
     pub revision: i64,

@@ -4,6 +4,7 @@
 //! **Invariant.** A write whose outcome is unknown is never repeated. Checked by
 //! `a_lost_response_is_a_timeout_for_a_write_and_a_retry_for_a_read`.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +21,13 @@ use skerry_raftstore::message::RegionView;
 use crate::error::{Error, Result, require};
 use crate::host::{Allowance, Consistency, Host, Lane, lock};
 use crate::planted::planted;
+use crate::read_index::ReadIndexes;
 use crate::reader::{Reader, key_after};
 use crate::reads::{self, Counts};
 use crate::sequencer::Sequencers;
 use crate::txn::{has_filters, needs_sorting};
 use crate::validate::{self, validate};
+use crate::values::ValueCache;
 
 /// The pauses between attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
@@ -37,12 +40,16 @@ const CHUNK_PAIRS_MAX: i64 = 4_096;
 pub struct Etcd {
     pub host: Arc<Host>,
     sequencers: Sequencers,
+    read_indexes: ReadIndexes,
     counts: Arc<Counts>,
+    values: Arc<ValueCache>,
 }
 
 impl Etcd {
     pub fn new(host: Arc<Host>) -> Arc<Etcd> {
-        Arc::new(Etcd { host, sequencers: Sequencers::default(), counts: Arc::default() })
+        let (sequencers, read_indexes, counts) = Default::default();
+        let values = Arc::new(ValueCache::new(host.config.value_cache_bytes));
+        Arc::new(Etcd { host, sequencers, read_indexes, counts, values })
     }
 
     /// Validates a client's request, serves or forwards it, and retries refusals. Fills the whole header.
@@ -103,7 +110,7 @@ impl Etcd {
         planted!(UnknownWriteRetried if matches!(**request, Request::Put(_)), let may_repeat = true);
         let mut deadline = host.runtime.now() + host.config.request_timeout;
         while host.runtime.now() < deadline {
-            let attempt = async {
+            let attempt = pin!(async {
                 let status = host.replicas.status(tenant);
                 let leads = status.is_some_and(|status| status.leader == Some(host.store_id));
                 if leads || (is_read && status.is_some()) {
@@ -114,7 +121,7 @@ impl Etcd {
                     }
                 }
                 self.forward(tenant, request, allowance.clone()).await
-            };
+            });
             match host.until(deadline, attempt).await.ok_or(Error::TIMEOUT)? {
                 Err(error)
                     if error == Error::REFUSED || (error == Error::TIMEOUT && may_repeat) => {}
@@ -161,15 +168,19 @@ impl Etcd {
             Consistency::Leader => {
                 return self.sequencers.submit(&self.host, tenant, request, allowance).await;
             }
+            Consistency::Linearizable if !self.host.leads(tenant) => {
+                self.read_indexes.view(&self.host, tenant).await?
+            }
             Consistency::Linearizable => {
                 self.host.replicas.view(tenant, Consistency::Linearizable).await?
             }
-            Consistency::Serializable => self.host.recent_view(tenant).await?,
+            // Boxed, so that the futures of other requests need no space for it.
+            Consistency::Serializable => Box::pin(self.host.recent_view(tenant)).await?,
         };
-        let (host, counts) = (self.host.clone(), self.counts.clone());
+        let (host, counts, values) = (self.host.clone(), self.counts.clone(), self.values.clone());
         self.host
             .read_in(tenant, Lane::Scans, move || {
-                reads::serve(&host, &counts, tenant, &view, &request, &allowance)
+                reads::serve(&host, &counts, &values, tenant, &view, &request, &allowance)
             })
             .await
     }

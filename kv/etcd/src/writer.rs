@@ -126,7 +126,7 @@ impl Writer {
 
     fn replace(&mut self, kv: &KeyValue) -> Result<()> {
         let head = self.reader.head(&kv.key)?;
-        let Reader { state, rows, last_head } = &mut self.reader;
+        let Reader { state, rows, last_head, .. } = &mut self.reader;
         state.revision = state.revision.max(kv.mod_revision);
         if let Some(head) = head {
             last_head.take();
@@ -202,7 +202,7 @@ impl Writer {
 
     /// Adds `version` to the log, and makes it the key's head.
     fn append(&mut self, key: Bytes, head: Option<Version>, version: Version, value: Bytes) {
-        let Reader { state, rows, last_head } = &mut self.reader;
+        let Reader { state, rows, last_head, .. } = &mut self.reader;
         let head = head.unwrap_or_default();
         let old_lease = head.lease;
         planted!(KeyStaysAttached if version.is_put(), let old_lease = 0);

@@ -40,7 +40,7 @@ impl Encoding {
     pub(super) fn encode(self, message: &impl Message) -> Bytes {
         let mut bytes = Vec::with_capacity(HEADER_BYTES + message.encoded_len());
         bytes.resize(HEADER_BYTES, 0);
-        message.encode(&mut bytes).expect("a vector has space");
+        message.encode_raw(&mut bytes);
         self.finish(bytes)
     }
 

@@ -223,11 +223,11 @@ fn bugs_planted_in_etcd_are_found() {
         (Etcd(WatcherRejoinsLate), ETCD.settings, 1),
         (Etcd(DeleteAtCompactionRemoved), ETCD.settings, 1),
         (Etcd(NewerHeadRemoved), ETCD.settings, 1),
-        (Etcd(KeepAliveAtDeposedLeader), ETCD.settings, 3),
+        (Etcd(KeepAliveAtDeposedLeader), ETCD.settings, 1),
         (Etcd(DeadlinesSurviveTerm), ETCD.settings, 1),
         (Etcd(LeaseDeadlineNotSaved), ETCD.settings, 1),
         (Etcd(LongKeepAliveNotSaved), ETCD.settings, 1),
         (Etcd(KeyStaysAttached), ETCD.settings, 1),
-        (Store(ReadFloorIgnored), ETCD.settings, 4),
+        (Store(ReadFloorIgnored), ETCD.settings, 8),
     ]);
 }

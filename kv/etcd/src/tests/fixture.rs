@@ -42,6 +42,8 @@ pub(crate) struct World {
     pub(crate) has_no_replica: bool,
     /// No view is given at all.
     pub(crate) has_no_views: bool,
+    /// How long a view takes to arrive after it was taken.
+    pub(crate) view_delay: Option<Duration>,
     pub(crate) is_disk_full: bool,
     /// The outcomes of the next writes. One that fails is not applied.
     pub(crate) writes: VecDeque<Result<()>>,
@@ -200,7 +202,13 @@ impl Replicas for Store {
         let (region, reads) = Default::default();
         let view =
             RegionView { view: self.engine.view(), region, term: Term::new(world.term), reads };
-        ready(require(!is_refused, Error::REFUSED).map(|()| view)).boxed()
+        let delay = world.view_delay;
+        Box::pin(async move {
+            if let Some(delay) = delay {
+                self.sleep(delay).await;
+            }
+            require(!is_refused, Error::REFUSED).map(|()| view)
+        })
     }
 
     fn write(

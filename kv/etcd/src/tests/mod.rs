@@ -164,6 +164,21 @@ fn a_follower_catches_up_with_the_writes_that_it_has_forwarded() {
     }
 }
 
+#[test]
+fn reads_at_a_follower_share_the_next_read_index() {
+    let fixture = Fixture::filled(1);
+    fixture.world().is_follower = true;
+    fixture.world().view_delay = Some(Duration::from_millis(100));
+    let read = Request::Range(everything());
+    let mut first = Box::pin(fixture.etcd.execute(TENANT, read.clone(), unlimited()));
+    assert!(fixture.at_once(&mut first).is_none());
+    fixture.world().term = 2;
+    let term =
+        |response: crate::Result<Response>| response.unwrap().header_mut().unwrap().raft_term;
+    assert!(fixture.execute_all(vec![read; 9]).into_iter().map(term).eq([2; 9]));
+    assert_eq!((term(fixture.run(first)), fixture.world().linearizable_views), (1, 2));
+}
+
 /// The fixture asserts the size of each batch.
 #[test]
 fn the_largest_keys_fit_into_raft_entries() {

@@ -106,7 +106,6 @@ impl EtcdService {
         let Parts { own, replicas, scheduler, resolver, .. } = parts;
         let store_id = StoreId::new(own.store_id);
         let tenants = EtcdTenants::new(scheduler.clone(), store_id);
-        let election_timeout = Duration::from_millis(config.raftstore.election_ms());
         // Keys take more in memory than on the wire.
         let response_bytes_max = 2 * config.storage.response_size_max.length();
         let stores = Stores::new(own, scheduler, resolver);
@@ -114,11 +113,7 @@ impl EtcdService {
         let tasks = Arc::new(Tasks::new(parts.reads));
         let host = Arc::new(Host {
             store_id,
-            config: host::Config {
-                // So it follows the memory budget: a 64th of it, at most.
-                watch_cache_bytes: config.server.requests_in_flight_size_max.length() / 4,
-                ..host::Config::new(config.storage.entry_size_max.length(), election_timeout)
-            },
+            config: host_config(config),
             replicas: replicas.clone(),
             cluster: Arc::new(Forwarder::new(tenants.clone(), leaders.clone(), response_bytes_max)),
             runtime: tasks.clone(),
@@ -195,6 +190,14 @@ impl Observer for EtcdService {
     fn on_remove(&self, tenant: TenantId) {
         self.on_role_change(tenant);
     }
+}
+
+fn host_config(Config { server, storage, raftstore, .. }: &Config) -> host::Config {
+    let election_timeout = Duration::from_millis(raftstore.election_ms());
+    let usual = host::Config::new(storage.entry_size_max.length(), election_timeout);
+    // So it follows the memory budget: a 64th of it, at most.
+    let share_bytes = server.requests_in_flight_size_max.length() / 4;
+    host::Config { watch_cache_bytes: share_bytes, value_cache_bytes: share_bytes, ..usual }
 }
 
 fn status_of(error: Error) -> Status {

@@ -301,6 +301,8 @@ struct Tickets {
     last: u64,
     /// The thread that took each open view. Storing its handle avoids copying its name.
     held: BTreeMap<u64, Thread>,
+    /// A notification is a system call even without a waiter.
+    is_awaited: bool,
 }
 
 impl OpenViews {
@@ -311,6 +313,7 @@ impl OpenViews {
 
     /// Waits until no view is held. After `timeout`, returns an error naming the threads that took the remaining ones.
     pub(super) fn wait_until_empty(&self, timeout: Duration) -> std::result::Result<(), String> {
+        self.lock().is_awaited = true;
         let held = |tickets: &mut Tickets| !tickets.held.is_empty();
         let waited = self.empty.wait_timeout_while(self.lock(), timeout, held);
         let (tickets, _) = waited.expect("nothing panics while it holds this lock");
@@ -338,7 +341,7 @@ impl OpenViews {
     fn leave(&self, ticket: u64) {
         let mut tickets = self.lock();
         tickets.held.remove(&ticket);
-        if tickets.held.is_empty() {
+        if tickets.is_awaited && tickets.held.is_empty() {
             self.empty.notify_all();
         }
     }
