@@ -164,7 +164,7 @@ impl Input {
             Request::Compact(request) => {
                 require(request.revision > reader.state.compacted, Error::COMPACTED)?;
                 require(request.revision <= reader.state.revision, Error::FUTURE_REVISION)?;
-                reader.state.compacted = request.revision;
+                reader.state.compact(request.revision);
                 return Ok((Response::Compact(Default::default()), Vec::new()));
             }
             Request::LeaseGrant(request) => {

@@ -38,7 +38,7 @@ pub(crate) fn apply_retention(state: &mut State, record: &Tenant) {
         target = target.max(state.samples.remove(0).revision);
     }
     if target > 0 {
-        state.compacted = state.compacted.max(target);
+        state.compact(target);
     }
 }
 

@@ -163,10 +163,8 @@ fn hash(reader: &Reader, revision: i64) -> Result<HashKvResponse> {
         hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
         CONTINUE
     })?;
-    Ok(HashKvResponse {
-        header: None,
-        hash,
-        compact_revision: reader.state.compacted,
-        hash_revision,
-    })
+    // For the revision of a compaction, etcd repeats the response that it would have given just before.
+    let State { compacted, compacted_before, .. } = reader.state;
+    let compact_revision = if revision == compacted { compacted_before } else { compacted };
+    Ok(HashKvResponse { header: None, hash, compact_revision, hash_revision })
 }

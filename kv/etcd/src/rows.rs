@@ -121,9 +121,18 @@ pub struct State {
     /// The tenant was deleted, and this is its only row. It stops the stores that have not heard of that.
     #[prost(bool, tag = 14)]
     pub is_deleted: bool,
+    /// The previous value of `compacted`, for HashKV.
+    #[prost(sint64, tag = 15, default = "-1")]
+    pub(crate) compacted_before: i64,
 }
 
 impl State {
+    pub(crate) fn compact(&mut self, revision: i64) {
+        if revision > self.compacted {
+            (self.compacted_before, self.compacted) = (self.compacted, revision);
+        }
+    }
+
     pub fn has_alarm(&self, alarm: AlarmType) -> bool {
         self.alarms.iter().any(|it| it.alarm() == alarm)
     }

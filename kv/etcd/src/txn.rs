@@ -58,7 +58,14 @@ impl<'a> Evaluation<'a> {
         let mut responses = Vec::with_capacity(branch.len());
         for op in branch.iter().flat_map(|op| &op.request) {
             let response = match op {
-                Op::RequestRange(range) => OpResponse::ResponseRange(self.range(range, None)?),
+                Op::RequestRange(range) => {
+                    // As in etcd, only here does a negative revision count as an old one.
+                    require(
+                        range.revision == 0 || range.revision >= self.reader.state.compacted,
+                        Error::COMPACTED,
+                    )?;
+                    OpResponse::ResponseRange(self.range(range, None)?)
+                }
                 Op::RequestPut(put) => OpResponse::ResponsePut(self.put(put)?),
                 Op::RequestDeleteRange(delete) => {
                     OpResponse::ResponseDeleteRange(self.delete_range(delete)?)
@@ -202,7 +209,9 @@ impl<'a> Evaluation<'a> {
                     self.reader.value(self.puts.get(&key).filter(|_| is_own).unwrap_or(&entry))?
                 }
             };
-            kvs.push(entry.version.key_value(key, value));
+            // etcd serves these from its index, which has no leases.
+            let lease = if request.keys_only && !by_value { 0 } else { entry.version.lease };
+            kvs.push(KeyValue { lease, ..entry.version.key_value(key, value) });
         }
         Ok(RangeResponse {
             header: self.header(),

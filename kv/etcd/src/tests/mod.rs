@@ -201,6 +201,25 @@ fn the_largest_keys_fit_into_raft_entries() {
 }
 
 #[test]
+fn the_quirks_of_etcds_reads_are_kept() {
+    let fixture = Fixture::filled(3);
+    let lease = |sort_target| {
+        fixture.range(RangeRequest { keys_only: true, sort_target, ..everything() }).kvs[0].lease
+    };
+    assert_eq!([lease(0), lease(range_request::SortTarget::Value.into())], [0, 1]);
+    let in_txn = |revision| {
+        fixture.execute(txn([Op::RequestRange(RangeRequest { revision, ..everything() })])).err()
+    };
+    assert_eq!([in_txn(-1), in_txn(-2)], [None, Some(Error::COMPACTED)]);
+    for revision in [2, 3] {
+        let hash = || fixture.execute(Request::HashKv(HashKvRequest { revision })).unwrap();
+        let before = hash();
+        fixture.compact(revision, true);
+        assert_eq!((hash(), in_txn(-1), in_txn(0)), (before, Some(Error::COMPACTED), None));
+    }
+}
+
+#[test]
 fn a_full_queue_refuses() {
     let request = Request::LeaseRevoke(Default::default());
     let results = Fixture::new().execute_all(vec![request; QUEUE_MAX + 2]);

@@ -331,8 +331,6 @@ impl Stream {
             return Err("mvcc: watcher range is empty");
         } else if id != 0 && group.watcher((self.id, id)).is_some() {
             return Err("mvcc: duplicate watch ID provided on the WatchStream");
-        } else if id == NO_ID {
-            return Err("skerry: the watch ID -1 stands for all watchers of a stream");
         } else if group.len() >= WATCHERS_MAX {
             return Err("skerry: this etcd tenant has too many watchers on this store");
         } else if bytes > WATCHERS_BYTES_MAX || bytes > FREE_BYTES && !(self.allowance)(bytes) {

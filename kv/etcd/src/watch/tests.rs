@@ -175,7 +175,7 @@ fn ids_cancels_and_refusals_are_those_of_etcd() {
         "0@1 created",
         "2@1 created",
         "-1@1 created canceled mvcc: duplicate watch ID provided on the WatchStream",
-        "-1@1 created canceled skerry: the watch ID -1 stands for all watchers of a stream",
+        "-1@1 created",
         "-1@1 created canceled mvcc: watcher range is empty",
         "-1@1 created canceled etcdserver: mvcc: required revision has been compacted",
         "0@1 canceled",
@@ -183,7 +183,7 @@ fn ids_cancels_and_refusals_are_those_of_etcd() {
     ];
     assert_eq!(client.read(), expected);
     fixture.set("a", "");
-    assert_eq!(client.read(), ["1@2 a="]);
+    assert_eq!(client.read(), ["-1@2 a=", "1@2 a="]);
 }
 
 #[test]

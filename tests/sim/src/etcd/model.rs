@@ -169,6 +169,9 @@ impl Evaluation<'_> {
         }
         for kv in kvs.iter_mut().filter(|_| request.keys_only) {
             kv.value.clear();
+            if request.sort_target() != SortTarget::Value {
+                kv.lease = 0;
+            }
         }
         RangeResponse { header: self.header(), kvs, more, count }
     }
