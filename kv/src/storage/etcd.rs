@@ -40,6 +40,15 @@ impl EtcdReplicas {
         self.storage.store.tenants().get(tenant).map(|(replica, _)| replica.region)
     }
 
+    /// Returns a check for whether, from now on, the tenant's leader has been lost and another term begun.
+    pub fn failover_check(&self, tenant: TenantId) -> impl Fn() -> bool {
+        let read = move || {
+            self.storage.store.tenants().get(tenant).map(|(it, _)| (it.leaders_lost, it.term))
+        };
+        let before = read();
+        move || before.zip(read()).is_some_and(|(before, now)| now.0 > before.0 && now.1 > before.1)
+    }
+
     fn context(&self, region: &Region) -> RequestContext {
         RequestContext { store_id: self.storage.store_id, ..RequestContext::of(region) }
     }

@@ -30,10 +30,17 @@ impl Peer {
             self.environment.tenants.remove(former);
         }
         let Some(tenant) = tenant else { return };
+        let leader = self.leader().filter(|_| self.has_recent_leader()).map(|it| it.store());
+        let term = Term::new(self.raft_group.raft.term);
+        let leaders_lost = self.published.as_ref().map_or(0, |(_, former)| {
+            let is_lost = former.leader.is_some() && leader.is_none() && former.term == term;
+            former.leaders_lost + u64::from(is_lost)
+        });
         let replica = TenantReplica {
             region: self.region().clone(),
-            leader: self.leader().filter(|_| self.has_recent_leader()).map(|it| it.store()),
-            term: Term::new(self.raft_group.raft.term),
+            leader,
+            term,
+            leaders_lost,
             is_installing: self.installing.is_some(),
         };
         if self.published.as_ref().is_none_or(|(_, former)| *former != replica) {

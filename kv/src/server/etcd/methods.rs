@@ -63,7 +63,13 @@ impl Call {
             // Boxed, so that the futures of the frequent calls need no space for it.
             _ => return Box::pin(self.rare_unary(path, bytes)).await,
         };
+        // As in etcd, a read that has waited for a lost leader says so. The balancer's transfers fail nothing.
+        let has_failed_over = matches!(&command, Request::Range(range) if !range.serializable)
+            .then(|| self.service.leaders.replicas.failover_check(self.tenant));
         let (response, memory) = self.execute(command).await?;
+        if has_failed_over.is_some_and(|check| check()) {
+            return Err(Error::REFUSED);
+        }
         Ok(self.encode_response(&response, memory))
     }
 
