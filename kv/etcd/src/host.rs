@@ -33,10 +33,12 @@ pub struct Host {
     pub acknowledged: Mutex<BTreeMap<TenantId, (i64, i64)>>,
 }
 
-/// Limits and times. None is a setting of its own, but tests make them small.
+/// Limits and times. Few are settings, but tests make them small.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
     pub request_bytes_max: usize,
+    /// The same for a restore or an import, whose keys may have been written under another limit.
+    pub load_bytes_max: usize,
     /// A batch takes no further change once it has this size.
     pub batch_bytes: usize,
     pub election_timeout: Duration,
@@ -44,6 +46,8 @@ pub struct Config {
     pub request_timeout: Duration,
     /// A lease with at least this TTL keeps its deadline when the leader changes. Others start anew.
     pub long_lease: Duration,
+    /// The most time that such a lease gains then. With `None` it starts anew too.
+    pub lease_checkpoint: Option<Duration>,
     /// How long compacted rows stay, so that watches which keep up are not canceled.
     pub removal_delay: Duration,
     /// Of one tenant. Each takes about 130 bytes of its leader's memory.
@@ -54,16 +58,25 @@ pub struct Config {
     pub value_cache_bytes: usize,
 }
 
+/// The longest time after which the tenant's clock is saved while something waits for it.
+pub(crate) const CLOCK_INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// A batch that is nearly full takes one more key, which is in up to four rows.
+pub fn request_bytes_within(entry_bytes_max: usize) -> usize {
+    entry_bytes_max / 16 * 3
+}
+
 impl Config {
     /// Returns etcd's limits, unless raft's entries are too small for them.
     pub fn new(entry_bytes_max: usize, election_timeout: Duration) -> Config {
         Config {
-            // A batch that is nearly full takes one more key, which is in up to four rows.
-            request_bytes_max: (entry_bytes_max / 16 * 3).min(1536 << 10),
+            request_bytes_max: request_bytes_within(entry_bytes_max).min(1536 << 10),
+            load_bytes_max: request_bytes_within(entry_bytes_max),
             batch_bytes: (entry_bytes_max / 8).min(1 << 20),
             election_timeout,
             request_timeout: Duration::from_secs(5) + 2 * election_timeout,
             long_lease: Duration::from_secs(60),
+            lease_checkpoint: Some(CLOCK_INTERVAL_MAX),
             removal_delay: election_timeout,
             leases_max: 250_000,
             watch_cache_bytes: 8 * entry_bytes_max,

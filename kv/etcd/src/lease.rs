@@ -38,7 +38,7 @@ impl Deadlines {
     ) -> Deadlines {
         let mut deadlines = Deadlines { term: Some(term), ..Deadlines::default() };
         for row in rows {
-            let left = match row.deadline_ms {
+            let left = match config.lease_checkpoint.and(row.deadline_ms) {
                 Some(deadline_ms) if deadline_ms <= clock_ms => Duration::ZERO,
                 Some(deadline_ms) => {
                     Duration::from_millis(deadline_ms - clock_ms).max(config.election_timeout)

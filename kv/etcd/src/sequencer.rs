@@ -33,7 +33,7 @@ use skerry_raftstore::message::RegionView;
 use crate::batch::{Input, Output};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
-use crate::host::{Allowance, Consistency, Host, Lane, lock};
+use crate::host::{Allowance, CLOCK_INTERVAL_MAX, Consistency, Host, Lane, lock};
 use crate::lease::Deadlines;
 use crate::planted::planted;
 use crate::reader::Reader;
@@ -53,8 +53,6 @@ const INLINE_REQUESTS_MAX: usize = 64;
 const WRITE_RETRIES: usize = 20;
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
-/// The longest time after which the tenant's clock is saved while something waits for it.
-const CLOCK_INTERVAL_MAX: Duration = Duration::from_secs(300);
 
 type Reply = oneshot::Sender<Result<Response>>;
 
@@ -385,9 +383,9 @@ impl Sequencer {
         let ((since, _), saved) =
             (leadership.started?, leadership.time_of(leadership.state.clock_ms)?);
         let is_needed = !leadership.state.samples.is_empty() || lock(&self.deadlines).len() > 0;
+        let interval_max = self.host.config.lease_checkpoint.unwrap_or(CLOCK_INTERVAL_MAX);
         is_needed.then(|| {
-            saved
-                + (saved - since).max(self.host.config.election_timeout / 2).min(CLOCK_INTERVAL_MAX)
+            saved + (saved - since).max(self.host.config.election_timeout / 2).min(interval_max)
         })
     }
 }

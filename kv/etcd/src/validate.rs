@@ -39,7 +39,7 @@ pub(crate) fn validate(request: &Request, config: &Config) -> Result<()> {
         }
         Request::Load(request) => {
             load(request)?;
-            bytes_max += LOAD_EXTRA_BYTES;
+            bytes_max = config.load_bytes_max + LOAD_EXTRA_BYTES;
         }
         _ => {}
     }

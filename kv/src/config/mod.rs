@@ -15,6 +15,7 @@
 
 use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, Section};
+use skerry_etcd::host::request_bytes_within;
 use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_security::SecurityConfig;
@@ -103,6 +104,16 @@ impl Config {
             problems.push(format!(
                 "storage.entry-size-max is {entry}; it must be smaller than server.request-size-max, \
                  {request}, or the largest write could not be sent"
+            ));
+        }
+        // The default follows smaller entries by itself.
+        let etcd = self.server.etcd_request_size_max;
+        if etcd != ServerConfig::default().etcd_request_size_max
+            && etcd.length() > request_bytes_within(entry.length())
+        {
+            problems.push(format!(
+                "server.etcd-request-size-max is {etcd}; it must be at most three sixteenths of \
+                 storage.entry-size-max, {entry}, because a key is written up to four times"
             ));
         }
         let heartbeat_ms = u64::from(self.server.store_heartbeat_interval_ms);

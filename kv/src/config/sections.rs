@@ -49,6 +49,13 @@ skerry_base::section! {
         /// That address in etcd's member list, if it differs. Empty derives it as for `status-addr`. Flag:
         /// `--advertise-etcd-addr`.
         advertise_etcd_addr: String = String::new(),
+        /// The longest write in etcd's API: its `--max-request-bytes`. At most 16 MiB, and three sixteenths of
+        /// `storage.entry-size-max`. Give all stores the same.
+        etcd_request_size_max: ByteSize = ByteSize::kib(1_536),
+        /// The most that a change of leader adds to an etcd lease of a minute or more, besides the election. A tenant
+        /// with leases is written to this often. With 0 each new leader starts all leases anew, as etcd does by
+        /// default; they may then never end while leaders are balanced.
+        etcd_lease_checkpoint_seconds: u32 = 300,
         /// The schedulers, `HOST:PORT`, several separated by commas. A playground starts its own and listens on it.
         /// Flag: `--scheduler-addr`.
         scheduler_addr: String = "127.0.0.1:2379".to_string(),
@@ -170,6 +177,12 @@ impl ServerConfig {
         }
         let request = self.request_size_max;
         check.within("request-size-max", request, ByteSize::mib(1)..=ByteSize::gib(1));
+        check.within(
+            "etcd-request-size-max",
+            self.etcd_request_size_max,
+            ByteSize(256)..=ByteSize::mib(16),
+        );
+        check.within("etcd-lease-checkpoint-seconds", self.etcd_lease_checkpoint_seconds, 0..=300);
         let in_flight = self.requests_in_flight_size_max;
         let reason = "the value of request-size-max";
         let most = ByteSize::gib(1_024);

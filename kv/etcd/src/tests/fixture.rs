@@ -82,15 +82,19 @@ pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest 
 
 impl Fixture {
     pub(crate) fn new() -> Fixture {
+        Fixture::with(|config| config)
+    }
+
+    pub(crate) fn with(change: impl FnOnce(Config) -> Config) -> Fixture {
         let record = Tenant { id: TENANT.0, quota_bytes: 1 << 30, ..Default::default() };
         let world = Mutex::new(World { record, term: 1, ..Default::default() });
         let store = Arc::new(Store { engine: MemoryEngine::new(), world });
         let host = Host {
             store_id: HERE,
-            config: Config {
+            config: change(Config {
                 leases_max: 5,
                 ..Config::new(ENTRY_BYTES_MAX, Duration::from_secs(1))
-            },
+            }),
             replicas: store.clone(),
             cluster: store.clone(),
             runtime: store.clone(),

@@ -11,6 +11,7 @@ use skerry_proto::etcdserverpb::*;
 use skerry_raftstore::engine::KeyRange;
 
 use self::fixture::{Fixture, TENANT, put, unlimited};
+use crate::host::Config;
 use crate::rows::{CONTINUE, Position};
 use crate::sequencer::QUEUE_MAX;
 use crate::validate::RangeSet;
@@ -133,6 +134,23 @@ fn a_long_lease_does_not_expire_while_its_keep_alive_waits_behind_a_batch() {
     assert!(fixture.at_once(std::pin::pin!(slow)).is_none());
     let renewed = fixture.execute(Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 }));
     assert!(matches!(renewed, Ok(Response::LeaseKeepAlive(it)) if it.ttl == 60), "{renewed:?}");
+}
+
+#[test]
+fn a_new_leader_adds_at_most_the_checkpoint_interval_to_a_long_lease() {
+    for (seconds, left_s) in [(Some(300), 920..=950), (Some(5), 899..=905), (None, 1_000..=1_000)] {
+        let lease_checkpoint = seconds.map(Duration::from_secs);
+        let fixture = Fixture::with(|config| Config { lease_checkpoint, ..config });
+        fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 1_000 })).unwrap();
+        fixture.wait(Duration::from_secs(100));
+        fixture.elect();
+        let found = fixture
+            .execute(Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id: 1, keys: false }));
+        assert!(
+            matches!(&found, Ok(Response::LeaseTimeToLive(it)) if left_s.contains(&it.ttl)),
+            "{found:?}"
+        );
+    }
 }
 
 #[test]
@@ -315,7 +333,7 @@ fn the_chunks_of_a_stream_are_small_and_add_up_to_the_range() {
 
 #[test]
 fn a_load_keeps_revisions_and_leases_and_is_served_only_whole() {
-    let fixture = Fixture::new();
+    let fixture = Fixture::with(|config| Config { request_bytes_max: 256, ..config });
     let load = |load: &Load| fixture.execute(Request::Load(load.clone())).err();
     let kv = |it: i64| KeyValue {
         key: format!("{it:03}").into(),

@@ -197,7 +197,14 @@ fn host_config(Config { server, storage, raftstore, .. }: &Config) -> host::Conf
     let usual = host::Config::new(storage.entry_size_max.length(), election_timeout);
     // So it follows the memory budget: a 64th of it, at most.
     let share_bytes = server.requests_in_flight_size_max.length() / 4;
-    host::Config { watch_cache_bytes: share_bytes, value_cache_bytes: share_bytes, ..usual }
+    host::Config {
+        request_bytes_max: server.etcd_request_size_max.length().min(usual.load_bytes_max),
+        lease_checkpoint: Some(Duration::from_secs(server.etcd_lease_checkpoint_seconds.into()))
+            .filter(|it| !it.is_zero()),
+        watch_cache_bytes: share_bytes,
+        value_cache_bytes: share_bytes,
+        ..usual
+    }
 }
 
 fn status_of(error: Error) -> Status {

@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -38,6 +39,27 @@ var settings = []string{
 	"scheduler.hot-region-schedule-limit = 0",
 }
 
+func requestLimit(bytes uint) string {
+	return fmt.Sprintf(`server.etcd-request-size-max = "%dB"`, bytes)
+}
+
+// settingsFor translates the flags that a test gives etcd.
+func (c *Cluster) settingsFor(t testutil.TB) []string {
+	bytes := c.Members[0].MaxRequestBytes
+	lines := append(slices.Clone(settings), requestLimit(bytes),
+		fmt.Sprintf(`storage.entry-size-max = "%dB"`, max(8<<20, (bytes+2)/3*16)))
+	// All other tests get Skerry's default, which is on.
+	if strings.HasPrefix(t.Name(), "TestV3LeaseCheckpoint") {
+		// etcd's interval begins with each lease, so the test waits only a tenth longer. Skerry's is of all leases.
+		seconds := int(c.Cfg.LeaseCheckpointInterval.Seconds()) / 10
+		lines = append(lines, fmt.Sprint("server.etcd-lease-checkpoint-seconds = ", seconds))
+	}
+	if c.Cfg.PeerTLS != nil && c.Cfg.ClientTLS == nil {
+		lines = append(lines, `security.mode = "prefer"`)
+	}
+	return lines
+}
+
 // store takes the place of a member's server.
 type store struct {
 	// Nil: a test that needs more of etcd's server than the methods below compiles, and panics.
@@ -56,7 +78,8 @@ func (c *Cluster) Launch(t testutil.TB) {
 	t.Logf(cluster.Used)
 	tls := c.Cfg.ClientTLS
 	skerry := cluster.Start(t, cluster.Options{
-		Size: len(c.Members), Config: settings, SchedulerApart: true, Proxies: true, TLS: tls != nil,
+		Size: len(c.Members), Config: c.settingsFor(t), SchedulerApart: true, Proxies: true,
+		TLS: tls != nil || c.Cfg.PeerTLS != nil,
 	})
 	interval := cmp.Or(c.Cfg.WatchProgressNotifyInterval, v3rpc.GetProgressReportInterval())
 	tenant := skerry.Create(t, "default",
@@ -98,6 +121,7 @@ func (m *Member) Launch() (err error) {
 			}
 		}
 	}
+	s.node().Reconfigure(requestLimit(s.Cfg.MaxRequestBytes), requestLimit(m.MaxRequestBytes))
 	s.node().Revive()
 	m.TickMs = tickMs
 	s.Cfg, s.stopped = m.ServerConfig, make(chan struct{})
@@ -155,6 +179,8 @@ func (s *store) CutPeer(id types.ID)         { s.node().Cut(s.nodes[id]) }
 func (s *store) MendPeer(id types.ID)        { s.node().Mend(s.nodes[id]) }
 func (s *store) PauseSending()               { s.cluster.Isolate(s.node()) }
 func (s *store) ResumeSending()              { s.cluster.Heal() }
+
+func (s *store) TryTransferLeadershipOnShutdown() error { return s.node().Stop() }
 
 func (s *store) Lead() uint64 {
 	// Callers spin on this.

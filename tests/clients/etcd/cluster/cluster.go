@@ -93,6 +93,14 @@ func (n *Node) EtcdAddress() string { return n.host + etcdPort }
 
 func (n *Node) StatusAddress() string { return n.host + statusPort }
 
+// Reconfigure replaces a line of the node's configuration, for its next start.
+func (n *Node) Reconfigure(old, new string) {
+	file := n.words[slices.Index(n.words, "--config")+1]
+	text, err := os.ReadFile(file)
+	Check(n.t, err)
+	Check(n.t, os.WriteFile(file, []byte(strings.Replace(string(text), old, new, 1)), 0o600))
+}
+
 // Revive starts a node that was killed, and waits until it is ready.
 func (n *Node) Revive() {
 	if printed := len(n.Output()); n.command == nil {

@@ -104,6 +104,13 @@ func (p *Process) Kill() {
 	p.command = nil
 }
 
+// Stop ends the process as an operator would.
+func (p *Process) Stop() error {
+	p.Signal(syscall.SIGTERM)
+	defer func() { p.command = nil }()
+	return p.command.Wait()
+}
+
 func (p *Process) Signal(signal syscall.Signal) { p.command.Process.Signal(signal) }
 
 func (p *Process) Pid() int { return p.command.Process.Pid }
