@@ -50,6 +50,8 @@ pub(crate) struct Input {
     pub(crate) removing: i64,
     pub(crate) resume_key: Bytes,
     pub(crate) deadlines: Arc<Mutex<Deadlines>>,
+    /// How many leases it may grant.
+    pub(crate) lease_room: usize,
     pub(crate) expired: Vec<i64>,
     pub(crate) requests: Vec<(Arc<Request>, Allowance)>,
 }
@@ -62,6 +64,8 @@ pub(crate) struct Output {
     pub(crate) resume_key: Bytes,
     /// How many of the expired leases it revokes.
     pub(crate) expired: usize,
+    /// How many grants of leases it has tried.
+    grants: usize,
     /// For the first requests, with the revisions for their headers. If steps are pending, the last must wait for them.
     pub(crate) responses: Vec<(Result<Response>, i64)>,
     /// In order: the leases that it grants or renews, with their TTLs, and those that it revokes.
@@ -168,7 +172,10 @@ impl Input {
                 return Ok((Response::Compact(Default::default()), Vec::new()));
             }
             Request::LeaseGrant(request) => {
-                Response::LeaseGrant(self.grant(&mut evaluation, request)?)
+                let granted = self.grant(&mut evaluation, request)?;
+                output.grants += 1;
+                require(output.grants <= self.lease_room, Error::TOO_MANY_LEASES)?;
+                Response::LeaseGrant(granted)
             }
             Request::LeaseRevoke(request) => {
                 reader.lease(request.id)?.ok_or(Error::LEASE_NOT_FOUND)?;
@@ -229,7 +236,6 @@ impl Input {
             request.id
         };
         require(evaluation.reader.lease(id)?.is_none(), Error::LEASE_EXISTS)?;
-        require(lock(&self.deadlines).len() < self.host.config.leases_max, Error::TOO_MANY_LEASES)?;
         // A shorter lease would not outlast an election.
         let ttl = request
             .ttl

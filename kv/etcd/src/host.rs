@@ -50,8 +50,10 @@ pub struct Config {
     pub lease_checkpoint: Option<Duration>,
     /// How long compacted rows stay, so that watches which keep up are not canceled.
     pub removal_delay: Duration,
-    /// Of one tenant. Each takes about 130 bytes of its leader's memory.
+    /// Of one tenant.
     pub leases_max: usize,
+    /// For the leases of all tenants that this store leads.
+    pub leases_bytes: usize,
     /// For the events that watchers have yet to get, of all tenants together. Others are read from the log.
     pub watch_cache_bytes: usize,
     /// For the values that were read last, of all tenants together.
@@ -79,6 +81,7 @@ impl Config {
             lease_checkpoint: Some(CLOCK_INTERVAL_MAX),
             removal_delay: election_timeout,
             leases_max: 250_000,
+            leases_bytes: 8 * entry_bytes_max,
             watch_cache_bytes: 8 * entry_bytes_max,
             value_cache_bytes: 8 * entry_bytes_max,
         }

@@ -10,6 +10,8 @@
 //! the simulator's model.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use skerry_proto::types::Term;
@@ -17,6 +19,41 @@ use skerry_proto::types::Term;
 use crate::host::Config;
 use crate::planted::planted;
 use crate::rows::LeaseRow;
+
+/// The memory of a lease in [`Deadlines`].
+const LEASE_BYTES: usize = 130;
+/// A tenant may always have this many, whatever other leaders have moved here.
+const LEASES_MIN: usize = 100;
+
+/// One tenant's part in the count of a store's leases.
+pub(crate) struct Share {
+    in_all: Arc<AtomicUsize>,
+    own: usize,
+}
+
+impl Share {
+    pub(crate) fn of(in_all: Arc<AtomicUsize>) -> Share {
+        Share { in_all, own: 0 }
+    }
+
+    pub(crate) fn set(&mut self, own: usize) {
+        self.in_all.fetch_add(own.wrapping_sub(self.own), Relaxed);
+        self.own = own;
+    }
+
+    /// Returns how many more it may grant: up to half of what the others leave, so something is left for the next.
+    pub(crate) fn room(&self, config: &Config) -> usize {
+        let left = (config.leases_bytes / LEASE_BYTES + self.own)
+            .saturating_sub(self.in_all.load(Relaxed));
+        config.leases_max.min((left / 2).max(LEASES_MIN)).saturating_sub(self.own)
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
 
 #[derive(Default)]
 pub(crate) struct Deadlines {
@@ -97,5 +134,34 @@ impl Deadlines {
         self.remove(id);
         self.by_id.insert(id, (ttl_s, deadline));
         self.by_time.insert((deadline, id));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_proto::etcdserverpb::LeaseGrantRequest;
+
+    use super::*;
+    use crate::Request;
+    use crate::tests::fixture::Fixture;
+
+    #[test]
+    fn tenants_share_the_memory_for_leases() {
+        let fixture = Fixture::with(|config| Config {
+            leases_max: 1_000,
+            leases_bytes: 600 * LEASE_BYTES,
+            ..config
+        });
+        let grants = vec![Request::LeaseGrant(LeaseGrantRequest { id: 0, ttl: 50 }); 400];
+        assert_eq!(fixture.execute_all(grants).iter().flatten().count(), 300);
+
+        let in_all = Arc::<AtomicUsize>::default();
+        let fill = |()| {
+            let mut share = Share::of(in_all.clone());
+            share.set(share.room(&fixture.etcd.host.config));
+            share
+        };
+        assert_eq!([(); 5].map(fill).map(|it| it.own), [300, 150, 100, 100, 100]);
+        assert_eq!(in_all.load(Relaxed), 0);
     }
 }

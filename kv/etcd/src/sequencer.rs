@@ -16,6 +16,7 @@
 //! What it does not do: it never pipelines. Raft may refuse one batch and accept the next, which would leave a hole.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -34,7 +35,7 @@ use crate::batch::{Input, Output};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
 use crate::host::{Allowance, CLOCK_INTERVAL_MAX, Consistency, Host, Lane, lock};
-use crate::lease::Deadlines;
+use crate::lease::{Deadlines, Share};
 use crate::planted::planted;
 use crate::reader::Reader;
 use crate::rows::State;
@@ -62,9 +63,9 @@ struct Job {
     reply: Reply,
 }
 
-/// The running sequencers of a store.
+/// The running sequencers of a store, and the number of their leases.
 #[derive(Clone, Default)]
-pub(crate) struct Sequencers(Arc<Mutex<BTreeMap<TenantId, Handle>>>);
+pub(crate) struct Sequencers(Arc<Mutex<BTreeMap<TenantId, Handle>>>, Arc<AtomicUsize>);
 
 struct Handle {
     /// `None` only wakes it.
@@ -106,6 +107,7 @@ impl Sequencers {
                 tenant,
                 queue,
                 deadlines,
+                share: Share::of(self.1.clone()),
                 jobs,
                 leadership,
                 unknown_in,
@@ -124,6 +126,7 @@ struct Sequencer {
     tenant: TenantId,
     queue: mpsc::Receiver<Option<Job>>,
     deadlines: Arc<Mutex<Deadlines>>,
+    share: Share,
     /// Taken from the queue, and in no batch yet.
     jobs: VecDeque<Job>,
     leadership: Option<Leadership>,
@@ -257,6 +260,7 @@ impl Sequencer {
             Ok((Deadlines::load(&rows, term, clock_ms, now, &host.config), now))
         };
         let (deadlines, now) = self.host.read(tenant, load).await?;
+        self.share.set(deadlines.len());
         (*lock(&self.deadlines), leadership.started) = (deadlines, Some((now, clock_ms)));
         Ok(())
     }
@@ -286,6 +290,7 @@ impl Sequencer {
                 .map_or(0, |(_, revision)| revision),
             resume_key: leadership.resume_key.clone(),
             deadlines: self.deadlines.clone(),
+            lease_room: self.share.room(&self.host.config),
             expired: leadership.expired.clone(),
             requests: self
                 .jobs
@@ -348,6 +353,7 @@ impl Sequencer {
             leadership.unfinished = Some((job.reply, response));
         }
         responses.for_each(|(job, (response, revision))| respond(job.reply, response, revision));
+        self.share.set(lock(&self.deadlines).len());
         leadership.expired.drain(..expired);
         (leadership.state, leadership.resume_key) = (state, resume_key);
     }

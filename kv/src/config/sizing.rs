@@ -1,8 +1,8 @@
 //! Derives the sizes of caches, buffers and pools from one memory budget and the cores (`docs/operate/sizing.md`).
 //!
-//! The shares add up to at most 85 % of the budget, and with keys over HTTP to seven eighths. The rest is for regions,
-//! connections, threads, compactions and the allocator. Queues stop growing once they keep the cores busy, because a
-//! longer one only adds latency.
+//! The shares add up to at most 85 % of the budget, and with keys over HTTP to seven eighths. Those of etcd's API
+//! fit into the rest, which is also for regions, threads, compactions and the allocator. Queues stop growing once they
+//! keep the cores busy, because a longer one only adds latency.
 //!
 //! **Invariant.** A key that the file sets is never changed, and the derived ones stay valid beside it. Checked by
 //! `a_file_that_is_valid_is_so_on_any_machine_and_is_obeyed`.
@@ -17,6 +17,8 @@ use super::load::Loaded;
 /// The smallest budget. Below it, single requests would not fit.
 pub(super) const BUDGET_MIN: ByteSize = ByteSize::mib(512);
 const MIB: u64 = 1 << 20;
+/// About what one takes once it has filled its buffers.
+const ETCD_CONNECTION_BYTES: u64 = 32 << 10;
 
 impl Loaded {
     /// Sizes a store that has `memory` bytes and `cores` to itself.
@@ -100,7 +102,7 @@ impl Sizing<'_> {
         self.size("rocksdb.level-base-size", &mut rocksdb.level_base_size, (4 * usual).max(file));
     }
 
-    fn queues(&self, Config { server, storage, raftstore, .. }: &mut Config) {
+    fn queues(&self, Config { server, security, storage, raftstore, .. }: &mut Config) {
         let Sizing { budget, cores, .. } = *self;
         let (entry, in_flight) =
             (storage.entry_size_max.bytes(), (budget / 16).min(64 * MIB * cores.max(4)));
@@ -123,6 +125,11 @@ impl Sizing<'_> {
             "storage.pending-writes-size-max",
             &mut storage.pending_writes_size_max,
             (budget / 32).min(16 * MIB * cores.max(4)).max(entry),
+        );
+        self.count(
+            "security.etcd-connections-max",
+            &mut security.etcd_connections_max,
+            (budget / 16 / ETCD_CONNECTION_BYTES).min(65_536),
         );
 
         *raftstore = raftstore.clone().for_cores(cores as usize);
@@ -191,8 +198,10 @@ mod tests {
                     + queues * raft.workers as u64;
                 let (budget, of_node) =
                     (storage.memory_usage_limit.0, sum + 3 * config.http_budget().0);
+                let of_etcd = server.requests_in_flight_size_max.0 / 4 * 3
+                    + u64::from(config.security.etcd_connections_max) * ETCD_CONNECTION_BYTES;
                 assert!(
-                    sum < budget / 100 * 85 && of_node <= budget / 8 * 7,
+                    of_etcd < budget / 8 && sum < budget / 100 * 85 && of_node <= budget / 8 * 7,
                     "{memory_mib} MiB, {cores} cores"
                 );
             }

@@ -201,6 +201,7 @@ fn host_config(Config { server, storage, raftstore, .. }: &Config) -> host::Conf
         request_bytes_max: server.etcd_request_size_max.length().min(usual.load_bytes_max),
         lease_checkpoint: Some(Duration::from_secs(server.etcd_lease_checkpoint_seconds.into()))
             .filter(|it| !it.is_zero()),
+        leases_bytes: share_bytes,
         watch_cache_bytes: share_bytes,
         value_cache_bytes: share_bytes,
         ..usual
