@@ -19,8 +19,9 @@ use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::response_op::Response::ResponseRange;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, Event, LeaseGrantRequest, PutRequest, RangeRequest, RequestOp,
-    ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
+    Compare, DeleteRangeRequest, Event, LeaseGrantRequest, PutRequest, PutResponse, RangeRequest,
+    RequestOp, ResponseHeader, TxnRequest, TxnResponse, WatchCreateRequest, WatchRequest,
+    WatchResponse,
 };
 use skerry_proto::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
@@ -39,6 +40,8 @@ const NO_LEADER: Error = Error::new(UNKNOWN, "election: no leader");
 const NO_LEADER_KEY: Error = Error::new(UNKNOWN, "\"leader\" field must be provided");
 /// Of the lease for a candidate that brings none. Nothing renews it.
 const TTL_DEFAULT_S: i64 = 60;
+/// Together they outlast several elections.
+const PUT_ATTEMPTS_MAX: usize = 3;
 
 /// Executes a request, and returns the response of the same kind.
 macro_rules! execute {
@@ -111,7 +114,7 @@ impl Concurrency {
         // A repeated call keeps its place. It writes too, so that the call it replaces can no longer remove the key.
         let put =
             PutRequest { key: key.clone(), value, lease, prev_kv: true, ..Default::default() };
-        let put = execute!(self, Put(put));
+        let put = self.enter(put, caller).await?;
         let written = revision_of(put.header);
         let rev = put.prev_kv.map_or(written, |kv| kv.create_revision);
         *to_remove = (rev == written).then(|| (key.clone(), written));
@@ -139,6 +142,18 @@ impl Concurrency {
                 Either::Right(_) => return Err(NOT_LEADER),
             }
         }
+    }
+
+    /// Repeats a put whose outcome is unknown, because its key would block all later candidates. Removing the key
+    /// instead is not safe: another call with the same lease may have won with it.
+    async fn enter(&self, put: PutRequest, caller: &Caller) -> Result<PutResponse> {
+        for _ in 0..PUT_ATTEMPTS_MAX {
+            match async { Ok(execute!(self, Put(put.clone()))) }.await {
+                Err(error) if error == Error::TIMEOUT && !caller.is_canceled() => {}
+                result => return result,
+            }
+        }
+        Err(Error::TIMEOUT)
     }
 
     pub async fn proclaim(self, request: ProclaimRequest) -> Result<ProclaimResponse> {
@@ -325,6 +340,26 @@ mod tests {
         // This call wins after its caller has gone.
         assert_eq!(lock(10).now_or_never(), None);
         assert!(fixture.at_once(lock(11)).unwrap().is_ok());
+    }
+
+    #[test]
+    fn a_put_with_an_unknown_outcome_is_repeated_while_its_caller_waits() {
+        for (gives_up, puts) in [(false, PUT_ATTEMPTS_MAX), (true, 1)] {
+            let (fixture, call) = start();
+            let lock = || call.clone().lock(LockRequest { name: "l".into(), lease: 10 }).boxed();
+            fixture.world().is_follower = true;
+            fixture.world().forwards = vec![Err(Error::TIMEOUT); puts + 1].into();
+            let mut first = lock();
+            assert_eq!((&mut first).now_or_never(), None);
+            let _first = (!gives_up).then_some(first);
+            fixture.wait(std::time::Duration::ZERO);
+            assert_eq!(fixture.world().forwards.len(), 1);
+
+            let mut second = lock();
+            assert_eq!(fixture.at_once(&mut second), None);
+            fixture.world().is_follower = false;
+            assert_eq!(fixture.run(second).unwrap().key, "l/a");
+        }
     }
 
     #[test]
