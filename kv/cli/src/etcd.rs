@@ -26,8 +26,12 @@ use tonic::{Code, Status};
 use crate::error::{Error, Result};
 use crate::http::{Http, decoded};
 
-/// Added to the revision of a restored or imported tenant, so that no client's cache passes for current.
-const REVISION_BUMP: i64 = 1_000_000_000;
+/// The revision of a restored or imported tenant follows the cluster's clock, faster than a tenant can be written. It
+/// counts from 2026, and so for 30 years stays within the 14 digits that Lua prints.
+const REVISIONS_PER_MS: i64 = 100;
+const REVISIONS_SINCE_MS: u64 = 1_767_225_600_000;
+/// For a clock that is far behind.
+const REVISION_MIN: i64 = 1_000_000_000;
 
 /// Longer than a store retries a command itself.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -97,6 +101,7 @@ impl EtcdAdmin {
         revision: i64,
         fill: impl AsyncFnOnce(u32) -> Result<()>,
     ) -> Result<EtcdTenantShape> {
+        let revision = first_revision(revision, self.scheduler.timestamp().await?.physical_ms());
         let tenant = self.create(NewEtcdTenant { needs_load: true, ..new }).await?;
         if let Err(error) = fill(tenant.id).await {
             // The name may be another tenant's by now. If this one stays, it serves no client.
@@ -105,7 +110,6 @@ impl EtcdAdmin {
             }
             return Err(error);
         }
-        let revision = revision.saturating_add(REVISION_BUMP);
         self.load(tenant.id, Load { revision, ..Load::default() }).await?;
         let state = "serving".to_string();
         Ok(EtcdTenantShape { state, revision: Some(revision), stored_bytes: None, ..tenant })
@@ -176,6 +180,14 @@ impl EtcdAdmin {
     }
 }
 
+/// Returns a revision that neither the source nor an earlier copy has reached, so that no client's cache passes for
+/// current.
+fn first_revision(of_source: i64, now_ms: u64) -> i64 {
+    let by_clock =
+        REVISION_MIN + now_ms.saturating_sub(REVISIONS_SINCE_MS) as i64 * REVISIONS_PER_MS;
+    if of_source < by_clock { by_clock } else { of_source.saturating_add(by_clock) }
+}
+
 /// Repeats a call to an etcd while it fails for a reason that may pass.
 pub(crate) async fn with_retries<T>(call: impl AsyncFn() -> tonic::Result<T>) -> tonic::Result<T> {
     for attempt in 1..ATTEMPTS_MAX {
@@ -215,4 +227,16 @@ pub(crate) fn parse_name(text: &str) -> std::result::Result<String, String> {
 fn any_read() -> Command {
     let range = RangeRequest { key: "\0".into(), count_only: true, ..RangeRequest::default() };
     Command { request: Some(Request::Range(range)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_that_is_ahead_of_the_clock_is_overtaken_too() {
+        let [early, late] =
+            [0, REVISIONS_SINCE_MS + 1].map(|now_ms| first_revision(1 << 50, now_ms));
+        assert_eq!([early - (1 << 50), late - early], [REVISION_MIN, REVISIONS_PER_MS]);
+    }
 }

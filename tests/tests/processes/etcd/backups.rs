@@ -64,7 +64,7 @@ fn assert_copy(copy: &Etcd, original: &RangeResponse) {
     assert!(found.kvs == original.kvs, "{} keys differ from {}", found.count, original.count);
     let (new, old) =
         (found.header.expect("the tenant responds"), original.header.expect("the tenant responds"));
-    assert_eq!(new.revision, old.revision + 1_000_000_000);
+    assert!(new.revision > old.revision + 1_000_000_000);
     assert_ne!(new.cluster_id, old.cluster_id);
     let past = copy.range(RangeRequest { revision: old.revision, ..everything() });
     assert!(past.expect_err("the past is compacted").message().contains("compacted"));
@@ -140,6 +140,13 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
     assert_eq!(repaired["etcd_tenants"].as_array().unwrap().len(), 1);
     json(at, &format!("{restore} --restart"));
     assert_copy(&etcd.tenant("copy"), &original);
+
+    // A client of the first copy must not take the second for its continuation.
+    let revision = etcd.tenant("copy").put("a", "").unwrap();
+    json(at, "etcd delete copy");
+    json(at, &restore);
+    let seen = etcd.tenant("copy").range(RangeRequest { revision, ..everything() });
+    assert!(seen.unwrap_err().message().contains("compacted"));
 }
 
 #[test]
