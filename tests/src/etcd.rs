@@ -76,6 +76,12 @@ impl Etcd {
         Ok(block_on(MaintenanceClient::new(self.channel()).status(StatusRequest {}))?.into_inner())
     }
 
+    pub fn raise(&self, alarm: AlarmType) -> Result<()> {
+        let action = alarm_request::AlarmAction::Activate.into();
+        let request = AlarmRequest { action, member_id: 1, alarm: alarm.into() };
+        block_on(MaintenanceClient::new(self.channel()).alarm(request)).map(drop)
+    }
+
     /// Watches one key from now on, and asks for a leader as Kubernetes does. Returns the responses after `created`.
     pub fn watch(&self, key: &str) -> Result<Streaming<WatchResponse>> {
         let create = WatchCreateRequest { key: bytes(key), ..Default::default() };

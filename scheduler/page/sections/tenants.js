@@ -14,11 +14,12 @@ export const tenants = {
       tenants.count > tenants.first.length && details(`${count(tenants.count - tenants.first.length)} more`, command(tenants.command))),
 };
 
-function row({ tenant, stored_bytes, quota_bytes, has_alarm }) {
+function row({ tenant, stored_bytes, quota_bytes, has_alarm, raised_alarm }) {
   const hasQuota = quota_bytes !== null;
   const isOver = has_alarm || hasQuota && stored_bytes >= quota_bytes;
   return h("li", { "data-key": tenant },
-    h("div.bar", h("h3", tenant), isOver && pill("warning", "Over its quota")),
+    h("div.bar", h("h3", tenant), isOver && pill("warning", "Over its quota"),
+      Boolean(raised_alarm) && pill("warning", `Alarm ${raised_alarm}`)),
     h("p.quiet.small", `${bytes(stored_bytes)} stored${hasQuota ? ` of ${bytes(quota_bytes)}` : ", no quota"}`),
     hasQuota && (isOver ? meter("warning", 1) : meter("well", stored_bytes / quota_bytes)));
 }

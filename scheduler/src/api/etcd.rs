@@ -28,7 +28,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 pub struct EtcdTenantShape {
     pub name: String,
     pub id: u32,
-    /// `creating`, `loading`, `serving`, `full`, `deleting` or `deleted`.
+    /// `creating`, `loading`, `serving`, `full`, `alarmed`, `deleting` or `deleted`.
     pub state: String,
     pub region_id: Option<u64>,
     pub leader_store_id: Option<u64>,
@@ -48,6 +48,7 @@ impl EtcdTenantShape {
             () if tenant.is_deleted => "deleting",
             () if region.is_none() => "creating",
             () if usage.map_or(tenant.needs_load, |it| it.is_loading) => "loading",
+            () if usage.is_some_and(|it| it.raised_alarm != 0) => "alarmed",
             () if usage.is_some_and(|it| it.has_alarm) => "full",
             () => "serving",
         };

@@ -265,7 +265,7 @@ mod tests {
             tenant: format!("client/{id}"),
             stored_bytes: 2,
             quota_bytes: Some(9),
-            has_alarm: false,
+            ..TenantUsage::default()
         };
         let readings = of_tenants(&Vec::from_iter((0..1_000).map(tenant)));
         assert_eq!(readings.len(), 201);

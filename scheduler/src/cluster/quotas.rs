@@ -36,6 +36,9 @@ pub struct TenantUsage {
     /// An etcd tenant refuses writes from the first one that does not fit.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_alarm: bool,
+    /// `NOSPACE` or `CORRUPT`, if a client of an etcd tenant has raised it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub raised_alarm: Option<String>,
 }
 
 impl TenantUsage {
@@ -48,14 +51,14 @@ impl TenantUsage {
 }
 
 impl Cluster {
-    /// Returns all tenants: those nearest to their quotas first, and then the largest.
+    /// Returns all tenants: those with a raised alarm first, then those nearest to their quotas, and then the largest.
     pub fn tenants(&self, now: Moment) -> Vec<TenantUsage> {
         let (quotas, usage) = (self.quotas(), self.usage(now));
         let mut tenants =
             Vec::from_iter(self.tenant_names(&quotas, &usage).into_iter().map(|(tenant, id)| {
                 let stored_bytes = usage.get(&id).copied().unwrap_or(0);
                 let quota_bytes = quotas.get(&id).copied();
-                TenantUsage { tenant, stored_bytes, quota_bytes, has_alarm: false }
+                TenantUsage { tenant, stored_bytes, quota_bytes, ..TenantUsage::default() }
             }));
         tenants.extend(self.etcd_tenants.iter().map(|it| {
             let usage = self.etcd_tenants.usage(it).unwrap_or_default();
@@ -64,9 +67,12 @@ impl Cluster {
                 stored_bytes: usage.bytes,
                 quota_bytes: Some(it.quota_bytes),
                 has_alarm: usage.has_alarm,
+                raised_alarm: (usage.raised_alarm != 0)
+                    .then(|| usage.raised_alarm().as_str_name().into()),
             }
         }));
-        tenants.sort_by_key(|it| Reverse((it.percent(), it.stored_bytes)));
+        tenants
+            .sort_by_key(|it| Reverse((it.raised_alarm.is_some(), it.percent(), it.stored_bytes)));
         tenants
     }
 

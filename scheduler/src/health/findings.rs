@@ -267,6 +267,16 @@ fn watches(facts: &Facts) -> Vec<Finding> {
 
 fn quotas(facts: &Facts) -> Vec<Finding> {
     let finding = |usage: &TenantUsage| {
+        if let Some(alarm) = &usage.raised_alarm {
+            let title =
+                format!("A client of the tenant {} has raised the alarm {alarm}", usage.tenant);
+            let advice = "Its puts fail until `etcdctl alarm disarm`.";
+            return Some(
+                Finding::new(Level::Warning, title, advice)
+                    .of(&usage.tenant)
+                    .with(command("Show the etcd tenants", "etcd list")),
+            );
+        }
         let state = match usage.percent()? {
             0..90 => return None,
             90..100 => "near",

@@ -43,7 +43,8 @@ fn list(WithJson { shape: tenants, json }: WithJson<Vec<TenantUsage>>) -> Answer
     let mut rows = vec![titled(&["tenant", "stored", "quota", "values"])];
     for it in &tenants {
         let (stored, quota) = (it.stored_bytes, it.quota_bytes);
-        let values = if it.percent() >= Some(100) { "refused" } else { "accepted" };
+        let is_refused = it.percent() >= Some(100) || it.raised_alarm.is_some();
+        let values = if is_refused { "refused" } else { "accepted" };
         rows.push(vec![
             it.tenant.clone(),
             size(stored),

@@ -75,7 +75,13 @@ const DIALOGUE: &str = r#"/version
 /health?exclude=NOSPACE
 200 "true"
 /v3/kv/put {"key": "YQ=="}
-429 etcdserver: mvcc: database space exceeded"#;
+429 etcdserver: mvcc: database space exceeded
+/v3/auth/disable {}
+200 {}
+/v3/maintenance/alarm {"action": "ACTIVATE", "alarm": "CORRUPT", "memberID": 1}
+200 CORRUPT
+/health?exclude=NOSPACE
+503 ALARM CORRUPT"#;
 
 fn in_time<T>(future: impl Future<Output = std::io::Result<T>>) -> T {
     block_on(async { tokio::time::timeout(PATIENCE, future).await })

@@ -6,6 +6,7 @@ use std::process::Command;
 use serde_json::Value;
 use skerry_client::Dialer;
 use skerry_client::grpc::SchedulerClient;
+use skerry_proto::etcdserverpb::AlarmType;
 use skerry_tests::client::http;
 use skerry_tests::etcd::{Etcd, block_on};
 use skerry_tests::process::{Ground, Launch, ctl};
@@ -59,6 +60,15 @@ fn a_tenant_is_created_filled_enlarged_and_deleted() {
     until_shown(at, "etcd set shop --auto-compaction-retention 1h", " 1h ");
     until_shown(at, "etcd set shop --auto-compaction-retention 9", "9 revisions");
     until_shown(at, "events", "the newest is shop");
+    for alarm in [AlarmType::Nospace, AlarmType::Corrupt] {
+        shop.raise(alarm).unwrap();
+        until_shown(
+            at,
+            "health",
+            &format!("etcd/shop has raised the alarm {}", alarm.as_str_name()),
+        );
+    }
+    assert_eq!(json(at, "etcd show shop")["state"], "alarmed");
 
     json(at, "etcd delete shop");
     until_shown(at, "etcd list", "no etcd tenants");

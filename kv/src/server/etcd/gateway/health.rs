@@ -62,10 +62,11 @@ async fn trouble(call: &Call, has: impl Fn(&str) -> bool) -> Option<String> {
     // Unlike the list of alarms, the status needs no leader.
     if let Ok((skerry_etcd::Response::Status(status), _)) =
         call.execute(Request::Status(Default::default())).await
-        && status.errors.iter().any(|error| error.contains("NOSPACE"))
-        && !has("exclude=NOSPACE")
+        && let Some(alarm) = ["CORRUPT", "NOSPACE"].into_iter().find(|alarm| {
+            status.errors.iter().any(|it| it.contains(alarm)) && !has(&format!("exclude={alarm}"))
+        })
     {
-        return Some("ALARM NOSPACE".into());
+        return Some(format!("ALARM {alarm}"));
     }
     read(call, serializable).await.err().map(|error| format!("RANGE ERROR:{error}"))
 }
