@@ -36,6 +36,9 @@ const STREAMS_MAX: u32 = 64;
 /// What the leader may send ahead of the clients' reading: for a stream, and for a connection.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
 const WINDOW_BYTES: u32 = 512 << 10;
+/// A leader that hangs sends nothing, just like a quiet watch. Without a response to a ping its streams end, and their
+/// clients resume them at its successor.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 type Key = (TenantId, IpAddr, StoreId);
@@ -102,12 +105,13 @@ impl Call {
 
     async fn open_relay(&self, leader: StoreId, path: &str) -> Result<Relay> {
         let stores = &self.service.leaders.stores;
-        let windows = |endpoint: Endpoint| {
+        let settings = |endpoint: Endpoint| {
             endpoint
+                .http2_keep_alive_interval(PING_INTERVAL)
                 .initial_stream_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(WINDOW_BYTES)
         };
-        let new = stores.dial(leader, windows).await.ok_or(Error::REFUSED)?;
+        let new = stores.dial(leader, settings).await.ok_or(Error::REFUSED)?;
         let channel = self.service.relays.channel((self.tenant, self.session.ip, leader), new);
         let (requests, later) = oneshot::channel::<Messages>();
         let messages = later.map(stream::iter).flatten_stream().flatten().map_err(status_of);

@@ -121,6 +121,7 @@ fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
     let mut cluster = start(&ground);
     let etcd = client(&cluster.outsider);
     etcd.put("a", "1").unwrap();
+    let mut relayed = etcd.watch("a").unwrap();
     let paused = cluster.members.remove(&leader(&etcd)).unwrap();
     paused.signal(Signal::STOP);
     waitpid(Pid::from_raw(paused.id() as i32), WaitOptions::UNTRACED).unwrap();
@@ -129,6 +130,8 @@ fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
     println!("it failed after {:?}", watch.elapsed());
     skerry_tests::assert_in_time(watch.elapsed().as_secs() < 6, "it waited for the whole timeout");
     assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "1");
+    assert_eq!(next(&mut relayed).unwrap_err().code(), Code::Unavailable);
+    println!("the watch ended after {:?}", watch.elapsed());
 
     let (last, other) =
         (cluster.members.pop_first().unwrap().1, cluster.members.pop_first().unwrap().1);
