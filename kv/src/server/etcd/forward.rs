@@ -211,3 +211,23 @@ async fn deliver(mut responses: Streaming<ForwardResponse>, waiting: Arc<Waiting
         let _ = sender.send(Err(error.clone()));
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_that_waits_for_a_place_in_the_queue_is_not_sent() {
+        let ((requests, queue), waiting) =
+            (mpsc::channel(2), Arc::new(Mutex::new(Some(BTreeMap::new()))));
+        let link = Link { requests, waiting, next_id: 0.into(), _reader: JoinSet::new() };
+        let sent = [false; 3].map(AtomicBool::new);
+        let mut calls =
+            sent.each_ref().map(|it| link.exchange(ForwardRequest::default(), it).boxed());
+        assert!(calls.iter_mut().all(|call| call.now_or_never().is_none()));
+        assert_eq!(sent.each_ref().map(|it| it.load(Relaxed)), [true, true, false]);
+        drop((queue, locked(&link.waiting).take()));
+        let errors = calls.map(|call| call.now_or_never().unwrap().unwrap_err());
+        assert_eq!(errors, [Error::TIMEOUT, Error::TIMEOUT, Error::REFUSED]);
+    }
+}

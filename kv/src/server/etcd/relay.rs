@@ -184,3 +184,27 @@ impl Responses {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_has_a_limited_number_of_streams_of_one_tenant() {
+        for (setting, limit) in [(2, 2), (1_024, STREAMS_MAX as usize)] {
+            let (relays, new) =
+                (Relays::new(setting), Endpoint::from_static("http://a").connect_lazy());
+            let open = |tenant| {
+                relays.channel((TenantId(tenant), [0; 4].into(), StoreId::new(1)), new.clone())
+            };
+            let streams = Vec::from_iter((0..=limit).map(|_| open(1)));
+            assert_eq!(
+                [&streams[0], &streams[limit], &open(2)].map(Arc::strong_count),
+                [limit, 1, 1]
+            );
+            drop(streams);
+            open(3);
+            assert_eq!(locked(&relays.channels).len(), 1);
+        }
+    }
+}

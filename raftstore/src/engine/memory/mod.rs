@@ -50,6 +50,16 @@ struct State {
     /// The batches since the last sync, oldest first.
     unsynced: Vec<WriteBatch>,
     unsynced_bytes: usize,
+    #[cfg(test)]
+    pretense: Option<Pretense>,
+}
+
+/// A condition that only a real engine reaches.
+#[cfg(test)]
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum Pretense {
+    BehindWithCompaction,
+    LargerThanAnyDisk,
 }
 
 /// One map for each column family.
@@ -94,6 +104,11 @@ impl MemoryEngine {
     /// Returns the engine as it would be after a kill and restart, which loses no writes.
     pub fn reopen(&self) -> MemoryEngine {
         MemoryEngine::holding(self.read().newest.clone())
+    }
+
+    #[cfg(test)]
+    pub(crate) fn pretend(&self, pretense: Option<Pretense>) {
+        self.state.write().unwrap().pretense = pretense;
     }
 
     fn holding(families: Families) -> MemoryEngine {
@@ -222,7 +237,16 @@ impl Engine for MemoryEngine {
     }
 
     /// There are no files, so all pairs count here, at their actual size.
+    #[cfg(test)]
+    fn is_behind_with_compaction(&self, _: ColumnFamily) -> Result<bool> {
+        Ok(self.read().pretense == Some(Pretense::BehindWithCompaction))
+    }
+
     fn table_size(&self, family: ColumnFamily, range: &KeyRange) -> Result<u64> {
+        #[cfg(test)]
+        if self.read().pretense == Some(Pretense::LargerThanAnyDisk) {
+            return Ok(1 << 50);
+        }
         let families = self.read().newest.clone();
         let (start, end) = families.bounds(family, range);
         let pairs = families.of(family).range(start, end);

@@ -146,6 +146,7 @@ fn an_idle_tenant_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
         cluster.cut_off_only(&[store]);
         cluster.run(35);
         assert_eq!(notices.take(), ["leader 0"]);
+        assert_eq!(cluster.published(store).unwrap().leaders_lost, 1);
     }
 }
 

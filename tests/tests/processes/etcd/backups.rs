@@ -14,6 +14,7 @@ use skerry_tests::process::{Ground, binary, ctl, free_port};
 use skerry_tests::wait::until;
 use tonic::Code;
 
+use super::forwarding;
 use super::tenants::{json, listed, until_shown};
 
 const LEASE: i64 = 7;
@@ -150,16 +151,40 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
 }
 
 #[test]
-fn an_export_stays_at_its_revision_through_a_compaction() {
+fn a_resumed_restore_keeps_the_whole_tenants_and_begins_the_others_again() {
     let ground = Ground::new();
     let cluster = ground.playground().start();
-    let etcd = Etcd::at(cluster.etcd_address());
+    let (at, etcd) = (cluster.addresses().scheduler, Etcd::at(cluster.etcd_address()));
+    json(at, "etcd create first");
+    json(at, "etcd create second");
+    let (original, folder) =
+        (fill(&etcd.tenant("second"), 60), ground.path("backups").display().to_string());
+    json(at, &format!("backup create {folder}"));
+    json(at, "etcd delete first");
+    json(at, "etcd delete second");
+
+    let slow = format!("ctl --scheduler-addr {at} backup restore {folder} --rate 1");
+    let running = Running::start(&mut Command::new(binary()), &slow).unwrap();
+    until("the second has begun", || (listed(at) == ["first:3", "second:4"]).then_some(()));
+    drop(running);
+    json(at, &format!("backup restore {folder} --resume"));
+    assert_eq!(listed(at), ["first:3", "second:5"]);
+    assert_copy(&etcd.tenant("second"), &original);
+}
+
+#[test]
+fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction() {
+    let ground = Ground::new();
+    let cluster = forwarding::start(&ground);
+    let etcd = forwarding::client(cluster.members.values().next().unwrap());
     // More than the stream's buffers hold.
     let original = fill(&etcd, 150);
-    let client = BackupClient::new(Etcd::at(cluster.addresses().store).channel());
+    let leader = forwarding::leader(&etcd);
+    let client = BackupClient::new(Etcd::at(cluster.members[&leader].addresses().store).channel());
     let request = ExportRequest { tenant_id: 1, known: Vec::new() };
     let mut parts = block_on(client.max_decoding_message_size(usize::MAX).export(request)).unwrap();
     let (mut response, mut kvs) = (next(parts.get_mut()).unwrap(), Vec::new());
+    cluster.move_leader(leader);
     let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
     block_on(etcd.kv().delete_range(all)).unwrap();
     let revision = etcd.put("later", "").unwrap();

@@ -13,13 +13,13 @@ use skerry_tests::wait::{Stopwatch, until};
 use tonic::Code;
 
 /// Three stores with the replicas of `default`, and one without. Nothing is balanced.
-struct Cluster {
-    members: BTreeMap<u64, Process>,
+pub(super) struct Cluster {
+    pub(super) members: BTreeMap<u64, Process>,
     outsider: Process,
     scheduler: Process,
 }
 
-fn client(process: &Process) -> Etcd {
+pub(super) fn client(process: &Process) -> Etcd {
     Etcd::at(process.etcd_address())
 }
 
@@ -37,10 +37,11 @@ fn members(etcd: &Etcd) -> Option<Vec<Member>> {
     )
 }
 
-fn start(ground: &Ground) -> Cluster {
+pub(super) fn start(ground: &Ground) -> Cluster {
     let still = "[scheduler]\nleader-schedule-limit = 0\nregion-schedule-limit = 0\n\
                  [storage]\ndisk-reserve-size = 0\ndisk-free-min = 0\n";
-    let still = ground.file("still.toml", still);
+    let large = "entry-size-max = '32MiB'\n[server]\netcd-request-size-max = '6MiB'";
+    let still = ground.file("still.toml", &format!("{still}{large}"));
     let scheduler = ground.scheduler().with("--config", &still).start();
     let store = |name| {
         ground.member(scheduler.addresses().scheduler, name).with("--config", &still).start()
@@ -54,8 +55,46 @@ fn start(ground: &Ground) -> Cluster {
     Cluster { members: stores.map(|it| (id(&it), it)).into(), outsider: store("d"), scheduler }
 }
 
-fn leader(etcd: &Etcd) -> u64 {
+pub(super) fn leader(etcd: &Etcd) -> u64 {
     until("there is a leader", || Some(etcd.status().ok()?.leader).filter(|id| *id != 0))
+}
+
+impl Cluster {
+    pub(super) fn move_leader(&self, from: u64) -> u64 {
+        let target_id = *self.members.keys().find(|id| **id != from).expect("there are three");
+        let mut at = MaintenanceClient::new(client(&self.members[&from]).channel());
+        block_on(at.move_leader(MoveLeaderRequest { target_id })).expect("it leads");
+        target_id
+    }
+}
+
+#[test]
+fn a_read_fails_when_its_leader_is_lost_but_not_for_a_transfer() {
+    let ground = Ground::new();
+    let mut cluster = start(&ground);
+    let (first, clients) =
+        (leader(&client(&cluster.outsider)), Vec::from_iter(cluster.members.values().map(client)));
+    let last = std::thread::scope(|scope| {
+        let cluster = &mut cluster;
+        let moving = scope.spawn(move || (0..5).fold(first, |from, _| cluster.move_leader(from)));
+        for etcd in clients.iter().cycle().take_while(|_| !moving.is_finished()) {
+            etcd.get("a").unwrap();
+        }
+        moving.join().unwrap()
+    });
+    let paused = cluster.members.remove(&last).unwrap();
+    let follower = client(cluster.members.values().next().unwrap());
+    follower.get("a").unwrap();
+    pause(&paused);
+    // On a busy machine, the election may be over before the read begins.
+    let has_failed =
+        follower.get("a").is_err_and(|it| it.message() == "etcdserver: leader changed");
+    skerry_tests::assert_in_time(has_failed, "the read did not wait for the lost leader");
+}
+
+fn pause(process: &Process) {
+    process.signal(Signal::STOP);
+    waitpid(Pid::from_raw(process.id() as i32), WaitOptions::UNTRACED).expect("it is a child");
 }
 
 #[test]
@@ -104,6 +143,7 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
     transfer(from, to).unwrap();
     assert_eq!((etcd.put("a", "2").unwrap(), leader(&etcd)), (5, to));
     assert_eq!(next(&mut watch).unwrap().header.unwrap().revision, 5);
+    assert_eq!(etcd.put("b", &"x".repeat(5 << 20)).unwrap(), 6);
 
     let mut watch = etcd.watch("a").unwrap();
     stores.remove(&to).unwrap().kill();
@@ -123,8 +163,7 @@ fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
     etcd.put("a", "1").unwrap();
     let mut relayed = etcd.watch("a").unwrap();
     let paused = cluster.members.remove(&leader(&etcd)).unwrap();
-    paused.signal(Signal::STOP);
-    waitpid(Pid::from_raw(paused.id() as i32), WaitOptions::UNTRACED).unwrap();
+    pause(&paused);
     let watch = Stopwatch::start();
     assert_eq!(etcd.put("a", "2").unwrap_err().message(), "etcdserver: request timed out");
     println!("it failed after {:?}", watch.elapsed());

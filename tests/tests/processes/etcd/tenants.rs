@@ -6,11 +6,13 @@ use std::process::Command;
 use serde_json::Value;
 use skerry_client::Dialer;
 use skerry_client::grpc::SchedulerClient;
-use skerry_proto::etcdserverpb::AlarmType;
+use skerry_proto::etcdserverpb::lease_client::LeaseClient;
+use skerry_proto::etcdserverpb::*;
 use skerry_tests::client::http;
-use skerry_tests::etcd::{Etcd, block_on};
+use skerry_tests::etcd::{Etcd, block_on, everything};
 use skerry_tests::process::{Ground, Launch, ctl};
 use skerry_tests::wait::until;
+use skerry_tests::wrong_clock::WrongClock;
 use tonic::Code;
 
 /// Runs a command that must succeed.
@@ -75,6 +77,46 @@ fn a_tenant_is_created_filled_enlarged_and_deleted() {
     assert_eq!(shop.get("a").unwrap_err().code(), Code::NotFound);
     assert_eq!(json(at, "etcd create shop")["id"], 2);
     assert_eq!(put_at_each(), [2, 3, 4]);
+}
+
+#[test]
+fn a_wall_clock_that_jumps_moves_neither_leases_nor_compaction() {
+    let ground = Ground::new();
+    let Some(clock) = WrongClock::new(&ground) else { return };
+    let scheduler = ground.scheduler().start();
+    let (at, server) = (
+        scheduler.addresses().scheduler,
+        clock.given_to(ground.server(scheduler.addresses().scheduler)),
+    );
+    let mut store = server.start();
+    json(at, "etcd create default --auto-compaction-retention 1h");
+    let hold = |etcd: &Etcd, key: &'static str, ttl| {
+        let granted = block_on(
+            LeaseClient::new(etcd.channel()).lease_grant(LeaseGrantRequest { id: 0, ttl }),
+        );
+        let put = PutRequest {
+            key: key.into(),
+            lease: granted.unwrap().get_ref().id,
+            ..Default::default()
+        };
+        block_on(etcd.kv().put(put)).unwrap();
+    };
+    hold(&Etcd::at(store.etcd_address()), "long", 3_600);
+    let oldest = RangeRequest { revision: 1, ..everything() };
+    for (hours, restarts) in [(48, false), (96, true), (-48, false)] {
+        hold(&Etcd::at(store.etcd_address()), "short", 2);
+        clock.set_ahead(hours);
+        if restarts {
+            store.stop();
+            store = server.start();
+        }
+        let etcd = Etcd::at(store.etcd_address());
+        until("the short lease ends", || etcd.get("short").ok().filter(Option::is_none));
+        assert!(etcd.get("long").unwrap().is_some() && etcd.range(oldest.clone()).is_ok());
+    }
+    json(at, "etcd set default --auto-compaction-retention 1s");
+    let error = until("it compacts", || Etcd::at(store.etcd_address()).range(oldest.clone()).err());
+    assert!(error.message().contains("compacted"));
 }
 
 #[test]

@@ -2,6 +2,8 @@
 
 use rustix::process::Signal;
 use serde_json::json;
+use skerry_proto::etcdserverpb::AlarmType;
+use skerry_tests::etcd::Etcd;
 use skerry_tests::members::Members;
 use skerry_tests::process::{Ground, ctl};
 use skerry_tests::terminal::{ENTERS, LEAVES, Terminal};
@@ -56,6 +58,8 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     });
     ctl(page.scheduler, &format!("operator cancel {region}")).assert_clean();
     second.signal(Signal::CONT);
+
+    shows_an_etcd_tenant(&mut page, &Etcd::at(second.etcd_address()));
 
     let start = format!("Store {store} started");
     page.until_says("#events", &start);
@@ -141,4 +145,14 @@ fn top_follows_the_cluster_in_a_terminal_and_restores_it() {
     terminal.press(b"q");
     let (status, shown) = terminal.end();
     assert!(status.success() && shown.contains(ENTERS) && shown.contains(LEAVES), "{shown}");
+}
+
+fn shows_an_etcd_tenant(page: &mut Page, etcd: &Etcd) {
+    ctl(page.scheduler, "etcd create default --quota 1KiB").assert_clean();
+    page.until_says("#tenants", "etcd/default");
+    etcd.put("a", &"x".repeat(2_000)).expect_err("it does not fit");
+    page.until_says("#tenants", "Over its quota");
+    etcd.raise(AlarmType::Corrupt).expect("the tenant responds");
+    page.until_says("#tenants", "Alarm CORRUPT");
+    ctl(page.scheduler, "etcd delete default").assert_clean();
 }

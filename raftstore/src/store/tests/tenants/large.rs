@@ -1,6 +1,7 @@
 //! A tenant that is much larger than other regions: its snapshots and its log.
 
 use super::*;
+use crate::engine::memory::Pretense;
 
 impl Cluster {
     /// Gives the hanging actor so many turns.
@@ -87,6 +88,23 @@ fn other_work_goes_on_while_a_large_snapshot_is_installed() {
     cluster.step(2);
     drop(applying);
     cluster.run(10);
+    cluster.promote();
+}
+
+#[test]
+fn a_snapshot_waits_for_the_disk_of_its_sender_and_the_compactions_of_its_receiver() {
+    let (mut cluster, leader) = Cluster::with_tenant();
+    cluster.put_rows(0..40);
+    cluster.machines[&leader].engine.pretend(Some(Pretense::LargerThanAnyDisk));
+    cluster.machines[&4].engine.pretend(Some(Pretense::BehindWithCompaction));
+    cluster.change(REGION, &[(ConfChangeType::AddLearnerNode, peer(34, 4))]);
+    for (store, installed) in [(leader, 0), (4, 1)] {
+        cluster.run(40);
+        let has =
+            |number: &u64| cluster.machines[&4].engine.get(RAW, &row(*number)).unwrap().is_some();
+        assert_eq!((0..40).filter(has).count(), installed);
+        cluster.machines[&store].engine.pretend(None);
+    }
     cluster.promote();
 }
 
