@@ -63,6 +63,7 @@ fn generate(descriptors: FileDescriptorSet) -> io::Result<()> {
         .boxed(".kvrpcpb.KvPair.error")
         // A frame may hold a million commands of two bytes each; unboxed, each would take the space of the largest.
         .boxed(".tikvpb.BatchCommandsRequest.Request.cmd")
+        .type_attribute(".watchpb.Position", "#[derive(PartialOrd, Ord)]")
         .service_generator(Box::new(Services))
         .compile_fds(descriptors)
 }

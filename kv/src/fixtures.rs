@@ -33,6 +33,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::scheduler_client::SchedulerClient;
 
+pub(crate) mod replicas;
+
 /// The cluster id of all fixtures.
 pub(crate) const CLUSTER: u64 = 7;
 

@@ -12,6 +12,7 @@
 // | `mvcc` | versions of keys: locks, write records, values, and how they are read |
 // | `txn` | the commands of transactions, and their executor |
 // | `raw`, `gc` | keys without transactions; garbage collection |
+// | `watch` | the changes of a range, from raft logs and stored data |
 // | `config` | one TOML file, one struct |
 // | `scheduler_client` | heartbeats and reports to the scheduler, and its instructions |
 // | `transport` | raft messages and snapshots between stores |
@@ -59,6 +60,7 @@ pub mod tasks;
 pub mod transport;
 #[doc(hidden)]
 pub mod txn;
+mod watch;
 
 #[doc(hidden)]
 pub use error::{Error, Result};

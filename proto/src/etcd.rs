@@ -5,6 +5,7 @@ use std::fmt;
 use crate::etcdpb::reply::Response;
 use crate::etcdserverpb::ResponseHeader;
 use crate::metapb;
+use crate::region::KeyBounds;
 
 pub const QUOTA_BYTES_DEFAULT: u64 = 8 << 30;
 pub const QUOTA_BYTES_MAX: u64 = 32 << 30;
@@ -56,6 +57,10 @@ impl TenantId {
         (region.end_key == tenant.end_key()[..]).then_some(tenant)
     }
 }
+
+/// The range of all tenants.
+pub const RESERVED: KeyBounds<'static> =
+    KeyBounds::new(BEFORE_ID, b"\xff\xff\xff\xff\xff\xff\xff\xff\xffetd");
 
 /// Whether a boundary lies in the range of tenants, where regions are split only to create one.
 pub fn is_reserved(boundary: &[u8]) -> bool {

@@ -17,6 +17,7 @@
 //! | `kvrpcpb`, `pdpb` | requests to stores; the scheduler's service |
 //! | `raft_cmdpb`, `raft_serverpb` | log entries; the messages and states of replicas |
 //! | `backuppb`, `gcpb`, `keyspacepb`, `memberpb`, `repairpb` | backups, GC, keyspaces, scheduler groups, repairs |
+//! | `watchpb` | watches of ranges |
 //! | `tikvpb`, `etcdpb` | the store's service; etcd's tenants |
 //! | `error`, `redaction` | decoding errors; keys of users in logs |
 //! | `split_limits`, `sum`, `tenant` | limits on splits; checksums of pairs; the names of tenants |
@@ -51,6 +52,12 @@ pub mod types;
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/metapb.proto")]
 pub mod metapb {
     include!(concat!(env!("OUT_DIR"), "/metapb.rs"));
+}
+
+/// How a watch reads the changes of a range.
+#[allow(missing_docs, clippy::all, reason = "generated; see proto/watchpb.proto")]
+pub mod watchpb {
+    include!(concat!(env!("OUT_DIR"), "/watchpb.rs"));
 }
 
 /// Region errors: a store tells a client, or another store, why it did not serve a request and

@@ -236,6 +236,24 @@ impl RangeDeletion {
         KeyBounds::new(&self.start_key, &self.end_key)
     }
 }
+impl crate::watchpb::Cursor {
+    pub fn new(range: KeyBounds<'_>, position: Option<crate::watchpb::Position>) -> Self {
+        let [start, end] = [range.start, range.end].map(Bytes::copy_from_slice);
+        Self { start, end, position }
+    }
+
+    pub fn bounds(&self) -> KeyBounds<'_> {
+        KeyBounds::new(&self.start, &self.end)
+    }
+}
+
+impl crate::watchpb::Position {
+    /// Returns the position after entry `index`.
+    pub fn new(region: &Region, index: u64) -> Self {
+        Self { version: region.epoch().version, index, offset: 0, region_id: region.id }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;

@@ -58,6 +58,24 @@ field kvrpcpb.CheckLeaderRequest 101 cluster_id uint64
 rpc tikvpb.Tikv - Export backuppb.ExportRequest -> backuppb.ExportResponse
 rpc tikvpb.Tikv - Cut backuppb.CutRequest -> backuppb.CutResponse
 rpc tikvpb.Tikv - BackupJob backuppb.JobRequest -> backuppb.JobResponse
+rpc tikvpb.Tikv - WatchRegions watchpb.RegionsRequest -> watchpb.RegionsResponse
+rpc tikvpb.Tikv - WatchLog watchpb.LogRequest -> watchpb.LogResponse
+rpc tikvpb.Tikv - WatchPage watchpb.PageRequest -> watchpb.PageResponse
+rpc tikvpb.Tikv - WatchLocks watchpb.LocksRequest -> watchpb.LocksResponse
+rpc tikvpb.Tikv - WatchDeletions watchpb.DeletionsRequest -> watchpb.DeletionsResponse
+field kvrpcpb.CheckLeaderRequest 102 update kvrpcpb.LeaderUpdate
+field kvrpcpb.CheckLeaderResponse 100 sequence uint64
+field kvrpcpb.CheckLeaderResponse 101 rejected repeated uint64
+field kvrpcpb.LeaderInfo 100 follows_store bool
+message kvrpcpb.LeaderUpdate - - -
+field kvrpcpb.LeaderUpdate 1 store_id uint64
+field kvrpcpb.LeaderUpdate 2 session uint64
+field kvrpcpb.LeaderUpdate 3 sequence uint64
+field kvrpcpb.LeaderUpdate 4 since uint64
+field kvrpcpb.LeaderUpdate 5 removed repeated uint64
+field kvrpcpb.LeaderUpdate 6 ts uint64
+field raft_serverpb.RaftApplyState 100 newest_commit optional uint64
+field raft_serverpb.RaftSnapshotData 101 newest_commit optional uint64
 field raft_cmdpb.AdminRequest 100 merge mergepb.Step (oneof command)
 enum raft_serverpb.ExtraMessageType 101 MsgMerge -
 field raft_serverpb.ExtraMessage 104 merge mergepb.Step
@@ -91,8 +109,17 @@ field etcdserverpb.WatchResponse 11 events repeated bytes
 ";
 
 /// Packages absent from the public definition. Servers that lack them return UNIMPLEMENTED.
-const OWN_PACKAGES: [&str; 8] =
-    ["activitypb", "backuppb", "etcdpb", "gcpb", "memberpb", "mergepb", "nodepb", "repairpb"];
+const OWN_PACKAGES: [&str; 9] = [
+    "activitypb",
+    "backuppb",
+    "etcdpb",
+    "gcpb",
+    "memberpb",
+    "mergepb",
+    "nodepb",
+    "repairpb",
+    "watchpb",
+];
 
 /// One line of the table, or its equivalent from our descriptors.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -41,6 +41,7 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
         "KvFlush", "KvBufferBatchGet", "KvTxnHeartBeat", "KvCheckTxnStatus", "KvCheckSecondaryLocks", "KvScanLock",
         "KvResolveLock", "KvDeleteRange", "BroadcastTxnStatus", "BatchCommands", "SplitRegion", "ReadIndex",
         "GetStoreSafeTS", "GetHealthFeedback", "MvccGetByKey",
+        "WatchRegions", "WatchLog", "WatchPage", "WatchLocks", "WatchDeletions",
     ]),
     ("tikvpb.Tikv", UnlimitedClient, &["MvccGetByStartTs", "GetLockWaitInfo", "GetLockWaitHistory", "Export"]),
     ("tikvpb.Tikv", Admin, &["UnsafeDestroyRange", "KvGC", "Cut", "BackupJob"]),

@@ -36,7 +36,7 @@
 //! **Invariant.** An expired pair is absent for get, scan, checksum, TTL and compare-and-swap alike. Checked by
 //! `the_raw_api_is_a_map_with_expiry`.
 //!
-//! What it does not do: no coprocessor, no change feed, no retries.
+//! What it does not do: no coprocessor, no retries.
 
 use std::sync::Arc;
 
@@ -154,7 +154,7 @@ impl RawStore {
     }
 
     /// The second against which expiry is measured.
-    fn now_seconds(&self) -> u64 {
+    pub(crate) fn now_seconds(&self) -> u64 {
         skerry_base::time::now_seconds(&*self.clock)
     }
 }

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock};
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 use slog::{Logger, warn};
@@ -59,9 +60,21 @@ impl Timestamps for PatientTimestamps {
 }
 
 impl DeletionLog for PatientTimestamps {
-    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<()>> {
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<Ts>> {
         Box::pin(async move {
             Ok(patiently(&self.logger, || self.scheduler.record_range_deletion(range)).await?)
+        })
+    }
+
+    fn list<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        after: Ts,
+    ) -> BoxFuture<'a, crate::Result<(Vec<RangeDeletion>, Ts)>> {
+        Box::pin(async move {
+            let list = || self.scheduler.list_range_deletions(range, after.get());
+            let listed = patiently(&self.logger, list).await?;
+            Ok((listed.deletions, listed.safe_point.into()))
         })
     }
 }

@@ -6,8 +6,8 @@
 //!    outcome is unknown. A reply without an `error` field carries the text in its first pair, where clients look for
 //!    it.
 //!
-//! Transactional calls do the same on [`TxnStore`], in `txn`. Region and store calls are in `store`, and
-//! those of backups in `backup`.
+//! Transactional calls do the same on [`TxnStore`], in `txn`. Region and store calls are in `store`,
+//! those of backups in `backup`, and those of watches in `watch`.
 //! `BatchCommands` streams are handled by `batch`, which calls the methods here.
 //!
 //! Unsupported calls return UNIMPLEMENTED, the default of the generated trait. This module only translates: the
@@ -24,6 +24,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
 use skerry_proto::tikvpb::tikv_server::Tikv;
+use skerry_proto::watchpb;
 use skerry_security::Peer;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -44,6 +45,7 @@ mod store;
 mod subjects;
 mod txn;
 mod txn_wire;
+mod watch;
 
 pub use backup::BackupWorker;
 pub use call::Timer;
@@ -435,6 +437,41 @@ impl Tikv for KvService {
         self.step_cut(request).await
     }
 
+    async fn watch_regions(
+        &self,
+        request: Request<watchpb::RegionsRequest>,
+    ) -> Reply<watchpb::RegionsResponse> {
+        watch::regions(self, request).await
+    }
+
+    async fn watch_log(
+        &self,
+        request: Request<watchpb::LogRequest>,
+    ) -> Reply<watchpb::LogResponse> {
+        watch::log(self, request).await
+    }
+
+    async fn watch_page(
+        &self,
+        request: Request<watchpb::PageRequest>,
+    ) -> Reply<watchpb::PageResponse> {
+        watch::page(self, request).await
+    }
+
+    async fn watch_locks(
+        &self,
+        request: Request<watchpb::LocksRequest>,
+    ) -> Reply<watchpb::LocksResponse> {
+        watch::locks(self, request).await
+    }
+
+    async fn watch_deletions(
+        &self,
+        request: Request<watchpb::DeletionsRequest>,
+    ) -> Reply<watchpb::DeletionsResponse> {
+        watch::deletions(self, request).await
+    }
+
     async fn split_region(
         &self,
         request: Request<SplitRegionRequest>,
@@ -457,7 +494,7 @@ impl Tikv for KvService {
         &self,
         request: Request<CheckLeaderRequest>,
     ) -> Reply<CheckLeaderResponse> {
-        self.home.check_leader(request.into_inner()).await
+        self.home.check_leader(request.into_inner())
     }
 
     async fn get_health_feedback(

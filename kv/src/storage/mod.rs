@@ -130,7 +130,7 @@ pub trait Storage: Send + Sync {
 }
 
 /// Refuses a request that was meant for another store.
-fn check_store(context: &RequestContext, present: StoreId) -> Result<()> {
+pub(crate) fn check_store(context: &RequestContext, present: StoreId) -> Result<()> {
     match context.store_id {
         asked if asked == present => Ok(()),
         asked => Err(Refusal::StoreMismatch { asked, present }.into()),

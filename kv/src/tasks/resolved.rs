@@ -1,32 +1,38 @@
 //! The task that advances a store's resolved timestamps ([`crate::txn::resolved`]) and reports them to the scheduler.
 //!
-//! A round costs a few reads per region. The pause after a round grows with the round's duration, so that an idle store
-//! with many regions stays idle. Reads above the resolved timestamp are still served.
+//! A round comes at the configured interval, and at once when a watch waits for one. The pause between two grows with
+//! the writes: a lone write is delivered within milliseconds, and many share a round.
 
+use std::collections::BTreeSet;
+use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
-use skerry_base::time::{Clock, SystemClock};
 use skerry_client::grpc::{Grpc, describe};
 use skerry_proto::kvrpcpb::CheckLeaderRequest;
-use skerry_proto::types::StoreId;
+use skerry_proto::types::{StoreId, Ts};
 use slog::{Logger, debug, warn};
+use tokio::sync::{Notify, watch};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
 
 use crate::config::Config;
 use crate::scheduler_client::SchedulerClient;
 use crate::txn::resolved::ResolvedTs;
 use crate::txn::{Result, TxnStore};
-use tokio::sync::watch;
 
 /// The first rounds come quickly: a store that has just started has no resolved timestamp at all.
 const FIRST_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a round waits for another store.
+/// While a watch waits: the longest interval, and the first after a round that has left a region behind.
+const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
+const FIRST_RETRY: Duration = Duration::from_millis(5);
+/// How long a round waits for another store, or for a timestamp.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause after a round is at least this multiple of the round's read time.
-const PAUSE_PER_WORK: u32 = 2_000;
-/// The limit for that stretched pause.
-const STRETCHED_PAUSE_MAX: Duration = Duration::from_secs(20);
+/// The pause after a round, for each entry since the round before, and at most.
+const PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
+const PAUSE_MAX: Duration = Duration::from_millis(25);
+/// The least time between two reports to the scheduler.
+const REPORT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The task that advances resolved timestamps.
 pub(crate) struct Advancer {
@@ -40,89 +46,132 @@ pub(crate) struct Advancer {
     pub logger: Logger,
 }
 
+/// The requests to other stores, one for each at most. A round ends with its majority, so they may outlive it.
+#[derive(Default)]
+struct Checks {
+    /// Each returns whether its store has responded.
+    tasks: JoinSet<(StoreId, bool)>,
+    running: BTreeSet<StoreId>,
+    /// No round waits for these. A region without a majority would otherwise slow down all others.
+    failed: BTreeSet<StoreId>,
+}
+
+impl Checks {
+    fn end(&mut self, (store, has_responded): (StoreId, bool)) {
+        self.running.remove(&store);
+        match has_responded {
+            true => self.failed.remove(&store),
+            false => self.failed.insert(store),
+        };
+    }
+}
+
 impl Advancer {
     /// Runs until the future is dropped.
     pub(crate) async fn run(self) {
-        let interval =
-            |it: &Config| Duration::from_millis(it.storage.resolved_ts_interval_ms.into());
-        super::with_interval(&self.config, interval, |interval| self.advance(interval)).await;
+        let (Some(resolved), advanced) = (self.txn.resolved(), Notify::new()) else { return };
+        tokio::join!(self.advance(resolved, &advanced), self.report(resolved, &advanced));
     }
 
-    async fn advance(&self, usual: Duration) {
-        let Some(resolved) = self.txn.resolved() else {
-            return;
-        };
-        let mut worked = [Duration::ZERO; 2];
-        let mut interval = FIRST_INTERVAL.min(usual);
+    async fn advance(&self, resolved: &Arc<ResolvedTs>, advanced: &Notify) {
+        let setting =
+            |it: &Config| Duration::from_millis(it.storage.resolved_ts_interval_ms.into());
+        let (mut checks, mut now) = (Checks::default(), None);
+        let (mut at_start, mut retry) = (FIRST_INTERVAL, FIRST_RETRY);
         loop {
-            tokio::time::sleep(pause(interval, worked)).await;
-            interval = (2 * interval).min(usual);
-            match self.round(resolved).await {
-                Ok(took) => worked = [worked[1], took],
-                Err(error) => {
-                    warn!(self.logger, "resolved timestamps do not advance"; "reason" => %error)
-                }
+            let usual = setting(&self.config.borrow());
+            let regular = async {
+                if usual.is_zero() { pending().await } else { sleep(usual.min(at_start)).await }
+            };
+            let watched = async {
+                sleep(if resolved.has_pending() { retry } else { WATCHED_INTERVAL }).await;
+                resolved.watched().await;
+            };
+            tokio::select! {
+                () = super::changed(&self.config, setting, usual) => continue,
+                () = regular => at_start = at_start.saturating_mul(2),
+                () = watched => retry = (2 * retry).min(WATCHED_INTERVAL),
+                () = resolved.demand() => retry = FIRST_RETRY,
             }
+            // Without a scheduler, a round at the old timestamp still brings raw writes to their watches.
+            now = timeout(ANSWER_TIMEOUT, self.txn.fresh_ts()).await.ok().or(now);
+            let Some(now) = now else { continue };
+            let pause = self.round(resolved, now, &mut checks).await.unwrap_or_else(|error| {
+                warn!(self.logger, "resolved timestamps do not advance"; "reason" => %error);
+                WATCHED_INTERVAL
+            });
+            advanced.notify_one();
+            sleep(pause).await;
+        }
+    }
+
+    /// Returns the least time until the next round.
+    async fn round(
+        &self,
+        resolved: &Arc<ResolvedTs>,
+        now: Ts,
+        checks: &mut Checks,
+    ) -> Result<Duration> {
+        let leader = Arc::clone(resolved);
+        let mut round = self.txn.read_pool().run_uncached(move || leader.begin(now)).await??;
+        loop {
+            while let Some(Ok(ended)) = checks.tasks.try_join_next() {
+                checks.end(ended);
+            }
+            for (store, request) in
+                round.questions.extract_if(.., |it, _| checks.running.insert(*it))
+            {
+                checks.tasks.spawn(self.check_leader(resolved.clone(), store, request));
+            }
+            if resolved.is_confirmed() || checks.running.is_subset(&checks.failed) {
+                break;
+            }
+            let Some(Ok(ended)) = checks.tasks.join_next().await else { break };
+            checks.end(ended);
+        }
+        let entries = round.entries.and_then(|it| it.try_into().ok()).unwrap_or(u32::MAX);
+        resolved.finish(round);
+        Ok(PAUSE_PER_ENTRY.saturating_mul(entries).min(PAUSE_MAX))
+    }
+
+    fn check_leader(
+        &self,
+        resolved: Arc<ResolvedTs>,
+        store: StoreId,
+        request: CheckLeaderRequest,
+    ) -> impl Future<Output = (StoreId, bool)> + use<> {
+        let (stores, logger) = (self.stores.clone(), self.logger.clone());
+        let request = CheckLeaderRequest { cluster_id: self.cluster_id, ..request };
+        async move {
+            let call = async {
+                let mut connection =
+                    stores.store(store).await.map_err(|error| error.to_string())?;
+                connection.check_leader(request.clone()).await.map_err(|status| describe(&status))
+            };
+            let reason = match timeout(ANSWER_TIMEOUT, call).await {
+                Ok(Ok(response)) => {
+                    resolved.answered(&request, response.into_inner());
+                    return (store, true);
+                }
+                Ok(Err(reason)) => reason,
+                Err(_) => "no response in time".to_string(),
+            };
+            debug!(logger, "a store did not confirm leaders"; "store" => store.get(), "reason" => reason);
+            // The store may have moved, or the connection may be open at this end only.
+            stores.disconnect(store);
+            sleep(FIRST_INTERVAL).await;
+            (store, false)
+        }
+    }
+
+    async fn report(&self, resolved: &ResolvedTs, advanced: &Notify) {
+        loop {
+            advanced.notified().await;
             let report = self.scheduler.report_resolved(self.store_id, resolved.of_range(b"", b""));
             if let Err(failure) = report.await {
                 debug!(self.logger, "the resolved timestamp was not reported"; "reason" => %failure);
             }
+            sleep(REPORT_PAUSE).await;
         }
-    }
-
-    /// Runs one round. Returns the time spent reading the engines.
-    async fn round(&self, resolved: &Arc<ResolvedTs>) -> Result<Duration> {
-        let (now, leader) = (self.txn.fresh_ts().await, Arc::clone(resolved));
-        let begin = move || {
-            let began = SystemClock.monotonic();
-            Ok((leader.begin(now)?, SystemClock.monotonic().saturating_sub(began)))
-        };
-        let (mut round, took) = self.txn.on_read_pool(begin).await?;
-        let questions = std::mem::take(&mut round.questions).into_iter();
-        let answers = questions.map(|(store, regions)| async move {
-            let request =
-                CheckLeaderRequest { regions, store_id: store.get(), cluster_id: self.cluster_id };
-            (store, self.check_leader(store, request).await)
-        });
-        for (store, confirmed) in join_all(answers).await {
-            round.answered(store, &confirmed);
-        }
-        resolved.finish(round);
-        Ok(took)
-    }
-
-    /// Returns the regions in which `store` confirms this one as leader; none if it does not respond in time.
-    async fn check_leader(&self, store: StoreId, request: CheckLeaderRequest) -> Vec<u64> {
-        let call = async {
-            let mut connection =
-                self.stores.store(store).await.map_err(|error| error.to_string())?;
-            connection.check_leader(request).await.map_err(|status| describe(&status))
-        };
-        let reason = match tokio::time::timeout(ANSWER_TIMEOUT, call).await {
-            Ok(Ok(response)) => return response.into_inner().regions,
-            Ok(Err(reason)) => reason,
-            Err(_) => "no response in time".to_string(),
-        };
-        debug!(self.logger, "a store did not confirm leaders"; "store" => store.get(), "reason" => reason);
-        // The store may have moved, or the connection may be open at this end only.
-        self.stores.disconnect(store);
-        Vec::new()
-    }
-}
-
-/// Uses the shorter of the last two rounds, since one may have been preempted.
-fn pause(interval: Duration, [one, other]: [Duration; 2]) -> Duration {
-    (one.min(other) * PAUSE_PER_WORK).min(STRETCHED_PAUSE_MAX).max(interval)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn rounds_that_keep_taking_long_come_seldom() {
-        let after = |ms: [u64; 2]| pause(Duration::from_secs(1), ms.map(Duration::from_millis));
-        let pauses = [[0, 0], [0, 90], [3, 3], [900, 900]].map(|ms| after(ms).as_secs());
-        assert_eq!(pauses, [1, 1, 6, 20]);
     }
 }

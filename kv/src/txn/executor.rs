@@ -199,6 +199,10 @@ impl TxnStore {
         self.horizon.reach()
     }
 
+    pub(crate) fn read_pool(&self) -> &ReadPool {
+        &self.reads
+    }
+
     pub fn safe_points(&self) -> &SafePoints {
         &self.safe_points
     }
@@ -627,7 +631,7 @@ impl TxnStore {
         Ok(view)
     }
 
-    pub(super) async fn view(&self, context: &RequestContext) -> Result<RegionView> {
+    pub(crate) async fn view(&self, context: &RequestContext) -> Result<RegionView> {
         self.keys.version.check(context.api_version)?;
         // Only the leader's latches and in-memory locks are meaningful, whatever the client allows.
         let context = RequestContext { replica_read: false, ..*context };

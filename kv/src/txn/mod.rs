@@ -223,7 +223,7 @@ pub(crate) fn check_start(view: &RegionView, start: &[u8]) -> crate::Result<()> 
     check_key(&view.region, Key::of(start).as_bytes())
 }
 
-fn encode_bound(user: &[u8]) -> Vec<u8> {
+pub(crate) fn encode_bound(user: &[u8]) -> Vec<u8> {
     if user.is_empty() { Vec::new() } else { encode_bytes(user) }
 }
 

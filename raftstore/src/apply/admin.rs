@@ -75,7 +75,7 @@ pub(super) fn split(
         }
         let child = Arc::new(part);
         match try_reserve_child(&child, environment) {
-            true => put_new_region(batch, &child),
+            true => put_new_region(batch, &child, applier.state.newest_commit),
             false => gone.push(child.region_id()),
         }
         children.push(child);

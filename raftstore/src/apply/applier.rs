@@ -10,7 +10,7 @@ use skerry_proto::{mergepb, metapb};
 
 use super::decode::{corrupted, decode};
 use super::{Region, admin, merge};
-use crate::engine::{ColumnFamily, KeyRange, WriteBatch};
+use crate::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 use crate::message::reply::Refusal;
 use crate::message::{Applied, ApplyTask, Change, PeerSerial, Registration};
 use crate::planted::planted;
@@ -152,6 +152,11 @@ impl Applier {
             let before = batch.byte_size();
             let is_put = matches!(request.command, Some(request::Command::Put(_)));
             let family = put_request(batch, request);
+            if let Some(Operation::Put(ColumnFamily::Write, key, _)) = batch.operations().last() {
+                // The key of a record ends with its inverted timestamp.
+                let ts = key.last_chunk().map_or(0, |ts| !u64::from_be_bytes(*ts));
+                self.state.newest_commit = self.state.newest_commit.map(|newest| newest.max(ts));
+            }
             report.has_deletes |= !is_put && family != ColumnFamily::Lock;
             report.written += RegionSize::of_pair(family, (batch.byte_size() - before) as u64);
         }

@@ -15,7 +15,7 @@ use super::applier::{Applier, EntryResult};
 use crate::engine::WriteBatch;
 use crate::message::Change;
 use crate::message::reply::Refusal;
-use crate::region::state::{gone, normal, put_region_state, region_state};
+use crate::region::state::{gone, newest_commit, normal, put_region_state, region_state};
 use crate::shared::environment::Environment;
 use crate::{Result, region};
 
@@ -37,6 +37,9 @@ pub(super) fn step(
     let after = match (kind, &step.other) {
         (Kind::Absorb, Some(source)) => {
             check_frozen_here(source, applier, environment)?;
+            let of_source = newest_commit(&*environment.engine, source.region_id())?;
+            let newest = &mut applier.state.newest_commit;
+            *newest = newest.zip(of_source).map(|(target, source)| target.max(source));
             put_region_state(batch, &gone(source));
             region::merge(source, &applier.region)
         }

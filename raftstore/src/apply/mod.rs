@@ -6,7 +6,7 @@
 //!    crash never separates the data from the index (but see [`ingest`]);
 //! 2. writes the batch, and syncs it only if the store will act on it (a split, a merge or a membership change),
 //!    because lost writes can be replayed from the log;
-//! 3. replies to the waiting clients, now that their writes are visible;
+//! 3. publishes the entries and replies to the waiting clients, now that their writes are visible;
 //! 4. reports to the raft workers.
 //!
 //! **Invariants.**
@@ -29,19 +29,22 @@ use skerry_base::time::splitmix64;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::mergepb::step::Kind;
 use skerry_proto::types::RegionId;
+use skerry_proto::watchpb::{Cursor, Position};
 
 use self::answers::PendingReplies;
 use self::applier::Applier;
 use crate::Result;
-use crate::engine::{ColumnFamily, Durability, WriteBatch, keys};
+use crate::engine::{ColumnFamily, Durability, Operation, WriteBatch, keys};
 use crate::message::credits::Credit;
 use crate::message::effects::Effects;
 use crate::message::{
     AdminDone, Applied, ApplyMessage, ApplyTask, Change, PeerSerial, Registration, SnapshotOrder,
 };
 use crate::planted::planted;
+use crate::region::state::INITIAL_INDEX;
 use crate::shared::changes::ChangeLog;
 use crate::shared::environment::Environment;
+use crate::shared::replica_table::{Update, space_of};
 use crate::snapshot::SnapshotId;
 
 mod admin;
@@ -55,7 +58,7 @@ mod planted;
 mod range_deletions;
 mod tail;
 
-pub(crate) use self::tail::uncommitted_writes;
+pub(crate) use self::tail::writes_of;
 
 /// The size at which a batch is written without waiting for the end of the round.
 const BATCH_BYTES_MAX: usize = 16 << 20;
@@ -71,6 +74,8 @@ pub struct ApplyWorker {
     answers: PendingReplies,
     /// Results not yet reported, one per region.
     applied: BTreeMap<RegionId, Applied>,
+    /// The entries in the batch.
+    updates: Vec<Update>,
     /// For each task in the batch, its credit and when its entries were committed.
     tasks: Vec<(Credit, Duration)>,
 }
@@ -85,6 +90,7 @@ impl ApplyWorker {
             costly: Default::default(),
             answers: PendingReplies::default(),
             applied: BTreeMap::new(),
+            updates: Vec::new(),
             tasks: Vec::new(),
         }
     }
@@ -125,6 +131,7 @@ impl ApplyWorker {
             parts.into_iter().fold(0, |id, part| splitmix64(id ^ part)),
             index,
         );
+        self.environment.replicas.begin(registration.region.clone(), &registration.state);
         self.appliers.insert(region_id, Applier::new(registration));
     }
 
@@ -174,17 +181,21 @@ impl ApplyWorker {
         let (changes, first) = (&self.environment.registry.changes, batch.operations().len());
         let result = applier.apply_entry(entry, &self.environment, batch, report)?;
         changes.record(region_id, entry.index, &batch.operations()[first..]);
+        let cached_bytes =
+            self.environment.replicas.is_watched(committed_at).then(|| entry.data.len());
+        let mut update = update_of(applier, &batch.operations()[first..], cached_bytes);
         if is_large {
             self.batch.append(ingest::ingest(&self.environment, region_id, entry.index, alone)?);
         }
         let outcome = result.map(|change| {
             let change = change?;
-            note_moved_keys(changes, region_id, &change);
+            note_moved_keys(changes, &mut update, &change);
             self.must_sync |= !matches!(change, Change::Compacted { .. });
             let done = admin_done(&change, applier.region());
             report.changes.push(change);
             Some(done)
         });
+        self.updates.push(update);
         let proposed_at = self.answers.decide(region_id, entry, outcome, committed_at);
         report.proposed_at = report.proposed_at.max(proposed_at);
         (report.state, report.term) = applier.state();
@@ -217,6 +228,7 @@ impl ApplyWorker {
             self.environment.counters.latencies.apply.observe(took.as_secs_f64());
         }
         self.applied.values().for_each(|report| self.publish_tenant(report));
+        self.environment.replicas.publish(self.updates.drain(..));
         self.answers.send();
         effects.applied.extend(std::mem::take(&mut self.applied).into_values());
         Ok(())
@@ -244,6 +256,7 @@ impl ApplyWorker {
             id: SnapshotId { region_id: region_id.get(), term, index: state.applied_index },
             region: applier.region().clone(),
             merge: applier.merge.clone(),
+            newest_commit: state.newest_commit,
             view: self.environment.engine.view(),
             progress: None,
         });
@@ -254,6 +267,7 @@ impl ApplyWorker {
         if self.appliers.get(&region_id).is_some_and(|it| it.serial() == serial) {
             let applier = self.appliers.remove(&region_id).expect("looked at above");
             self.environment.registry.changes.end(region_id);
+            self.environment.replicas.end(region_id);
             self.answers.end(region_id);
             report = applier.report();
         }
@@ -273,16 +287,46 @@ impl ApplyWorker {
     }
 }
 
-fn note_moved_keys(changes: &ChangeLog, region_id: RegionId, change: &Change) {
+/// Describes the entry that `applier` has just turned into `operations`.
+fn update_of(applier: &Applier, operations: &[Operation], cached_bytes: Option<usize>) -> Update {
+    let (mut written, mut kept) = ([0; 4], Vec::new());
+    for operation in operations {
+        let Some(space) = space_of(operation) else { continue };
+        written[space as usize] = applier.state.applied_index;
+        let (Operation::Put(family, ..)
+        | Operation::Delete(family, _)
+        | Operation::DeleteRange(family, _)) = operation;
+        if cached_bytes.is_some() || *family == ColumnFamily::Lock {
+            kept.push(operation.clone());
+        }
+    }
+    let (region, state) = (applier.region.clone(), applier.state);
+    Update {
+        region,
+        state,
+        written,
+        operations: kept,
+        cached_bytes,
+        children: Vec::new(),
+        source: None,
+    }
+}
+
+fn note_moved_keys(changes: &ChangeLog, update: &mut Update, change: &Change) {
+    let region_id = update.region.region_id();
     match change {
         Change::Split { children, gone, .. } => {
             let started =
                 children.iter().map(|child| child.region_id()).filter(|id| !gone.contains(id));
             started.for_each(|child| changes.inherit(region_id, child));
+            let start =
+                |it: &Region| Cursor::new(it.bounds(), Some(Position::new(it, INITIAL_INDEX)));
+            update.children = children.iter().map(start).collect();
         }
         Change::Merge { step, .. } => {
             if let Some(source) = step.other.as_ref().filter(|_| step.kind() == Kind::Absorb) {
                 changes.inherit(source.region_id(), region_id);
+                update.source = Some((source.id, source.epoch().version));
             }
         }
         Change::Peers { .. } | Change::Compacted { .. } => {}

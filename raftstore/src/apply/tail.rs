@@ -1,4 +1,5 @@
-//! Extracts the writes from the end of a log that can no longer be committed, because its majority is lost.
+//! Extracts the writes from entries without applying them: for watches, and from the end of a log that can no longer
+//! be committed, because its majority is lost.
 //!
 //! The lost replicas may have committed and acknowledged any of these entries, so all writes are kept. They end at the
 //! first change of the region's range or version. That loses none: a write that was accepted after such a change
@@ -13,8 +14,8 @@ use super::decode::decode;
 use crate::Result;
 use crate::engine::WriteBatch;
 
-/// `entries` follow the applied index, at which the region is `region`.
-pub(crate) fn uncommitted_writes(region: &Region, entries: &[Entry]) -> Result<WriteBatch> {
+/// `region` has the id and the version from before `entries`.
+pub(crate) fn writes_of(region: &Region, entries: &[Entry]) -> Result<WriteBatch> {
     let mut batch = WriteBatch::new();
     for entry in entries.iter().filter(|entry| entry.get_entry_type() == EntryType::EntryNormal) {
         let command = decode(region, entry.index, &entry.data)?;

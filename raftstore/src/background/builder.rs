@@ -37,10 +37,11 @@ impl SnapshotBuilder {
         let Some(built) = self.try_build(&mut order, pause).transpose() else {
             return effects.builds.push(order);
         };
-        let SnapshotOrder { serial, id, region, merge, .. } = &order;
+        let SnapshotOrder { serial, id, region, merge, newest_commit, .. } = &order;
         effects.background.push(BackgroundTask::KeepSnapshot(*id));
         let built = built.map(|data| {
-            let data = RaftSnapshotData { merge: merge.clone(), ..data }.encode_to_vec().into();
+            let (merge, newest_commit) = (merge.clone(), *newest_commit);
+            let data = RaftSnapshotData { merge, newest_commit, ..data }.encode_to_vec().into();
             let mut built = raft::eraftpb::Snapshot { data, ..Default::default() };
             let metadata = built.mut_metadata();
             (metadata.index, metadata.term) = (id.index, id.term);

@@ -485,6 +485,7 @@ pub struct SnapshotOrder {
     /// The region at that moment, and its merge step.
     pub region: Arc<metapb::Region>,
     pub merge: Option<mergepb::Step>,
+    pub newest_commit: Option<u64>,
     pub view: Arc<dyn View>,
     /// Set once the build has begun.
     pub progress: Option<(snapshot::Build, snapshot::Registration)>,

@@ -88,6 +88,7 @@ impl Peer {
 
     /// Replies to all pending requests, because the store is stopping.
     pub fn stop(&mut self) {
+        self.set_published_role(None);
         self.end_writes();
         self.end_reads();
         for proposal in std::mem::take(&mut self.proposals) {
@@ -132,7 +133,7 @@ impl Peer {
         };
         let (raft, id) = (ColumnFamily::Raft, region_id.get());
         let mut batch = std::mem::take(&mut self.legacy.writes);
-        self.legacy.successors.iter().for_each(|region| put_new_region(&mut batch, region));
+        self.legacy.successors.iter().for_each(|region| put_new_region(&mut batch, region, None));
         put_region_state(&mut batch, &state);
         planted!(TombstoneForgotten, batch = super::planted::delete_state(id));
         batch.delete(raft, keys::apply_state(id));

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use super::Peer;
 use crate::shared::local_reader::ReadDelegate;
+use crate::shared::replica_table::Role;
 
 #[derive(Debug, Default)]
 pub(super) struct LeaderLease {
@@ -117,6 +118,25 @@ impl Peer {
     pub(super) fn drop_delegate(&mut self) {
         if self.delegate.take().is_some() {
             self.environment.registry.remove(self.region_id());
+            // At once: proposals may be answered as unknown next, which takes their locks out of memory.
+            self.set_published_role(None);
+        }
+    }
+
+    /// Called last in a round, and so before its messages leave.
+    pub fn publish_role(&mut self) {
+        let is_whole = self.is_active() && self.is_initialised() && self.installing.is_none();
+        let term = self.raft_group.raft.term;
+        let leads = self.delegate.as_ref().is_some_and(|delegate| delegate.term == term);
+        let role = Role { epoch: self.region().epoch(), term, leads };
+        self.set_published_role(
+            (is_whole && !self.is_frozen() && self.tenant().is_none()).then_some(role),
+        );
+    }
+
+    pub(super) fn set_published_role(&mut self, role: Option<Role>) {
+        if std::mem::replace(&mut self.published_role, role) != role {
+            self.environment.replicas.set_role(self.region_id(), role);
         }
     }
 }

@@ -6,6 +6,9 @@
 //! The limits are meant for regions that split. Those of a larger etcd tenant grow with it, as the cost of its snapshot
 //! does. After a snapshot, its log also waits while the follower installs it and catches up.
 //!
+//! While the store is watched, the entries of the last 30 seconds stay, because watches read them. The limits still
+//! win, so no watch can fill a disk, and then the older half goes.
+//!
 //! Cache eviction is decided here too. A leader keeps recent entries for slightly lagging followers, as long as the
 //! region receives writes and the store's caches are within their limit. Other replicas evict entries that the apply
 //! worker has.
@@ -17,8 +20,9 @@
 //! `a_log_waits_for_a_follower_until_it_has_too_many_entries` and
 //! `a_snapshot_that_is_no_longer_needed_does_not_hold_the_log`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use raft::ProgressState;
 use skerry_proto::raft_cmdpb::{CompactLogRequest, admin_request};
@@ -35,14 +39,20 @@ use crate::shared::environment::Environment;
 const COUNT_SCALE_MAX: u64 = 32;
 /// For installing and catching up, a follower gets this multiple of the time that building and sending took.
 const HOLD_FACTOR: u64 = 2;
+/// How long a watch may pause and still go on from the log.
+const RETENTION: Duration = Duration::from_secs(30);
 
-/// The followers of a tenant that have just received a snapshot.
+/// Keeps entries for the followers of a tenant that have just received a snapshot, and for watches.
 #[derive(Debug, Default)]
 pub(super) struct LogHold {
     /// The tick at which the latest snapshot was ordered.
     pub(super) ordered_at: u64,
     /// By peer id: the snapshot's index, and the tick until which the log is kept for it.
     followers: BTreeMap<u64, (u64, u64)>,
+    /// Applied indexes, each with the time at which it was seen.
+    recent: VecDeque<(u64, Duration)>,
+    /// The newest of them that has outlived [`RETENTION`].
+    expired: u64,
 }
 
 impl Peer {
@@ -71,6 +81,7 @@ impl Peer {
             self.empty_cache();
         }
         self.log_hold.followers.retain(|_, (_, until)| *until > self.ticks);
+        self.note_applied();
         if !self.is_leader() {
             return;
         }
@@ -83,6 +94,32 @@ impl Peer {
         if let Some(index) = self.due_compaction() {
             self.propose_compaction(index, None);
         }
+    }
+
+    fn note_applied(&mut self) {
+        let (index, now) = (self.applied.applied_index, self.environment.clock.monotonic());
+        let LogHold { recent, expired, .. } = &mut self.log_hold;
+        if recent.back().map_or(*expired, |(index, _)| *index) < index {
+            recent.push_back((index, now));
+        }
+        while let Some((index, _)) = recent.pop_front_if(|(_, seen)| *seen + RETENTION <= now) {
+            *expired = index;
+        }
+    }
+
+    /// Returns the highest index that may be truncated as far as watches are concerned.
+    fn retention_limit(&self, is_forced: bool) -> u64 {
+        let Environment { replicas, clock, .. } = &self.environment;
+        if self.tenant().is_some() || !replicas.is_watched(clock.monotonic()) {
+            return u64::MAX;
+        }
+        let (truncated, applied) =
+            (self.raft_group.store().log.truncated().index, self.applied.applied_index);
+        let mut limit = if is_forced { (truncated + applied).div_ceil(2) } else { truncated };
+        while self.is_too_long(limit, applied) {
+            limit = (limit + applied).div_ceil(2);
+        }
+        limit.max(self.log_hold.expired)
     }
 
     /// Publishes each follower's lag, for operators.
@@ -109,12 +146,13 @@ impl Peer {
         let limit = self.compaction_limit();
         let replicated = self.replicated().min(limit);
         if self.is_too_long(replicated.max(truncated), limit) {
-            return Some(limit);
+            return Some(limit.min(self.retention_limit(true)));
         }
+        let index = replicated.min(self.retention_limit(false));
         let threshold = self.environment.config.log_gc_threshold;
-        let is_worth_it = replicated.saturating_sub(truncated) >= threshold
-            || self.is_too_long(truncated, replicated);
-        is_worth_it.then_some(replicated)
+        let is_worth_it =
+            index.saturating_sub(truncated) >= threshold || self.is_too_long(truncated, replicated);
+        is_worth_it.then_some(index)
     }
 
     /// Whether the entries in `from + 1..=to` are too many or too large to keep for a follower.
@@ -139,7 +177,7 @@ impl Peer {
         let replicated = self.replicated().min(limit);
         let index = if replicated > truncated || self.log_scale() > 1 { replicated } else { limit };
         if index > truncated {
-            self.propose_compaction(index, None);
+            self.propose_compaction(index.min(self.retention_limit(true)), None);
         }
     }
 

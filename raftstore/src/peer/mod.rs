@@ -58,6 +58,7 @@ use crate::region::size::{Estimate, FlowTally, RegionSize};
 use crate::region::state::conf_state;
 use crate::shared::environment::{Counters, Environment};
 use crate::shared::local_reader::ReadDelegate;
+use crate::shared::replica_table::Role;
 use crate::shared::tenants::TenantReplica;
 
 mod cache;
@@ -163,6 +164,7 @@ pub struct Peer {
     sleep: sleep::Sleep,
     /// Its entry in [`crate::shared::tenants`].
     published: Option<(TenantId, TenantReplica)>,
+    published_role: Option<Role>,
 }
 
 /// A replica's state, for invariant checks, status pages and tests.
@@ -258,6 +260,7 @@ impl Peer {
             reported_at: environment.clock.monotonic(),
             sleep: sleep::Sleep::default(),
             published: None,
+            published_role: None,
             raft_group,
         };
         peer.pin_election_timeout();

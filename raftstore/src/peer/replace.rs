@@ -15,7 +15,7 @@ use slog::warn;
 
 use super::Peer;
 use crate::Result;
-use crate::apply::uncommitted_writes;
+use crate::apply::writes_of;
 use crate::message::effects::Effects;
 use crate::message::{NewPeer, Origin, WorkerMessage};
 use crate::region::next_version;
@@ -31,7 +31,7 @@ impl Peer {
             let log = &self.raft_group.store().log;
             let (first, end) = (self.applied.applied_index + 1, log.last_index() + 1);
             let tail = if first < end { log.entries(first, end, usize::MAX) } else { Vec::new() };
-            self.legacy.writes = uncommitted_writes(self.region(), &tail)?;
+            self.legacy.writes = writes_of(self.region(), &tail)?;
         }
         for successor in &successors {
             warn!(self.environment.logger, "rebuilding a region that has lost its majority";

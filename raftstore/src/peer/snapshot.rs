@@ -194,6 +194,7 @@ impl Peer {
             truncated_state: Some(RaftTruncatedState { index, term }),
             commit_index: index,
             commit_term: term,
+            newest_commit: data.newest_commit,
         };
         let storage = self.raft_group.mut_store();
         let operations =

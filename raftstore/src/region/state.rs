@@ -33,6 +33,7 @@ pub(crate) fn initial_apply_state() -> RaftApplyState {
         truncated_state: Some(truncated),
         commit_index: INITIAL_INDEX,
         commit_term: INITIAL_TERM,
+        newest_commit: None,
     }
 }
 
@@ -63,13 +64,23 @@ pub(crate) fn put_region_state(batch: &mut WriteBatch, state: &RegionLocalState)
 }
 
 /// Adds the states of a region that has just come into being.
-pub(crate) fn put_new_region(batch: &mut WriteBatch, region: &metapb::Region) {
+pub(crate) fn put_new_region(
+    batch: &mut WriteBatch,
+    region: &metapb::Region,
+    newest_commit: Option<u64>,
+) {
     put_region_state(batch, &normal(region, None));
     batch.put(
         ColumnFamily::Raft,
         keys::apply_state(region.id),
-        initial_apply_state().encode_to_vec(),
+        RaftApplyState { newest_commit, ..initial_apply_state() }.encode_to_vec(),
     );
+}
+
+/// Returns the stored [`RaftApplyState::newest_commit`].
+pub(crate) fn newest_commit(engine: &dyn Engine, region_id: RegionId) -> Result<Option<u64>> {
+    let stored = engine.get(ColumnFamily::Raft, &keys::apply_state(region_id.get()))?;
+    Ok(stored.and_then(|state| RaftApplyState::decode(state).ok()?.newest_commit))
 }
 
 /// Returns `None` if this store has never had the region's data or tombstone.

@@ -19,6 +19,7 @@ use crate::shared::disk_health::DiskHealth;
 use crate::shared::latencies::Latencies;
 use crate::shared::local_reader::Registry;
 use crate::shared::meta::StoreMeta;
+use crate::shared::replica_table::ReplicaTable;
 use crate::shared::tenants::Tenants;
 use crate::shared::worker_ticks::WorkerTicks;
 use crate::snapshot;
@@ -41,6 +42,7 @@ pub struct Environment {
     pub meta: Arc<Mutex<StoreMeta>>,
     /// Delegates for lease reads on callers' threads.
     pub registry: Arc<Registry>,
+    pub replicas: Arc<ReplicaTable>,
     pub tenants: Arc<Tenants>,
     /// Tracks snapshot files and which are in use.
     pub snapshots: Arc<snapshot::SnapManager>,

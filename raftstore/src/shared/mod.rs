@@ -6,6 +6,7 @@
 //! | `meta` | the regions of the store and their ranges |
 //! | `local_reader` | reads under a lease, on the caller's thread |
 //! | `tenants` | the replicas of etcd's tenants, and their observer |
+//! | `replica_table`, `lock_table` | the terms, indexes and locks of replicas, for resolved timestamps and watches |
 //! | `changes` | recently written keys, for incremental backups |
 //! | `disk_health`, `worker_ticks` | whether the disk and the raft workers still make progress |
 //! | `behind`, `latencies` | replicas that lag, and the duration of writes |
@@ -16,6 +17,8 @@ pub(crate) mod disk_health;
 pub mod environment;
 pub mod latencies;
 pub mod local_reader;
+pub mod lock_table;
 pub(crate) mod meta;
+pub mod replica_table;
 pub mod tenants;
 pub(crate) mod worker_ticks;

@@ -165,6 +165,7 @@ pub(super) fn list(region: &metapb::Region, tables: &[Table]) -> RaftSnapshotDat
         version: VERSION,
         meta: Some(meta),
         merge: None,
+        newest_commit: None,
     }
 }
 

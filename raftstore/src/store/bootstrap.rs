@@ -42,7 +42,7 @@ pub(super) fn write(
     region: &metapb::Region,
     mut batch: WriteBatch,
 ) -> Result<()> {
-    put_new_region(&mut batch, region);
+    put_new_region(&mut batch, region, Some(0));
     // Write the data engine first, since a restart looks there. A log on its own would never be found or removed.
     engine.write(batch, Durability::Synced)?;
     begin_log(log, region.id)

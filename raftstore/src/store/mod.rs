@@ -121,6 +121,7 @@ impl Store {
             log: parts.log,
             meta: Arc::new(Mutex::new(StoreMeta::default())),
             registry: Arc::new(Registry::default()),
+            replicas: Arc::default(),
             tenants: Arc::default(),
             snapshots,
             snapshot_rates: Arc::new(snapshot_rates),

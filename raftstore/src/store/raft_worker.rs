@@ -40,7 +40,7 @@ use crate::message::{
 };
 use crate::peer::{Peer, PeerStatus};
 use crate::planted::planted;
-use crate::region::state::{initial_apply_state, initial_hard_state, local_state};
+use crate::region::state::{initial_apply_state, initial_hard_state, local_state, newest_commit};
 use crate::shared::disk_health::{ProgressWatch, is_slow};
 use crate::shared::environment::{Counters, Environment};
 
@@ -108,6 +108,7 @@ impl RaftWorker {
             let had_credit = self.environment.credits.suffice();
             // Call it even without credit: heartbeats and votes must not wait behind entries.
             peer.ready(effects);
+            peer.publish_role();
             peer.publish_tenant();
             self.deferred_results.set_awaiting(region_id, peer.awaits_results());
             let awaits_catch_up_credit = peer.awaits_catch_up_credit();
@@ -462,7 +463,9 @@ impl RaftWorker {
             return Ok((RaftApplyState::default(), 0));
         }
         if matches!(new.origin, Origin::Split { .. }) {
-            return Ok((initial_apply_state(), crate::region::state::INITIAL_TERM));
+            let newest_commit = newest_commit(&*self.environment.engine, new.region.region_id())?;
+            let state = RaftApplyState { newest_commit, ..initial_apply_state() };
+            return Ok((state, crate::region::state::INITIAL_TERM));
         }
         super::recover::stored_apply_state(&self.environment, new.region.region_id())
     }

@@ -12,11 +12,14 @@ use skerry_proto::mergepb::Step;
 use skerry_proto::metapb;
 use skerry_proto::raft_serverpb::{PeerState, RaftApplyState, RegionLocalState};
 use skerry_proto::types::{RegionId, Term};
+use skerry_proto::watchpb::Position;
 
+use crate::apply::writes_of;
 use crate::engine::{ColumnFamily, View, keys};
 use crate::message::RegionView;
 use crate::region::state::hard_state;
 use crate::shared::environment::Environment;
+use crate::shared::replica_table::{Operations, ReplicaTable};
 use crate::{Error, Result};
 
 /// One replica at one moment.
@@ -25,8 +28,6 @@ pub struct StoredReplica {
     pub view: RegionView,
     /// The last entry that the view shows.
     pub applied_index: u64,
-    /// Whether it considers itself leader in this term, and has applied all entries of earlier terms.
-    pub leads: bool,
 }
 
 /// The replicas of a store.
@@ -34,8 +35,13 @@ pub trait StoredReplicas: Send + Sync {
     /// The regions that have a replica here.
     fn stored_regions(&self) -> Vec<Arc<metapb::Region>>;
 
-    /// Whether the replica of a region believes that it leads. Reads no engine.
-    fn leads(&self, region_id: RegionId) -> bool;
+    fn table(&self) -> &ReplicaTable;
+
+    /// Keeps logs and caches entries for a while.
+    fn note_watch(&self);
+
+    /// Returns the writes of the applied entry at a position's index, or `None` if the log no longer has it.
+    fn operations(&self, position: &Position) -> Result<Option<Operations>>;
 
     /// Returns `None` if the region has no replica here, is frozen, or a snapshot is replacing its data.
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>>;
@@ -46,14 +52,28 @@ impl StoredReplicas for Environment {
         self.meta.lock().expect("no holder panics").regions().cloned().collect()
     }
 
-    fn leads(&self, region_id: RegionId) -> bool {
-        self.registry.get(region_id).is_some()
+    fn table(&self) -> &ReplicaTable {
+        &self.replicas
+    }
+
+    fn note_watch(&self) {
+        self.replicas.note_watch(self.clock.monotonic());
+    }
+
+    fn operations(&self, position: &Position) -> Result<Option<Operations>> {
+        let Position { region_id: id, version, index, .. } = *position;
+        if let Some(cached) = self.replicas.cached(id, index) {
+            return Ok(Some(cached));
+        }
+        // The first attempt can fail because truncation has just removed the file. That is no corruption.
+        let entry = self.log.entry(id, index).or_else(|_| self.log.entry(id, index))?;
+        let region_epoch = Some(metapb::RegionEpoch { version, conf_ver: 0 });
+        let region = Arc::new(metapb::Region { id, region_epoch, ..Default::default() });
+        entry.map(|entry| Ok(writes_of(&region, &[entry])?.into_operations().into())).transpose()
     }
 
     fn replica(&self, region_id: RegionId) -> Result<Option<StoredReplica>> {
         let id = region_id.get();
-        // Get this before the view, so that the view includes everything the leader had applied.
-        let delegate = self.registry.get(region_id);
         let Some(raft_state) = self.log.state(id)? else { return Ok(None) };
         let term = hard_state(region_id, &raft_state)?.term;
         let view = self.engine.view();
@@ -67,7 +87,6 @@ impl StoredReplicas for Environment {
         Ok(applied.map(|applied| StoredReplica {
             view: RegionView { view, region, term: Term::new(term), reads },
             applied_index: applied.applied_index,
-            leads: delegate.is_some_and(|delegate| delegate.term == term),
         }))
     }
 }

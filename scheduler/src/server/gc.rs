@@ -338,9 +338,11 @@ impl Gc for GcService {
             self.leader_state
                 .decide(|cluster, _| cluster.record_range_deletion(deletion, &self.bounds))
                 .await
+                .map(|()| ts)
         };
-        reply(&self.leader_state, recorded.await, |header, _| RecordRangeDeletionResponse {
+        reply(&self.leader_state, recorded.await, |header, ts| RecordRangeDeletionResponse {
             header,
+            ts: ts.unwrap_or(0),
         })
     }
 
@@ -357,13 +359,14 @@ impl Gc for GcService {
         {
             return Err(peer.refuse_keys());
         }
-        let found = self
-            .leader_state
-            .cluster()
-            .range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
-        reply(&self.leader_state, found, |header, found| ListRangeDeletionsResponse {
-            header,
-            deletions: found.unwrap_or_default(),
+        let found = {
+            let cluster = self.leader_state.cluster();
+            let deletions = cluster.range_deletions(KeyBounds::new(start_key, end_key), *after_ts);
+            deletions.and_then(|deletions| Ok((deletions, cluster.safe_point()?)))
+        };
+        reply(&self.leader_state, found, |header, found| {
+            let (deletions, safe_point) = found.unwrap_or_default();
+            ListRangeDeletionsResponse { header, deletions, safe_point }
         })
     }
 

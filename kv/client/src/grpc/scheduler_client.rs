@@ -325,6 +325,15 @@ impl SchedulerClient {
         range: KeyBounds<'_>,
         after_ts: u64,
     ) -> Outcome<Vec<gcpb::RangeDeletion>> {
+        Ok(self.list_range_deletions(range, after_ts).await?.deletions)
+    }
+
+    /// Like [`SchedulerClient::range_deletions`], with the safe point.
+    pub async fn list_range_deletions(
+        &self,
+        range: KeyBounds<'_>,
+        after_ts: u64,
+    ) -> Outcome<gcpb::ListRangeDeletionsResponse> {
         let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
         let request = &gcpb::ListRangeDeletionsRequest {
             header: self.header(),
@@ -332,9 +341,7 @@ impl SchedulerClient {
             end_key,
             after_ts,
         };
-        Ok(call_own!(GcClient, "gc_", self.list_range_deletions(request))?
-            .unwrap_or_default()
-            .deletions)
+        Ok(call_own!(GcClient, "gc_", self.list_range_deletions(request))?.unwrap_or_default())
     }
 
     /// Makes one call, at each address until one responds. `call` returns the response's header and its content.
@@ -499,12 +506,13 @@ impl SchedulerClient {
         call_own!(TenantsClient, "etcd_", self.sync(request))
     }
 
-    /// Announces that this store is about to delete `range` with all its versions.
-    pub async fn record_range_deletion(&self, range: KeyBounds<'_>) -> Outcome<()> {
+    /// Announces that this store is about to delete `range` with all its versions. Returns the timestamp.
+    pub async fn record_range_deletion(&self, range: KeyBounds<'_>) -> Outcome<Ts> {
         let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
         let request =
             &gcpb::RecordRangeDeletionRequest { header: self.header(), start_key, end_key };
-        call_own!(GcClient, "gc_", self.record_range_deletion(request)).map(drop)
+        let response = call_own!(GcClient, "gc_", self.record_range_deletion(request))?;
+        Ok(response.unwrap_or_default().ts.into())
     }
 }
 

@@ -51,6 +51,15 @@ pub(super) struct CallSetup {
     pub(super) storage: Arc<dyn Storage>,
 }
 
+impl CallSetup {
+    pub(super) async fn sleep(&self, time: Duration) {
+        match &self.timer {
+            None => tokio::time::sleep(time).await,
+            Some(timer) => timer(time).await,
+        }
+    }
+}
+
 /// The error of a raw or a transactional call.
 pub(super) trait CallError: From<Error> {
     fn is_malformed_key(&self) -> bool;
@@ -124,10 +133,7 @@ impl<'a> Call<'a> {
     /// Sleeps for `wanted`, but not beyond the deadline.
     pub(super) async fn sleep(&self, wanted: Duration) {
         let time = wanted.min(self.end.saturating_sub(SystemClock.monotonic()));
-        match &self.setup.timer {
-            None => tokio::time::sleep(time).await,
-            Some(timer) => timer(time).await,
-        }
+        self.setup.sleep(time).await;
     }
 
     /// Like [`Call::sleep`], for a wait that is optional: it leaves half of the time to the request itself.

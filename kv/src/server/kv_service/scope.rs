@@ -5,6 +5,9 @@
 use bytes::Bytes;
 use skerry_proto::backuppb::{CutRequest, ExportRequest, JobRequest};
 use skerry_proto::kvrpcpb::*;
+use skerry_proto::watchpb::{
+    DeletionsRequest, LocksRequest, LogRequest, PageRequest, RegionsRequest,
+};
 use skerry_security::{Peer, Scope};
 use tonic::{Request, Status};
 
@@ -92,6 +95,8 @@ conditions! {
         true => it.split_key.is_within(scope),
         false => it.split_keys.is_within(scope),
     };
+    RegionsRequest, LogRequest, PageRequest, LocksRequest, DeletionsRequest =>
+        |it, scope| it.subject.as_ref().is_some_and(|it| scope.has_range(&it.start_key, &it.end_key));
     UnsafeDestroyRangeRequest, MvccGetByStartTsRequest, ExportRequest, CutRequest, JobRequest => |_, _| false;
 }
 

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures_util::stream::{self, StreamExt};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{errorpb, metapb, split_limits};
 use skerry_raftstore::engine::keys::data_key;
@@ -89,8 +90,8 @@ impl StoreContext {
 /// Handles region and store calls.
 pub(super) struct StoreCalls {
     pub(super) setup: CallSetup,
-    store_id: StoreId,
-    engine: Arc<dyn Engine>,
+    pub(super) store_id: StoreId,
+    pub(super) engine: Arc<dyn Engine>,
     pub(super) storage: Arc<dyn Storage>,
     reporter: Option<Arc<Reporter>>,
     pub(super) txn: Arc<TxnStore>,
@@ -159,7 +160,11 @@ impl StoreCalls {
                 .iter()
                 .find(|(family, _)| *family == ColumnFamily::Lock)
                 .expect("they are among the ranges");
-            let latches = self.txn.begin_deletion(locks).await?;
+            // With API V1 the raw keys may lie in other regions than the transactional ones.
+            let (resolved, raw) =
+                (self.txn.resolved().cloned(), KeyBounds::new(&command.start, &command.end));
+            let hold = resolved.as_ref().map(|it| it.hold(raw));
+            let latches = (hold, self.txn.begin_deletion(locks).await?);
             // Dropping whole files also takes them from older views. While a backup has some, tombstones must do.
             let no_cuts = cuts.exclude();
             let engine = Arc::clone(&self.engine);
@@ -172,7 +177,9 @@ impl StoreCalls {
                         false => engine.destroy_range(family, &range)?,
                     }
                 }
-                engine.write(tombstones, Durability::Synced)
+                let written = engine.write(tombstones, Durability::Synced);
+                resolved.iter().for_each(|it| it.note_destruction());
+                written
             });
             let unknown = |_| Error::Unknown("the store stopped meanwhile".to_string());
             Ok(destroyed.await.map_err(unknown)?.map_err(Error::from)?)
@@ -321,19 +328,14 @@ impl StoreCalls {
         Ok(Response::new(StoreSafeTsResponse { safe_ts: ts.get() }))
     }
 
-    pub(super) async fn check_leader(
-        &self,
-        request: CheckLeaderRequest,
-    ) -> Reply<CheckLeaderResponse> {
+    pub(super) fn check_leader(&self, request: CheckLeaderRequest) -> Reply<CheckLeaderResponse> {
         let is_meant =
             (request.cluster_id, request.store_id) == (self.setup.cluster_id, self.store_id.get());
-        let Some(resolved) = self.txn.resolved().filter(|_| is_meant).cloned() else {
+        let Some(resolved) = self.txn.resolved().filter(|_| is_meant) else {
             let reason = format!("this is {} of cluster {}", self.store_id, self.setup.cluster_id);
             return Err(Status::failed_precondition(reason));
         };
-        let checked = self.txn.on_read_pool(move || resolved.check(&request.regions)).await;
-        let regions = checked.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(CheckLeaderResponse { regions }))
+        Ok(Response::new(resolved.check(&request)))
     }
 
     pub(super) fn get_health_feedback(&self) -> Reply<GetHealthFeedbackResponse> {

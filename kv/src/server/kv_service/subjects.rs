@@ -3,6 +3,9 @@
 use bytes::Bytes;
 use skerry_proto::backuppb::{CutRequest, ExportRequest, JobRequest};
 use skerry_proto::kvrpcpb::*;
+use skerry_proto::watchpb::{
+    DeletionsRequest, LocksRequest, LogRequest, PageRequest, RegionsRequest,
+};
 
 use crate::metrics::requests::Access;
 
@@ -93,6 +96,11 @@ table! {
     ExportRequest "Export" Read;
     CutRequest "Cut" Read;
     JobRequest "BackupJob" Read;
+    RegionsRequest "WatchRegions" Read;
+    LogRequest "WatchLog" Read;
+    PageRequest "WatchPage" Read;
+    LocksRequest "WatchLocks" Read;
+    DeletionsRequest "WatchDeletions" Read;
     PrewriteRequest "KvPrewrite" Write mutations;
     FlushRequest "KvFlush" Write mutations;
     PessimisticLockRequest "KvPessimisticLock" Write mutations;

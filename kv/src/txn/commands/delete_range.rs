@@ -11,12 +11,15 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
+use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::DataSpace;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 
-use crate::mvcc::Changes;
+use crate::mvcc::key::split_version;
+use crate::mvcc::{Changes, Key};
 use crate::storage::{ApiVersion, RegionView};
 use crate::txn::error::{Error, Result};
 use crate::txn::{check_start, encode_bound, range_in, range_of};
@@ -24,8 +27,42 @@ use crate::txn::{check_start, encode_bound, range_in, range_of};
 /// The scheduler's record of range deletions.
 pub trait DeletionLog: Send + Sync {
     /// Records that the keys between two region boundaries are about to be deleted. Waits while the scheduler is
-    /// unreachable.
-    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<()>>;
+    /// unreachable. Returns the deletion's timestamp.
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<Ts>>;
+
+    /// Returns the parts of `range` that may have been deleted after a timestamp, and the safe point.
+    fn list<'a>(
+        &'a self,
+        _range: KeyBounds<'a>,
+        _after: Ts,
+    ) -> BoxFuture<'a, crate::Result<(Vec<RangeDeletion>, Ts)>> {
+        Box::pin(std::future::pending())
+    }
+}
+
+/// Ends the batch of a range deletion with its timestamp, for watches: it deletes a version of the first key from
+/// family `lock`, which has no versions. That changes nothing, so stores of every version can apply it.
+pub(crate) fn put_timestamp(batch: &mut WriteBatch, range: &KeyRange, first: &Key, ts: Ts) {
+    if range.contains(&first.at(ts)) {
+        batch.delete(ColumnFamily::Lock, first.at(ts));
+    }
+}
+
+/// Returns the range and the timestamp, or 0, if `operations` begin with the last part of a range deletion.
+pub(crate) fn deletion_in(operations: &[Operation]) -> Option<(&KeyRange, Ts)> {
+    let [Operation::DeleteRange(ColumnFamily::Default, range), rest @ ..] = operations else {
+        return None;
+    };
+    let ts = match rest.first() {
+        // Unlike the key of a real lock, which the next write in the entry may delete, it has a suffix.
+        Some(Operation::Delete(ColumnFamily::Lock, key))
+            if Key::from_engine(key).user_key().is_err() =>
+        {
+            split_version(key).map_or(Ts::ZERO, |(_, ts)| ts)
+        }
+        _ => Ts::ZERO,
+    };
+    Some((range, ts))
 }
 
 /// Removes a range within one region. Needs the latches of the whole range: otherwise a commit in flight could write a
@@ -105,7 +142,6 @@ impl UnsafeDestroyRange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mvcc::Key;
 
     #[test]
     fn a_range_is_destroyed_with_all_its_versions_and_none_of_its_end() {

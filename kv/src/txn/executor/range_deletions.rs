@@ -3,13 +3,15 @@
 use std::sync::Arc;
 
 use skerry_proto::region::KeyBounds;
+use skerry_proto::types::Ts;
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::engine::keys::region_key;
 
 use super::TxnStore;
-use crate::storage::{Latch, Permit, RequestContext};
+use crate::mvcc::Key;
+use crate::storage::{Permit, RequestContext};
 use crate::txn::Result;
-use crate::txn::commands::delete_range::{DeleteRange, DeletionLog};
+use crate::txn::commands::delete_range::{DeleteRange, DeletionLog, put_timestamp};
 
 impl TxnStore {
     /// Records every range deletion in `log` before it is carried out.
@@ -31,25 +33,35 @@ impl TxnStore {
         // The term is from before the timestamp. So no other leader can serve a later scan before this write.
         let view = self.view(context).await?;
         let Some(range) = command.range(&view)? else { return Ok(()) };
-        let (batch, term) = (command.run(&view)?, view.term);
+        let (mut batch, term) = (command.run(&view)?, view.term);
         drop(view);
-        let permit = permit.holding(self.begin_deletion(&range).await?);
-        self.write_batch(context, batch, term, permit).await
+        let (ts, guards) = self.begin_deletion(&range).await?;
+        if ts > Ts::ZERO {
+            put_timestamp(&mut batch, &range, &Key::of(&command.start), ts);
+        }
+        self.write_batch(context, batch, term, permit.holding(guards)).await
     }
 
-    /// Gives the deletion of these data keys a timestamp. Their writes and scans wait until the result is dropped.
-    pub async fn begin_deletion(&self, range: &KeyRange) -> Result<[Latch; 2]> {
+    pub(crate) fn deletion_log(&self) -> Option<&dyn DeletionLog> {
+        self.deletion_log.as_deref()
+    }
+
+    /// Gives the deletion of these data keys a timestamp. Their writes, scans and resolved timestamps wait until the
+    /// guards are dropped.
+    pub async fn begin_deletion(&self, range: &KeyRange) -> Result<(Ts, impl Send + Sync + use<>)> {
         // Without these latches, a concurrent commit could write a record whose value has just been deleted.
         let writes = self.latches.acquire_range(range.clone()).await;
         let scans = self.deletions.acquire_range(range.clone()).await;
+        // The end of all data is no data key.
+        let [start, end] =
+            [&range.start, &range.end].map(|key| region_key(key).unwrap_or_default());
+        let hold = self.resolved.as_ref().map(|it| it.hold(KeyBounds::new(start, end)));
+        let mut ts = Ts::ZERO;
         if let Some(log) = self.deletion_log.as_ref().filter(|_| !range.is_empty()) {
-            // The end of all data is no data key.
-            let [start, end] =
-                [&range.start, &range.end].map(|key| region_key(key).unwrap_or_default());
-            log.record(KeyBounds::new(start, end)).await?;
+            ts = log.record(KeyBounds::new(start, end)).await?;
             // A later one-phase commit must lie above the deletion, not at the timestamp of a deleted version.
             self.concurrency.raise_max_ts(self.fresh_ts().await);
         }
-        Ok([writes, scans])
+        Ok((ts, (writes, scans, hold)))
     }
 }

@@ -3,47 +3,15 @@
 use bytes::Bytes;
 use skerry_proto::metapb::PeerRole::{self, DemotingVoter, IncomingVoter, Learner, Voter};
 use skerry_proto::metapb::{Peer, Region, RegionEpoch};
-use skerry_proto::types::Term;
-use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{Durability, Engine};
-use skerry_raftstore::store::stored::StoredReplica;
 
 use super::*;
+use crate::fixtures::replicas::FakeReplicas;
 use crate::mvcc::{Changes, Key, Lock, LockKind};
 use crate::storage::ApiVersion;
 
-struct Replica {
-    engine: MemoryEngine,
-    region: Region,
-    term: u64,
-    applied_index: u64,
-    is_here: bool,
-}
-
-struct Store(Mutex<Replica>);
-
-impl StoredReplicas for Store {
-    fn stored_regions(&self) -> Vec<Arc<Region>> {
-        let replica = self.0.lock().unwrap();
-        Vec::from_iter(replica.is_here.then(|| Arc::new(replica.region.clone())))
-    }
-
-    fn leads(&self, _: RegionId) -> bool {
-        true
-    }
-
-    fn replica(&self, _: RegionId) -> skerry_raftstore::Result<Option<StoredReplica>> {
-        let it = self.0.lock().unwrap();
-        let (view, region, term) =
-            (it.engine.view(), Arc::new(it.region.clone()), Term::new(it.term));
-        let view = RegionView { view, region, term, reads: Arc::default() };
-        Ok(Some(StoredReplica { view, applied_index: it.applied_index, leads: it.term == 6 }))
-    }
-}
-
 struct Cluster {
     region: Region,
-    stores: BTreeMap<u64, (Arc<Store>, Arc<ResolvedTs>)>,
+    stores: BTreeMap<u64, (Arc<FakeReplicas>, Arc<ResolvedTs>)>,
 }
 
 impl Cluster {
@@ -57,16 +25,18 @@ impl Cluster {
             ..Region::default()
         };
         let store = |peer: &Peer| {
-            let (engine, region) = (MemoryEngine::new(), region.clone());
-            let replica = Replica { engine, region, term: 6, applied_index: 10, is_here: true };
-            let store = Arc::new(Store(Mutex::new(replica)));
+            let store = FakeReplicas::new(&region, peer.id == 1);
             (peer.id, (store.clone(), ResolvedTs::new(peer.store(), store, Concurrency::new())))
         };
         Cluster { stores: region.peers.iter().map(store).collect(), region }
     }
 
-    fn replica(&self, store: u64) -> MutexGuard<'_, Replica> {
-        self.stores[&store].0.0.lock().unwrap()
+    fn replica(&self, store: u64) -> &FakeReplicas {
+        &self.stores[&store].0
+    }
+
+    fn in_version(&self, version: u64) -> Region {
+        Region { region_epoch: Some(RegionEpoch { conf_ver: 1, version }), ..self.region.clone() }
     }
 
     fn at(&self, store: u64) -> &ResolvedTs {
@@ -75,10 +45,10 @@ impl Cluster {
 
     /// A round in which these stores answer. Returns the resolved timestamp of every store.
     fn round(&self, now: u64, answering: &[u64]) -> Vec<u64> {
-        let mut round = self.at(1).begin(Ts::from(now)).unwrap();
-        for (store, leaders) in round.questions.clone() {
+        let round = self.at(1).begin(Ts::from(now)).unwrap();
+        for (store, request) in &round.questions {
             if answering.contains(&store.get()) {
-                round.answered(store, &self.at(store.get()).check(&leaders).unwrap());
+                self.at(1).answered(request, self.at(store.get()).check(request));
             }
         }
         self.at(1).finish(round);
@@ -93,7 +63,7 @@ impl Cluster {
     fn put_lock(&self, key: &str, lock: &Lock) {
         let mut changes = Changes::new();
         changes.put_lock(&Key::of(key.as_bytes()), lock);
-        self.replica(1).engine.write(changes.into_batch(), Durability::Buffered).unwrap();
+        self.replica(1).apply(9, changes.into_batch());
     }
 }
 
@@ -123,10 +93,10 @@ fn while_voters_change_places_both_majorities_confirm() {
 #[test]
 fn a_leader_that_an_election_or_a_split_has_overtaken_resolves_nothing() {
     let cluster = Cluster::new(&[Voter, Voter, Voter]);
-    cluster.replica(2).term = 7;
-    cluster.replica(3).region.region_epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
+    cluster.replica(2).set_term(9, 7, false);
+    cluster.replica(3).restart(&cluster.in_version(2), 10);
     assert_eq!(cluster.round(10, &[2, 3]), [0, 0, 0]);
-    cluster.replica(1).term = 7;
+    cluster.replica(1).set_term(9, 7, false);
     assert_eq!(cluster.round(20, &[2, 3]), [0, 0, 0], "it does not lead in that term");
 }
 
@@ -134,13 +104,13 @@ fn a_leader_that_an_election_or_a_split_has_overtaken_resolves_nothing() {
 fn a_follower_that_always_lags_advances_as_far_as_it_has_applied() {
     let cluster = Cluster::new(&[Voter, Voter]);
     let lagging = |step: u64| {
-        cluster.replica(1).applied_index = 12 + step;
-        cluster.replica(2).applied_index = 9 + step;
+        cluster.replica(1).restart(&cluster.region, 12 + step);
+        cluster.replica(2).restart(&cluster.region, 9 + step);
         cluster.round(10 * step, &[2])[1]
     };
     assert_eq!([1, 2, 3, 4, 5, 6].map(lagging), [0, 0, 0, 10, 10, 30]);
     assert!(cluster.serves(2, 30));
-    cluster.replica(2).applied_index -= 1;
+    cluster.replica(2).restart(&cluster.region, 14);
     assert!(!cluster.serves(2, 30), "an older replica has taken its place");
 }
 
@@ -150,11 +120,11 @@ fn a_read_for_another_range_or_store_goes_the_usual_way_and_a_replica_that_left_
     cluster.round(10, &[]);
     let elsewhere = RequestContext::inside(&cluster.region, StoreId::new(2), ApiVersion::V1);
     assert!(cluster.at(1).view_at(&elsewhere, Ts::from(10)).unwrap().is_none());
-    cluster.replica(1).region.region_epoch = Some(RegionEpoch { conf_ver: 1, version: 2 });
+    cluster.replica(1).restart(&cluster.in_version(2), 10);
     assert!(!cluster.serves(1, 10));
-    cluster.replica(1).is_here = false;
+    cluster.replica(1).table().end(RegionId::new(9));
     cluster.round(20, &[]);
-    assert!(cluster.at(1).progress().is_empty());
+    assert!(cluster.at(1).followers().is_empty());
 }
 
 #[test]
@@ -183,20 +153,125 @@ fn a_shortcut_commits_above_it_and_holds_it_back_while_it_is_written() {
 }
 
 #[test]
-fn a_region_with_more_locks_than_a_round_looks_at_does_not_advance() {
+fn locks_from_before_the_election_count_and_too_many_stop_the_region_until_they_are_gone() {
     let cluster = Cluster::new(&[Voter]);
-    (0..round::LOCKS_MAX)
-        .for_each(|key| cluster.put_lock(&key.to_string(), &lock(LockKind::Lock, 1)));
+    cluster.put_lock("a", &lock(LockKind::Put, 50));
     assert_eq!(cluster.round(10, &[]), [10]);
-    cluster.put_lock("last", &lock(LockKind::Lock, 1));
+    let long = "k".repeat(lock_table::BYTES_MAX);
+    cluster.put_lock(&long, &lock(LockKind::Put, 90));
     assert_eq!(cluster.round(20, &[]), [10]);
+    let mut changes = Changes::new();
+    changes.delete_lock(&Key::of(long.as_bytes()), &lock(LockKind::Put, 90));
+    cluster.replica(1).apply(9, changes.into_batch());
+    assert_eq!(cluster.round(30, &[]), [10], "it is scanned once a second");
+    assert_eq!(cluster.round(Ts::compose(1_000, 0).get(), &[]), [50]);
 }
 
 #[test]
 fn an_etcd_tenant_is_resolved_without_a_question() {
     let cluster = Cluster::new(&[Voter, Voter, Voter]);
-    cluster.replica(1).region.start_key = TenantId(1).start_key().to_vec().into();
-    cluster.replica(1).region.end_key = TenantId(1).end_key().to_vec().into();
+    let [start_key, end_key] = [1, 2].map(|id| TenantId(id).start_key().to_vec().into());
+    cluster.replica(1).restart(&Region { start_key, end_key, ..cluster.in_version(2) }, 10);
     assert!(cluster.at(1).begin(Ts::from(10)).unwrap().questions.is_empty());
     assert_eq!(cluster.at(1).of_range(b"", b"").get(), 10);
+}
+
+/// Returns a cluster whose region follows store 1, and so is in no request.
+fn idle() -> Cluster {
+    let cluster = Cluster::new(&[Voter, Voter, Learner]);
+    cluster.round(10, &[2, 3]);
+    cluster.round(20, &[2, 3]);
+    assert!(
+        cluster.at(1).begin(25.into()).unwrap().questions.values().all(|it| it.regions.is_empty())
+    );
+    assert_eq!(cluster.round(30, &[2, 3]), [30, 20, 20]);
+    cluster
+}
+
+#[test]
+fn a_region_that_is_not_confirmed_stops_following_its_store() {
+    let cluster = idle();
+    assert_eq!(cluster.round(40, &[3]), [30, 20, 30]);
+    assert_eq!(cluster.round(50, &[2, 3]), [50, 30, 30]);
+    cluster.round(60, &[2, 3]);
+    cluster.replica(2).set_term(9, 7, false);
+    cluster.round(70, &[2, 3]);
+    assert_eq!(cluster.round(80, &[2, 3]), [60, 60, 60]);
+}
+
+#[test]
+fn a_store_that_has_restarted_confirms_nothing_until_it_has_the_whole_list() {
+    let mut cluster = idle();
+    let (replicas, resolved) = cluster.stores.get_mut(&2).unwrap();
+    *resolved = ResolvedTs::new(StoreId::new(2), replicas.clone(), Concurrency::new());
+    assert_eq!([40, 50].map(|now| cluster.round(now, &[2])[0]), [30, 50]);
+}
+
+#[test]
+fn a_response_confirms_only_its_own_round() {
+    let cluster = idle();
+    let (leader, earlier) = (cluster.at(1), cluster.at(1).begin(40.into()).unwrap());
+    let request = &earlier.questions[&StoreId::new(2)];
+    let (response, later) = (cluster.at(2).check(request), leader.begin(50.into()).unwrap());
+    leader.answered(request, response);
+    leader.finish(earlier);
+    leader.finish(later);
+    assert_eq!(leader.of_range(b"", b"").get(), 30);
+}
+
+#[test]
+fn a_follower_learns_of_a_removal_that_the_leader_has_forgotten() {
+    let cluster = idle();
+    cluster.replica(1).set_term(9, 7, false);
+    let other =
+        Region { id: 10, start_key: "y".into(), end_key: "z".into(), ..cluster.region.clone() };
+    cluster.replica(1).restart(&other, 10);
+    for term in 0..leaders::REMOVALS_MAX as u64 + 2 {
+        cluster.replica(1).set_term(10, term, true);
+        cluster.round(40, &[]);
+    }
+    assert_eq!(cluster.round(50, &[2])[1], 20);
+}
+
+#[test]
+fn stores_of_an_older_version_confirm_and_are_confirmed() {
+    let cluster = Cluster::new(&[Voter, Voter]);
+    let round = |now: u64| {
+        let round = cluster.at(1).begin(now.into()).unwrap();
+        let request = &round.questions[&StoreId::new(2)];
+        let mut older = CheckLeaderRequest { update: None, ..request.clone() };
+        older.regions[0].follows_store = false;
+        cluster.at(1).answered(request, cluster.at(2).check(&older));
+        cluster.at(1).finish(round);
+        [1, 2].map(|store| cluster.at(store).of_range(b"", b"").get())
+    };
+    assert_eq!([10, 20, 30].map(round), [[10, 0], [20, 10], [30, 20]]);
+    cluster.replica(2).set_term(9, 7, false);
+    assert_eq!(round(40), [30, 30]);
+}
+
+#[test]
+fn a_hold_keeps_only_its_own_range_back() {
+    let cluster = idle();
+    let _elsewhere = cluster.at(1).hold(KeyBounds::new(b"y", b""));
+    let hold = cluster.at(1).hold(KeyBounds::new(b"a", b"b"));
+    assert_eq!(cluster.round(40, &[2])[0], 30);
+    drop(hold);
+    assert_eq!(cluster.round(50, &[2])[0], 50);
+}
+
+#[test]
+fn a_watch_is_woken_and_held_back_only_by_its_own_keys() {
+    let (cluster, range) = (idle(), KeyBounds::new(b"b", b"c"));
+    let ask = |request| cluster.at(1).regions(Space::Transactional, range, &request, true);
+    let RegionsResponse { session, sequence, .. } = ask(RegionsRequest::default()).0;
+    let request = RegionsRequest { session, sequence, ..Default::default() };
+    let mut wait = ask(request.clone()).1.expect("nothing has changed");
+    for (key, now, lock_ts) in [("a", 40, None), ("b", 50, Some(45))] {
+        cluster.put_lock(key, &lock(LockKind::Put, now - 5));
+        assert!(futures_util::FutureExt::now_or_never(cluster.at(1).demand()).is_some());
+        cluster.round(now, &[2]);
+        assert_eq!(wait.try_recv().is_err(), lock_ts.is_some());
+        assert_eq!(ask(request.clone()).0.regions[0].lock_ts, lock_ts);
+    }
 }

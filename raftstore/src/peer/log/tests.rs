@@ -182,6 +182,7 @@ fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with
     let batch = vec![LogOperation::Clean(1), LogOperation::State(1, copy)];
     fixture.engine.write(batch, Durability::Synced).expect("memory is written");
     let applied = RaftApplyState {
+        newest_commit: None,
         applied_index: 100,
         truncated_state: Some(RaftTruncatedState { index: 100, term: 6 }),
         commit_index: 100,
@@ -195,6 +196,7 @@ fn a_crash_inside_the_acceptance_of_a_snapshot_leaves_a_raft_state_to_begin_with
 /// Loads a log after `harm` has corrupted it. It has entries 6 to 10 of term 6, applied up to 8 and committed up to 9.
 fn found(harm: impl FnOnce(&mut RaftApplyState, &mut Vec<LogOperation>)) -> Result<ReplicaLog> {
     let mut applied = RaftApplyState {
+        newest_commit: None,
         applied_index: 8,
         truncated_state: Some(RaftTruncatedState { index: 5, term: 5 }),
         commit_index: 9,

@@ -70,6 +70,7 @@ fn order(cluster: &mut Cluster) -> SnapshotOrder {
     let (_, leader) = cluster.leader(1);
     SnapshotOrder {
         merge: None,
+        newest_commit: None,
         progress: None,
         serial: PeerSerial(0),
         id: SnapshotId { region_id: 1, term: leader.term, index: leader.applied },

@@ -632,8 +632,8 @@ impl Stamps {
 }
 
 impl DeletionLog for Stamps {
-    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_kv::Result<()>> {
-        self.ask(Some(RangeDeletion::new(range, 0))).map(|_| Ok(())).boxed()
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_kv::Result<Ts>> {
+        self.ask(Some(RangeDeletion::new(range, 0))).map(Ok).boxed()
     }
 }
 

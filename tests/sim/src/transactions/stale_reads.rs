@@ -38,7 +38,7 @@ impl World {
 
     /// The next store of a round is asked, or the round ends.
     pub(super) fn check_leader(&mut self, node: usize, life: u64, mut round: Round) {
-        let Some((store, leaders)) = round.questions.pop_first() else {
+        let Some((store, request)) = round.questions.pop_first() else {
             if let Some(server) = self.server_of(node, life) {
                 server.resolved().finish(round);
                 self.read_stale(node);
@@ -49,9 +49,11 @@ impl World {
             && self.network.is_open(node, other)
             && let Some(server) = self.awake_server(other)
         {
-            let confirmed = server.resolved().check(&leaders).expect("memory is read");
-            if self.network.is_open(other, node) {
-                round.answered(store, &confirmed);
+            let response = server.resolved().check(&request);
+            if self.network.is_open(other, node)
+                && let Some(leader) = self.server_of(node, life)
+            {
+                leader.resolved().answered(&request, response);
             }
             self.read_stale(other);
         }

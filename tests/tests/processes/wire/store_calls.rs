@@ -258,7 +258,7 @@ async fn a_store_tells_how_it_is_and_what_it_can_promise() {
     let cluster_id = cluster.header().await.expect("always").cluster_id;
     let store_id = cluster.client.context().and_then(|it| it.peer).expect("a leader").store_id;
     for (cluster_id, store_id) in [(cluster_id + 1, store_id), (cluster_id, store_id + 1)] {
-        let check = CheckLeaderRequest { cluster_id, store_id, regions: Vec::new() };
+        let check = CheckLeaderRequest { cluster_id, store_id, ..Default::default() };
         let refused = store.check_leader(check).await.expect_err("it confirms in no other's name");
         assert_eq!(refused.code(), Code::FailedPrecondition);
     }

@@ -147,8 +147,8 @@ fn an_export_waits_for_a_range_deletion_in_flight() {
 fn a_range_deletion_raises_max_ts_above_its_own_timestamp() {
     struct Log;
     impl DeletionLog for Log {
-        fn record<'a>(&'a self, _: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<()>> {
-            Box::pin(async { Ok(()) })
+        fn record<'a>(&'a self, _: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<Ts>> {
+            Box::pin(async { Ok(Ts::ZERO) })
         }
     }
     let world = World::new();

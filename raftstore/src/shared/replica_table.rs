@@ -1,0 +1,351 @@
+//! The state of every replica in memory, and which of them have changed. Resolved timestamps and watches are built on
+//! it, so that their cost follows the changes and they wake no replica.
+//!
+//! * A raft worker publishes a replica's [`Role`] at the end of its round.
+//! * An apply worker publishes its entries after it has written them. They update a leader's [lock
+//!   table](super::lock_table), and are cached while the store is watched.
+//! * A split or a merge leaves a [`Transition`], which leads from one log to the next.
+//!
+//! **Invariants.**
+//!
+//! 1. A term or an epoch is here before any message that depends on it leaves the store.
+//! 2. An entry is here after views show it, and before its client is answered.
+//!
+//! Checked by `transactional_seeds_hold`.
+//!
+//! What it does not do: it persists nothing, and keeps nothing for a single watch.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use skerry_proto::backuppb::Space;
+use skerry_proto::metapb::{Region, RegionEpoch};
+use skerry_proto::raft_serverpb::RaftApplyState;
+use skerry_proto::types::RegionId;
+use skerry_proto::watchpb::{Cursor, Position};
+
+use super::lock_table::{self, Decode, LockTable, Locks};
+use crate::engine::keys::DataSpace;
+use crate::engine::{ColumnFamily, KeyRange, Operation};
+
+/// A store counts as watched for this long after a request of a watch.
+const WATCHED_SECONDS: u64 = 60;
+/// The cached entries. A watch that keeps up reads no log engine, and many watches decode no entry twice.
+const CACHE_BYTES_MAX: usize = 8 << 20;
+/// The memory of a cached operation, besides its key and value.
+const OPERATION_BYTES: usize = 160;
+/// All lock tables together.
+const LOCKS_BYTES_MAX: usize = 16 << 20;
+/// The cursors of all transitions. A watch that needs an older one scans.
+const SUCCESSORS_MAX: usize = 8_192;
+
+/// The writes of an entry.
+pub type Operations = Arc<[Operation]>;
+/// For each [`Space`], an index after which no entry has written to it.
+pub type Written = [u64; 4];
+
+/// A raft worker's part of a replica. A frozen, installing or ending one has none, nor has an etcd tenant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Role {
+    pub epoch: RegionEpoch,
+    pub term: u64,
+    /// Whether it considers itself leader, and has applied all entries of earlier terms.
+    pub leads: bool,
+}
+
+/// An apply worker's part of a replica.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Applied {
+    pub region: Arc<Region>,
+    pub index: u64,
+    pub written: Written,
+    pub newest_commit: Option<u64>,
+}
+
+/// A leader at one moment.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Leader {
+    pub applied: Applied,
+    pub term: u64,
+    /// `None` until they are scanned, and if there are too many.
+    pub locks: Option<Locks>,
+}
+
+/// The end of one version of a region.
+#[derive(Clone, Debug, Default)]
+pub struct Transition {
+    pub written: Written,
+    /// Where the history of its keys goes on.
+    pub successors: Arc<[Cursor]>,
+}
+
+/// An applied entry.
+#[derive(Default)]
+pub struct Update {
+    pub region: Arc<Region>,
+    pub state: RaftApplyState,
+    pub written: Written,
+    /// All of them if the store is watched, and otherwise those on locks.
+    pub operations: Vec<Operation>,
+    /// The size of the entry, if the store is watched.
+    pub cached_bytes: Option<usize>,
+    /// The starts of the regions that it splits off.
+    pub children: Vec<Cursor>,
+    /// The id and version of the region that it absorbs.
+    pub source: Option<(u64, u64)>,
+}
+
+/// Returns the space whose watches an operation concerns.
+pub fn space_of(operation: &Operation) -> Option<Space> {
+    let (Operation::Put(family, key, _)
+    | Operation::Delete(family, key)
+    | Operation::DeleteRange(family, KeyRange { start: key, .. })) = operation;
+    match (family, DataSpace::of(key)?) {
+        (_, DataSpace::Etcd) => None,
+        (_, DataSpace::RawLock) => Some(Space::RawLock),
+        (_, DataSpace::RawWrite) => Some(Space::RawWrite),
+        (ColumnFamily::Raw, DataSpace::Main) => Some(Space::Raw),
+        (_, DataSpace::Main) => Some(Space::Transactional),
+    }
+}
+
+/// See the module docs.
+#[derive(Default)]
+pub struct ReplicaTable {
+    state: Mutex<State>,
+    /// In seconds of the monotonic clock.
+    watched_until: AtomicU64,
+}
+
+#[derive(Default)]
+struct State {
+    roles: BTreeMap<RegionId, Role>,
+    applied: BTreeMap<RegionId, Applied>,
+    locks: BTreeMap<RegionId, LockTable>,
+    locks_bytes: usize,
+    lock_tables_created: u64,
+    /// The replicas whose term or epoch has changed.
+    changed_roles: BTreeSet<RegionId>,
+    /// The present and former leaders that have changed in any way.
+    changed_leaders: BTreeSet<RegionId>,
+    waker: Option<Waker>,
+    /// By region and index.
+    cache: Recent<Operations>,
+    /// How many of its entries are newer than the last [`ReplicaTable::take_entries`].
+    untaken: usize,
+    /// By region and version.
+    transitions: Recent<Transition>,
+}
+
+impl ReplicaTable {
+    pub fn set_role(&self, region_id: RegionId, role: Option<Role>) {
+        let mut state = self.lock();
+        match role {
+            Some(role) => state.roles.insert(region_id, role),
+            None => state.roles.remove(&region_id),
+        };
+        state.reset(region_id);
+    }
+
+    /// Notes a replica that has started, or has installed a snapshot.
+    pub fn begin(&self, region: Arc<Region>, apply_state: &RaftApplyState) {
+        let RaftApplyState { applied_index: index, newest_commit, .. } = *apply_state;
+        let (mut state, region_id) = (self.lock(), region.region_id());
+        state
+            .applied
+            .insert(region_id, Applied { region, index, written: [index; 4], newest_commit });
+        state.reset(region_id);
+    }
+
+    pub fn end(&self, region_id: RegionId) {
+        let mut state = self.lock();
+        state.applied.remove(&region_id);
+        state.reset(region_id);
+    }
+
+    pub fn publish(&self, updates: impl IntoIterator<Item = Update>) {
+        let mut state = self.lock();
+        updates.into_iter().for_each(|update| state.publish(update));
+    }
+
+    pub fn note_watch(&self, now: Duration) {
+        self.watched_until.store(now.as_secs() + WATCHED_SECONDS, Ordering::Relaxed);
+    }
+
+    pub fn is_watched(&self, now: Duration) -> bool {
+        now.as_secs() < self.watched_until.load(Ordering::Relaxed)
+    }
+
+    /// Returns a replica, with its role if that is for the applied epoch.
+    pub fn get(&self, region_id: RegionId) -> Option<(Applied, Option<Role>)> {
+        let state = self.lock();
+        Some((state.applied.get(&region_id)?.clone(), state.role(region_id)))
+    }
+
+    /// Returns the end of a position's version, if that has ended and is still known.
+    pub fn transition(&self, position: &Position) -> Option<Transition> {
+        self.lock().transitions.values.get(&(position.region_id, position.version)).cloned()
+    }
+
+    pub(crate) fn cached(&self, region_id: u64, index: u64) -> Option<Operations> {
+        self.lock().cache.values.get(&(region_id, index)).cloned()
+    }
+
+    pub fn take_changed_roles(&self) -> BTreeSet<RegionId> {
+        std::mem::take(&mut self.lock().changed_roles)
+    }
+
+    /// Returns the changed leaders as of one moment, and `None` for each replica that does not lead.
+    pub fn take_changed_leaders(&self) -> BTreeMap<RegionId, Option<Leader>> {
+        let mut state = self.lock();
+        let changed = std::mem::take(&mut state.changed_leaders);
+        let leader = |id| {
+            let (term, applied) = (state.role(id).filter(|it| it.leads)?.term, &state.applied[&id]);
+            let locks = state.locks.get(&id).and_then(|locks| locks.at(applied.index));
+            Some(Leader { applied: applied.clone(), term, locks })
+        };
+        changed.into_iter().map(|id| (id, leader(id))).collect()
+    }
+
+    /// Is ready while there are changed leaders. Wakes only its last caller.
+    pub fn poll_changed_leaders(&self, context: &Context<'_>) -> Poll<()> {
+        let mut state = self.lock();
+        if !state.changed_leaders.is_empty() {
+            return Poll::Ready(());
+        }
+        state.waker = Some(context.waker().clone());
+        Poll::Pending
+    }
+
+    /// Returns the entries that leaders have applied since the last call, unless some are not cached.
+    pub fn take_entries(&self) -> Option<Vec<Operations>> {
+        let State { cache, untaken, .. } = &mut *self.lock();
+        let first = cache.order.len().checked_sub(std::mem::take(untaken))?;
+        cache.order.range(first..).map(|(key, _)| cache.values.get(key).cloned()).collect()
+    }
+
+    /// Gives a leader a lock table, unless it has one. `scan` takes a view, and returns its index and its locks.
+    pub fn track_locks<E>(
+        &self,
+        region_id: RegionId,
+        decode: Decode,
+        scan: impl FnOnce() -> Result<Option<(u64, Locks)>, E>,
+    ) -> Result<(), E> {
+        let mut state = self.lock();
+        if state.locks.contains_key(&region_id) || !state.role(region_id).is_some_and(|it| it.leads)
+        {
+            return Ok(());
+        }
+        state.lock_tables_created += 1;
+        let id = state.lock_tables_created;
+        state.locks.insert(region_id, LockTable::new(id, decode));
+        drop(state);
+        let mut scanned = scan();
+        let found = scanned.as_mut().ok().and_then(Option::take);
+        let mut state = self.lock();
+        state.change_locks(region_id, |table| {
+            table.id == id && found.map(|(index, locks)| table.add_scan(index, locks)).is_some()
+        });
+        state.note_leader(region_id);
+        scanned.map(drop)
+    }
+
+    /// Drops the lock tables that may have a lock which was deleted without raft.
+    pub fn forget_locks(&self) {
+        let mut state = self.lock();
+        let stale = state.locks.iter().filter(|(_, it)| it.bytes > 0 || it.at(u64::MAX).is_none());
+        Vec::from_iter(stale.map(|(id, _)| *id)).into_iter().for_each(|id| state.reset(id));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder panics")
+    }
+}
+
+impl State {
+    fn role(&self, region_id: RegionId) -> Option<Role> {
+        let epoch = self.applied.get(&region_id)?.region.epoch();
+        self.roles.get(&region_id).copied().filter(|role| role.epoch == epoch)
+    }
+
+    fn reset(&mut self, region_id: RegionId) {
+        self.change_locks(region_id, |_| false);
+        self.changed_roles.insert(region_id);
+        self.note_leader(region_id);
+    }
+
+    fn note_leader(&mut self, region_id: RegionId) {
+        self.changed_leaders.insert(region_id);
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+
+    /// Drops the table if `change` returns `false`, or has made it too large.
+    fn change_locks(&mut self, region_id: RegionId, change: impl FnOnce(&mut LockTable) -> bool) {
+        let Some(table) = self.locks.get_mut(&region_id) else { return };
+        self.locks_bytes -= table.bytes;
+        let bytes_max = lock_table::BYTES_MAX.min(LOCKS_BYTES_MAX - self.locks_bytes);
+        match change(table) && table.bytes <= bytes_max {
+            true => self.locks_bytes += table.bytes,
+            false => drop(self.locks.remove(&region_id)),
+        }
+    }
+
+    fn publish(&mut self, update: Update) {
+        let Update { region, state, written, operations, cached_bytes, mut children, source } =
+            update;
+        let (id, index) = (region.region_id(), state.applied_index);
+        let Some(applied) = self.applied.get_mut(&id) else { return };
+        let (former, epoch) = (applied.region.epoch(), region.epoch());
+        if former.version != epoch.version {
+            children.push(Cursor::new(region.bounds(), Some(Position::new(&region, index))));
+            let ended = Transition { written: applied.written, successors: children.into() };
+            // A source is frozen, so its last version has no writes.
+            let source = source.map(|it| (it, Transition { written: [0; 4], ..ended.clone() }));
+            for (key, it) in source.into_iter().chain([((region.id, former.version), ended)]) {
+                self.transitions.push(key, it.successors.len(), it, SUCCESSORS_MAX);
+            }
+        }
+        let written = std::array::from_fn(|space| written[space].max(applied.written[space]));
+        *applied = Applied { region, index, written, newest_commit: state.newest_commit };
+        if former != epoch {
+            self.reset(id);
+        }
+        if !self.roles.get(&id).is_some_and(|role| role.leads) {
+            return;
+        }
+        self.change_locks(id, |table| operations.iter().all(|operation| table.apply(operation)));
+        match cached_bytes.map(|bytes| bytes + OPERATION_BYTES * (1 + operations.len())) {
+            Some(bytes) => {
+                self.cache.push((id.get(), index), bytes, operations.into(), CACHE_BYTES_MAX)
+            }
+            None => self.cache = Recent::default(),
+        }
+        self.untaken += 1;
+        self.note_leader(id);
+    }
+}
+
+/// A map that drops its oldest values.
+#[derive(Default)]
+struct Recent<T> {
+    values: BTreeMap<(u64, u64), T>,
+    order: VecDeque<((u64, u64), usize)>,
+    size: usize,
+}
+
+impl<T> Recent<T> {
+    fn push(&mut self, key: (u64, u64), size: usize, value: T, size_max: usize) {
+        self.values.insert(key, value);
+        self.order.push_back((key, size));
+        self.size += size;
+        while self.size > size_max
+            && let Some((key, size)) = self.order.pop_front()
+        {
+            self.values.remove(&key);
+            self.size -= size;
+        }
+    }
+}
