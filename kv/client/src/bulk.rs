@@ -116,7 +116,11 @@ impl Client {
     }
 
     /// Sends a request that names no region, and changes no data.
-    async fn call_store<R: Call>(&self, store: StoreId, request: R) -> Result<R::Response> {
+    pub(crate) async fn call_store<R: Call>(
+        &self,
+        store: StoreId,
+        request: R,
+    ) -> Result<R::Response> {
         let mut request: Request = request.into();
         request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
         let sent = self.within(self.options.attempt_timeout, self.transport().send(store, request));

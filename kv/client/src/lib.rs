@@ -39,6 +39,7 @@
 // | `commit` | Percolator's two phases, one-phase commit and async commit |
 // | `raw`, `transaction` | the operations that applications call |
 // | `bulk` | the calls of backups and restores |
+// | `watch` | the changes of a range, in order |
 // | `grpc` | the transport for a cluster on the network |
 // | `blocking` | the client for code that is not async |
 
@@ -70,6 +71,7 @@ mod tests;
 mod transaction;
 #[doc(hidden)]
 pub mod transport;
+mod watch;
 
 pub use client::{Client, CommitMode, Options};
 pub use error::{Error, Result};
@@ -80,6 +82,7 @@ pub use skerry_security::Dialer;
 pub use transaction::Transaction;
 #[doc(hidden)]
 pub use transport::Transport;
+pub use watch::{Change, Event, Start, Watch, WatchOptions};
 
 // Compiles the programs of the guide.
 #[cfg(doctest)]

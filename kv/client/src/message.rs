@@ -10,6 +10,10 @@ use skerry_proto::tikvpb::batch_commands_request::request::Cmd as StreamedReques
 use skerry_proto::tikvpb::batch_commands_response::response::Cmd as StreamedResponse;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::tikv_server::Tikv;
+use skerry_proto::watchpb::{
+    DeletionsRequest, DeletionsResponse, LocksRequest, LocksResponse, LogRequest, LogResponse,
+    PageRequest, PageResponse, RegionsRequest, RegionsResponse,
+};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
@@ -186,4 +190,9 @@ messages! {
     Export Harmless export ExportRequest ExportResponse;
     Cut Harmless cut CutRequest CutResponse;
     BackupJob Overwrites backup_job JobRequest JobResponse;
+    WatchRegions Harmless watch_regions RegionsRequest RegionsResponse;
+    WatchLog Harmless watch_log LogRequest LogResponse;
+    WatchPage Harmless watch_page PageRequest PageResponse;
+    WatchLocks Harmless watch_locks LocksRequest LocksResponse;
+    WatchDeletions Harmless watch_deletions DeletionsRequest DeletionsResponse;
 }

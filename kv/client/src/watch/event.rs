@@ -1,0 +1,113 @@
+//! What an application asks of a watch, and what it gets.
+
+use skerry_proto::backuppb::Space;
+use skerry_proto::types::Ts;
+
+use crate::scan::Scan;
+
+/// The keys to watch, and since when.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WatchOptions {
+    /// The first key.
+    pub start: Vec<u8>,
+    /// The first key beyond the range; empty for the end of the keyspace.
+    pub end: Vec<u8>,
+    /// Default: [`Start::Now`].
+    pub from: Start,
+    /// The memory for commits that wait for earlier ones. Beyond it, the newer half is dropped and read again later.
+    /// A single transaction may exceed it. Default: 64 MiB.
+    pub buffer_bytes_max: usize,
+    pub(super) space: Space,
+    pub(super) is_bulk: bool,
+}
+
+/// Where a watch begins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// With the writes that begin after the watch was opened.
+    Now,
+    /// With all pairs, as [`Event::Reload`]s.
+    Snapshot,
+    /// With the commits above this timestamp. Raw keys have no timestamps.
+    After(Ts),
+    /// After the event for which [`Watch::token`](super::Watch::token) has returned this.
+    Token(String),
+}
+
+impl WatchOptions {
+    /// Watches the transactional keys from `start` up to `end`.
+    pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> WatchOptions {
+        WatchOptions {
+            start: start.as_ref().to_vec(),
+            end: end.as_ref().to_vec(),
+            from: Start::Now,
+            buffer_bytes_max: 64 << 20,
+            space: Space::Transactional,
+            is_bulk: false,
+        }
+    }
+
+    /// Watches the transactional keys that begin with `prefix`.
+    pub fn prefix(prefix: impl AsRef<[u8]>) -> WatchOptions {
+        let Scan { start, end, .. } = Scan::prefix(prefix.as_ref());
+        WatchOptions::range(start, end)
+    }
+
+    /// Watches one transactional key.
+    pub fn key(key: impl AsRef<[u8]>) -> WatchOptions {
+        WatchOptions::range(&key, [key.as_ref(), &[0]].concat())
+    }
+
+    /// Watches raw keys instead.
+    pub fn raw(self) -> WatchOptions {
+        WatchOptions { space: Space::Raw, ..self }
+    }
+
+    /// Begins elsewhere.
+    pub fn from(self, from: Start) -> WatchOptions {
+        WatchOptions { from, ..self }
+    }
+
+    /// Whether raw keys are watched.
+    pub fn is_raw(&self) -> bool {
+        self.space != Space::Transactional
+    }
+
+    /// For backups: watches `space` across keyspaces, with keys as requests carry them, and reads twice a second.
+    ///
+    /// Commits are not held back. They come in parts, in any order, perhaps twice, and perhaps before a range deletion
+    /// or a reload with a lower timestamp. Checkpoints mean what they always do.
+    #[doc(hidden)]
+    pub fn bulk(self, space: Space) -> WatchOptions {
+        WatchOptions { space, is_bulk: true, ..self }
+    }
+}
+
+/// A copy that applies all events in their order equals the transactional keys at each checkpoint, and the raw keys
+/// once writes have ended. In a range, an empty `end` is the end of the keyspace. Raw changes have the timestamp 0.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs)]
+pub enum Event {
+    /// All changes at one timestamp, by key: one transaction, or several that tie. For raw keys: some changes, in the
+    /// order in which each key had them.
+    Commit { ts: Ts, changes: Vec<Change> },
+    /// All keys of the range were deleted. It follows a commit with the same timestamp.
+    DeleteRange { ts: Ts, start: Vec<u8>, end: Vec<u8> },
+    /// The range has exactly these pairs: a page of a snapshot, or of a range whose history is gone. The commits since
+    /// the last checkpoint may have lacked their keys in this range.
+    Reload { ts: Ts, start: Vec<u8>, end: Vec<u8>, pairs: Vec<Change> },
+    /// All commits up to this timestamp were delivered, or all raw writes that were acknowledged before it. One comes
+    /// about every second, also without changes.
+    Checkpoint(Ts),
+}
+
+/// The new state of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// The key.
+    pub key: Vec<u8>,
+    /// `None` if it was deleted.
+    pub value: Option<Vec<u8>>,
+    /// When a raw pair expires, in seconds since 1970. Its expiry makes no event.
+    pub expires_at: Option<u64>,
+}

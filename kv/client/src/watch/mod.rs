@@ -1,0 +1,429 @@
+//! Watches: the changes of a range, in order, resumable. `docs/internals/watch.md` has the whole design.
+//!
+//! A watch is a set of cursors in raft logs. While its consumer waits for an event, it:
+//!
+//! 1. asks every store that has a replica of the range for the read states of its leaders. So it learns of writes,
+//!    splits, merges and new leaders in the same way, and needs the scheduler only to find a first store;
+//! 2. reads the log of each [span](spans) that is behind its read state, or scans it if the log is gone;
+//! 3. resolves or pushes the locks that have held a span back for a second;
+//! 4. delivers, in [order], the commits up to the *frontier*: the lowest resolved timestamp of all spans.
+//!
+//! **Invariant.** A checkpoint follows exactly the commits at or below it. Each lies in the view of a scan or in the log
+//! after that view's position, and a read state names an index that includes it. Checked by `watch_seeds_hold`.
+//!
+//! What it does not do: it reads nothing ahead for a consumer that is busy, and returns no previous values.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use prost::Message as _;
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::watchpb::log_request::Read;
+use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, Token};
+
+pub use self::event::{Change, Event, Start, WatchOptions};
+use self::order::Order;
+use self::requests::{Reply, Requests, Slot};
+use self::spans::{Span, Spans};
+use self::subject::Subject;
+use crate::backoff::Backoff;
+use crate::client::Client;
+use crate::error::{Error, Result};
+
+mod event;
+mod order;
+mod requests;
+mod spans;
+mod subject;
+
+/// A lock is resolved once it has held a span back for so long, and then at the same interval.
+const LOCK_PATIENCE_MS: u64 = 900;
+/// No round is asked for a change that lies further in the future.
+const AHEAD_MS_MAX: u64 = 2_000;
+/// The cursors of one request.
+const READS_BYTES_MAX: usize = 64 << 10;
+
+/// An open watch; see [`Client::watch`].
+pub struct Watch {
+    subject: Arc<Subject>,
+    spans: Spans,
+    order: Order,
+    requests: Requests,
+    /// The ranges that are being read, and whether the result is still wanted.
+    reading: BTreeMap<Slot, (Vec<Cursor>, bool)>,
+    last_lookup: Option<Bytes>,
+    /// 0 until it is known.
+    cluster_id: u64,
+    opened_at: Ts,
+    /// Where a watch of transactional keys would go on.
+    resume: Option<Ts>,
+    scans: u64,
+    failure: Option<Error>,
+}
+
+impl Client {
+    /// Opens a watch. Fails with [`Error::TooOld`] if garbage collection has passed its start.
+    pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
+        let (subject, now) =
+            (Arc::new(Subject::new(options, self.keyspace())), self.timestamp().await?);
+        let mut watch = Watch {
+            spans: Spans::new(subject.range.bounds()),
+            order: Order::new(subject.clone(), now),
+            requests: Requests::new(self.clone(), subject.clone()),
+            subject,
+            reading: BTreeMap::new(),
+            last_lookup: None,
+            cluster_id: 0,
+            opened_at: now,
+            resume: None,
+            scans: 0,
+            failure: None,
+        };
+        // Boxed, so that the caller's future needs no space for it.
+        Box::pin(watch.open(self)).await?;
+        Ok(watch)
+    }
+}
+
+impl Watch {
+    /// Waits for the next event. It outlasts any outage, up to the client's deadline. Dropping the future loses
+    /// nothing. After an error the watch is over; open another from the last [`Watch::token`].
+    pub async fn next(&mut self) -> Result<Event> {
+        loop {
+            if let Some((event, resume)) = self.order.events.pop_front() {
+                self.resume = resume;
+                return Ok(event);
+            }
+            self.failure.clone().map_or(Ok(()), Err)?;
+            self.step();
+            if self.order.events.is_empty() {
+                self.failure = self.receive().await.err();
+            }
+        }
+    }
+
+    /// Returns the text from which [`Start::Token`] goes on after the last event. There is one after every checkpoint,
+    /// and after most other events. For transactional keys it is a timestamp.
+    pub fn token(&self) -> Option<String> {
+        if !self.subject.options.is_raw() {
+            return self.resume.map(|ts| ts.get().to_string());
+        }
+        self.order.events.is_empty().then(|| {
+            let cursor = |(start, span): (&Bytes, &Span)| {
+                Cursor::new(KeyBounds::new(start, b""), span.position)
+            };
+            let (subject, cursors) =
+                (Some(self.subject.wire.clone()), self.spans.iter().map(cursor).collect());
+            let token = Token {
+                cluster_id: self.cluster_id,
+                subject,
+                ts: self.order.delivered.get(),
+                cursors,
+            };
+            URL_SAFE_NO_PAD.encode(token.encode_to_vec())
+        })
+    }
+
+    /// Returns the timestamp of its snapshot, or after which its commits begin.
+    pub fn start_ts(&self) -> Ts {
+        self.order.start_ts
+    }
+
+    /// Returns how many pages of stored data it has read in place of the log.
+    pub fn scans(&self) -> u64 {
+        self.scans
+    }
+
+    async fn open(&mut self, client: &Client) -> Result<()> {
+        let (subject, backoff) = (self.subject.clone(), Backoff::new(client));
+        let invalid = |reason: &str| Error::Invalid(reason.to_string());
+        let is_raw = subject.options.is_raw();
+        let start_ts = match &subject.options.from {
+            _ if self.spans.iter().next().is_none() => {
+                return Err(invalid("the range to watch has no keys"));
+            }
+            Start::Snapshot if is_raw => self.opened_at,
+            Start::Now | Start::Snapshot => self.seek_to_end(client, &backoff).await?,
+            Start::After(_) if is_raw => {
+                return Err(invalid(
+                    "raw keys have no timestamps: watch them from now, a snapshot or a token",
+                ));
+            }
+            Start::After(ts) => *ts,
+            Start::Token(text) => self
+                .seek_to_token(text)
+                .ok_or_else(|| invalid("this is no token of a watch of these keys"))?,
+        };
+        if start_ts > self.opened_at {
+            let now = self.opened_at;
+            return Err(Error::Invalid(format!(
+                "a watch cannot begin at {start_ts}: the cluster is only at {now}"
+            )));
+        }
+        self.order = Order::new(subject.clone(), start_ts);
+        match subject.options.from == Start::Snapshot && !is_raw {
+            true => self.order.plan_reload(start_ts, subject.range.bounds()),
+            false => self.resume = Some(start_ts),
+        }
+        // This call, and not a later one, fails if the start is too old or the keys are forbidden.
+        self.order.begin_verifying(Ts::ZERO);
+        self.requests.deletions(start_ts);
+        while !self.requests.is_free(Slot::Deletions) {
+            self.receive().await?;
+        }
+        Ok(())
+    }
+
+    /// Takes the positions first and the timestamp afterwards, so that no region needs a scan.
+    async fn seek_to_end(&mut self, client: &Client, backoff: &Backoff<'_>) -> Result<Ts> {
+        while self.spans.iter().any(|(_, span)| self.confirmed_ts(span) < self.opened_at) {
+            self.ask_stores();
+            let late = || Error::Busy("a region of the range to watch is unavailable".to_string());
+            client
+                .within(backoff.time_left(), async { Ok(self.receive().await) })
+                .await
+                .map_err(|_| late())??;
+        }
+        self.opened_at = client.timestamp().await?;
+        let (now, is_raw) = (self.opened_at.get(), self.subject.options.is_raw());
+        self.spans.update(KeyBounds::ALL, |span| {
+            let leader = span
+                .leader
+                .as_ref()
+                .filter(|(_, state)| is_raw || state.newest_commit <= Some(now));
+            span.position = leader.and_then(|(_, state)| state.position);
+        });
+        Ok(self.opened_at)
+    }
+
+    fn seek_to_token(&mut self, text: &str) -> Option<Ts> {
+        if !self.subject.options.is_raw() {
+            return text.parse::<u64>().ok().map(Ts::from);
+        }
+        let token = Token::decode(&URL_SAFE_NO_PAD.decode(text).ok()?[..]).ok()?;
+        if token.subject? != self.subject.wire
+            || !token.cursors.is_sorted_by(|a, b| a.start < b.start)
+        {
+            return None;
+        }
+        for cursor in token.cursors {
+            self.spans
+                .update(KeyBounds::new(&cursor.start, b""), |span| span.position = cursor.position);
+        }
+        self.cluster_id = token.cluster_id;
+        Some(token.ts.into())
+    }
+
+    /// Returns the timestamp at which the span's leader was last confirmed.
+    fn confirmed_ts(&self, span: &Span) -> Ts {
+        let Some((store, state)) = &span.leader else { return Ts::ZERO };
+        let ts = self.spans.stores.get(store).map_or(Ts::ZERO, |store| store.ts);
+        ts.min(state.ts_max.map_or(Ts::MAX, Ts::from))
+    }
+
+    /// Delivers what is resolved, and starts the requests that are due.
+    fn step(&mut self) {
+        let frontier = self.spans.frontier();
+        for range in self.order.advance(frontier) {
+            self.spans.update(range.bounds(), Span::rewind);
+            self.reading.values_mut().for_each(|(_, is_wanted)| *is_wanted = false);
+        }
+        self.read_spans();
+        if self.order.has_doubts() {
+            self.order.begin_verifying(self.spans.frontier());
+            self.requests.deletions(self.order.delivered);
+        }
+        if let Some(Cursor { start, end, .. }) = self.order.reload.clone() {
+            let ts = self.order.delivered.get();
+            self.requests.page(Slot::Reload, PageRequest { start, end, ts, ..Default::default() });
+        }
+        self.ask_stores();
+    }
+
+    /// Step 1.
+    fn ask_stores(&mut self) {
+        let newest = self.spans.stores.values().map(|store| store.ts).fold(self.opened_at, Ts::max);
+        let limit = newest.get().saturating_add(Ts::compose(AHEAD_MS_MAX, 0).get());
+        let wanted = self.order.wanted(limit.into()).unwrap_or_default().max(self.opened_at);
+        for (id, store) in &self.spans.stores {
+            self.requests.regions(
+                *id,
+                store,
+                if store.regions.is_empty() { self.opened_at } else { wanted },
+            );
+        }
+        if self.requests.is_free(Slot::Lookup) {
+            // The spans without a leader take turns, since one may have none for long.
+            let is_lost =
+                |span: &Span| span.leader.as_ref().is_none_or(|(_, it)| it.ts_max.is_some());
+            let lost =
+                || self.spans.unsettled().filter(|(_, span)| is_lost(span)).map(|(start, _)| start);
+            let next = lost()
+                .find(|start| Some(*start) > self.last_lookup.as_ref())
+                .or_else(|| lost().next());
+            if let Some(start) = next.cloned() {
+                self.requests.look_up(start.clone(), self.last_lookup.replace(start).is_none());
+            }
+        }
+    }
+
+    /// Steps 2 and 3.
+    fn read_spans(&mut self) {
+        let mut behind: BTreeMap<StoreId, Vec<(Ts, Read)>> = BTreeMap::new();
+        let unsettled =
+            self.spans.unsettled().map(|(start, span)| (start.clone(), self.confirmed_ts(span)));
+        for (start, confirmed) in Vec::from_iter(unsettled) {
+            let span = self.spans.get_mut(&start).expect("it was just listed");
+            let Some((store, state)) = span.leader.clone() else { continue };
+            let cursor = Cursor { start, end: span.end.clone(), position: span.position };
+            let (end, after) =
+                (state.position.unwrap_or_default(), span.resolved.0.max(self.order.delivered));
+            let is_old = |ts: Ts| ts.physical_ms() + LOCK_PATIENCE_MS <= confirmed.physical_ms();
+            if state
+                .lock_ts
+                .is_some_and(|ts| is_old(span.resolved.0.max(span.locks_checked).max(ts.into())))
+                && self.requests.is_free(Slot::Locks(store))
+            {
+                span.locks_checked = confirmed;
+                self.requests.locks(store, cursor.clone(), confirmed);
+            }
+            let is_unchanged = !self.subject.options.is_raw()
+                && state.newest_commit.is_some_and(|ts| ts <= after.get())
+                && end >= span.resolved.1;
+            match span.position {
+                _ if span.is_reading => {}
+                Some(position) if position < end && self.requests.is_free(Slot::Log(store)) => {
+                    behind
+                        .entry(store)
+                        .or_default()
+                        .push((after, Read { cursor: Some(cursor), region_id: end.region_id }));
+                }
+                None if is_unchanged => {
+                    (span.position, span.resume_ts) = (Some(end), 0);
+                    self.order.doubt(None);
+                }
+                None if state.ts_max.is_none() && self.requests.is_free(Slot::Scan(store)) => {
+                    let (Cursor { start, end, .. }, resume_ts) = (cursor.clone(), span.resume_ts);
+                    let (after_ts, ts) = (Some(after.get()), self.order.ceiling.get());
+                    self.requests.page(
+                        Slot::Scan(store),
+                        PageRequest { start, end, after_ts, ts, resume_ts, ..Default::default() },
+                    );
+                    self.mark_reading(Slot::Scan(store), vec![cursor]);
+                }
+                _ => {}
+            }
+        }
+        behind.into_iter().for_each(|(store, reads)| self.read_logs(store, reads));
+    }
+
+    fn read_logs(&mut self, store: StoreId, mut reads: Vec<(Ts, Read)>) {
+        // A response may end early, so the spans that hold the frontier back go first.
+        reads.sort_by_key(|(resolved, _)| *resolved);
+        let mut bytes = 0;
+        let fits = |read: &Read| {
+            let before = bytes;
+            bytes += read.encoded_len();
+            before < READS_BYTES_MAX
+        };
+        let reads = Vec::from_iter(reads.into_iter().map(|(_, read)| read).take_while(fits));
+        self.mark_reading(
+            Slot::Log(store),
+            reads.iter().filter_map(|it| it.cursor.clone()).collect(),
+        );
+        self.requests.log(store, reads, self.order.delivered);
+    }
+
+    fn mark_reading(&mut self, slot: Slot, spans: Vec<Cursor>) {
+        for cursor in &spans {
+            self.spans.get_mut(&cursor.start).expect("a span starts here").is_reading = true;
+        }
+        self.reading.insert(slot, (spans, true));
+    }
+
+    /// Waits for one response, and takes it in.
+    async fn receive(&mut self) -> Result<()> {
+        let client = &self.requests.client;
+        let time_left = client.deadline.saturating_sub(client.transport().now());
+        let (slot, reply) = match client.deadline == Duration::MAX {
+            true => self.requests.next().await?,
+            false => client
+                .clone()
+                .within(time_left, self.requests.next())
+                .await
+                .map_err(Error::without_effect)?,
+        };
+        let (ranges, is_wanted) = self.reading.remove(&slot).unwrap_or_default();
+        match (slot, reply) {
+            (_, Ok(Reply::Regions(store, since, response))) => {
+                if self.cluster_id != 0 && self.cluster_id != response.cluster_id {
+                    return Err(Error::Invalid(
+                        "the watch began in another cluster: begin again with a snapshot"
+                            .to_string(),
+                    ));
+                }
+                self.cluster_id = response.cluster_id;
+                if self.spans.receive(store, since, response) {
+                    self.order.doubt(None);
+                }
+            }
+            (Slot::Reload, Ok(Reply::Page(page))) => {
+                self.scans += 1;
+                self.order.reloaded(page.cursor.unwrap_or_default(), page.changes);
+            }
+            (_, Ok(Reply::Log(_) | Reply::Page(_))) if !is_wanted => {}
+            (_, Ok(Reply::Log(response))) => {
+                for batch in response.batches {
+                    batch.changes.into_iter().for_each(|change| self.order.add(change));
+                    batch.cursors.iter().for_each(|cursor| self.move_to(cursor));
+                }
+            }
+            (_, Ok(Reply::Page(page))) => self.scanned(page),
+            (_, Ok(Reply::Resolved(cursor, ts))) => {
+                self.spans.update(cursor.bounds(), |span| {
+                    span.awaited = cursor.position.map(|at| (ts, at))
+                });
+            }
+            (_, Ok(Reply::Deletions(response))) => self.order.end_verifying(Some(response))?,
+            (_, Ok(Reply::Region(region))) => {
+                for peer in region.peers {
+                    self.spans.stores.entry(peer.store()).or_default();
+                }
+            }
+            // Another client's lock must not end this watch, whatever is wrong with it.
+            (Slot::Locks(_), Err(_)) => {}
+            (_, Err(error)) if !error.clone().without_effect().is_retryable() => return Err(error),
+            (Slot::Changes(store) | Slot::Round(store), Err(_)) => self.spans.fail(store),
+            (Slot::Deletions, Err(_)) => self.order.end_verifying(None)?,
+            (_, Err(_)) => {}
+        }
+        ranges
+            .iter()
+            .for_each(|range| self.spans.update(range.bounds(), |span| span.is_reading = false));
+        Ok(())
+    }
+
+    fn move_to(&mut self, cursor: &Cursor) {
+        self.spans
+            .update(cursor.bounds(), |span| (span.position, span.resume_ts) = (cursor.position, 0));
+    }
+
+    fn scanned(&mut self, PageResponse { changes, cursor, resume_ts, .. }: PageResponse) {
+        let mut cursor = cursor.unwrap_or_default();
+        self.scans += 1;
+        self.move_to(&cursor);
+        if self.subject.options.is_raw() {
+            return self.order.push_reload(Ts::ZERO, cursor.bounds(), changes);
+        }
+        changes.into_iter().for_each(|change| self.order.add(change));
+        if let Some(rest) = self.spans.get_mut(&cursor.end).filter(|_| resume_ts != 0) {
+            (rest.resume_ts, cursor.end) = (resume_ts, rest.end.clone());
+        }
+        self.order.doubt(Some(cursor));
+    }
+}

@@ -1,0 +1,273 @@
+//! Turns the changes of many regions into one stream: commits and range deletions wait here, by timestamp, until all
+//! spans are resolved up to them.
+//!
+//! A range deletion removes history, so a scan may have missed commits, and the deletion itself. After every scan the
+//! scheduler is therefore asked for its records before anything more is delivered:
+//!
+//! | the deletion | becomes |
+//! | --- | --- |
+//! | was read from the log, like all commits before it | a `DeleteRange` |
+//! | is only on record: it was skipped, has bypassed raft, or has failed | a `Reload` at its timestamp |
+//! | overlaps a scan | the same, and there is no checkpoint before it |
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use skerry_proto::region::{KeyBounds, compare_ends};
+use skerry_proto::types::Ts;
+use skerry_proto::watchpb::change::Kind;
+use skerry_proto::watchpb::{self, Cursor, DeletionsResponse};
+
+use super::subject::Subject;
+use super::{Change, Event};
+use crate::error::{Error, Result};
+
+/// The memory of a waiting change, besides its key and value.
+const CHANGE_BYTES: usize = 128;
+
+pub(super) struct Order {
+    subject: Arc<Subject>,
+    pub(super) start_ts: Ts,
+    /// Each with the timestamp from which a watch would go on after it, if there is one.
+    pub(super) events: VecDeque<(Event, Option<Ts>)>,
+    /// All changes up to here are among the events, but for the rest of `reload`.
+    pub(super) delivered: Ts,
+    pub(super) reload: Option<Cursor>,
+    checkpoint: Ts,
+    /// Values by timestamp and key, which drops repetitions.
+    commits: BTreeMap<(Ts, Vec<u8>), Option<Vec<u8>>>,
+    pub(super) bytes: usize,
+    /// The commits above this were dropped for lack of memory.
+    pub(super) ceiling: Ts,
+    deletions: BTreeMap<Ts, Deletion>,
+    /// All deletions that affect the changes up to here are known.
+    verified: Ts,
+    /// Set if the scheduler is to be asked: the ranges that were scanned.
+    unverified: Option<Vec<Cursor>>,
+    /// Set while it is being asked: the same, and what the response will verify.
+    verifying: Option<(Vec<Cursor>, Ts)>,
+}
+
+struct Deletion {
+    range: Cursor,
+    /// Whether the log has shown that exactly this range was deleted.
+    is_logged: bool,
+    /// Whether earlier changes may be missing.
+    is_lossy: bool,
+}
+
+impl Order {
+    pub(super) fn new(subject: Arc<Subject>, start_ts: Ts) -> Order {
+        Order {
+            subject,
+            start_ts,
+            events: VecDeque::new(),
+            delivered: start_ts,
+            reload: None,
+            checkpoint: Ts::ZERO,
+            commits: BTreeMap::new(),
+            bytes: 0,
+            ceiling: Ts::MAX,
+            deletions: BTreeMap::new(),
+            verified: Ts::ZERO,
+            unverified: Some(Vec::new()),
+            verifying: None,
+        }
+    }
+
+    pub(super) fn add(&mut self, change: watchpb::Change) {
+        let (ts, options) = (Ts::from(change.ts), &self.subject.options);
+        if change.kind() == Kind::DeleteRange {
+            return self.add_logged_deletion(ts, KeyBounds::new(&change.key, &change.value));
+        }
+        if ts <= self.delivered && !options.is_raw() {
+            // Only a client that breaks the protocol can commit here. It must not end the watches of others.
+            if ts > self.start_ts && !change.may_repeat {
+                self.plan_reload(self.delivered.next(), self.subject.around(&change.key).bounds());
+            }
+            return;
+        }
+        let change = self.subject.change(change);
+        if options.is_raw() || options.is_bulk {
+            self.push(ts, change, None);
+        } else if ts <= self.ceiling {
+            let bytes = bytes_of(&change.key, &change.value);
+            if self.commits.insert((ts, change.key), change.value).is_none() {
+                self.bytes += bytes;
+                self.keep_within_memory();
+            }
+        }
+    }
+
+    fn push(&mut self, ts: Ts, change: Change, resume: Option<Ts>) {
+        match self.events.back_mut() {
+            Some((Event::Commit { ts: last, changes }, _)) if *last == ts => changes.push(change),
+            _ => self.events.push_back((Event::Commit { ts, changes: vec![change] }, resume)),
+        }
+    }
+
+    /// Drops the newer half, but never a part of a transaction or the oldest one.
+    fn keep_within_memory(&mut self) {
+        let bytes_max = self.subject.options.buffer_bytes_max;
+        let Some(&(oldest, _)) = self.commits.keys().next().filter(|_| self.bytes > bytes_max)
+        else {
+            return;
+        };
+        while let Some(last) = self.commits.last_entry()
+            && last.key().0 > oldest
+            && (self.bytes > bytes_max / 2 || last.key().0 > self.ceiling)
+        {
+            let ((ts, key), value) = last.remove_entry();
+            self.bytes -= bytes_of(&key, &value);
+            self.ceiling = ts.previous();
+        }
+    }
+
+    fn add_logged_deletion(&mut self, ts: Ts, range: KeyBounds<'_>) {
+        if self.subject.options.is_raw() {
+            self.push_range(range, |start, end| Event::DeleteRange { ts, start, end });
+        } else if ts == Ts::ZERO {
+            self.doubt(None);
+        } else if ts > self.delivered {
+            let deletion = self.deletion(ts, range);
+            deletion.is_logged = deletion.range.bounds() == range;
+        }
+    }
+
+    pub(super) fn plan_reload(&mut self, ts: Ts, range: KeyBounds<'_>) {
+        self.deletion(ts, range).is_lossy = true;
+    }
+
+    /// Returns the deletion at `ts`, widened to include `range`.
+    fn deletion(&mut self, ts: Ts, range: KeyBounds<'_>) -> &mut Deletion {
+        let new =
+            || Deletion { range: Cursor::new(range, None), is_logged: false, is_lossy: false };
+        let it = self.deletions.entry(ts).or_insert_with(new);
+        let known = it.range.bounds();
+        if !known.encloses(&range) {
+            let end = std::cmp::max_by(known.end, range.end, |a, b| compare_ends(a, b));
+            (it.range, it.is_logged) =
+                (Cursor::new(KeyBounds::new(known.start.min(range.start), end), None), false);
+        }
+        it
+    }
+
+    pub(super) fn push_reload(
+        &mut self,
+        ts: Ts,
+        range: KeyBounds<'_>,
+        pairs: Vec<watchpb::Change>,
+    ) {
+        let pairs = pairs.into_iter().map(|pair| self.subject.change(pair)).collect();
+        self.push_range(range, |start, end| Event::Reload { ts, start, end, pairs });
+    }
+
+    fn push_range(&mut self, range: KeyBounds<'_>, event: impl FnOnce(Vec<u8>, Vec<u8>) -> Event) {
+        self.events
+            .extend(self.subject.user_range(range).map(|(start, end)| (event(start, end), None)));
+    }
+
+    /// Delivers the next page of `reload`.
+    pub(super) fn reloaded(&mut self, page: Cursor, pairs: Vec<watchpb::Change>) {
+        self.push_reload(self.delivered, page.bounds(), pairs);
+        let rest = self.reload.take().filter(|rest| rest.end != page.end);
+        self.reload = rest.map(|rest| Cursor { start: page.end.clone(), ..rest });
+        // Unlike other scans, it reads at a timestamp that was verified already.
+        self.verified = Ts::ZERO;
+        self.verifying.iter_mut().for_each(|(_, ts)| *ts = Ts::ZERO);
+        self.doubt(Some(page));
+    }
+
+    /// Notes that a deletion may have been missed, perhaps by a scan.
+    pub(super) fn doubt(&mut self, scanned: Option<Cursor>) {
+        self.unverified.get_or_insert_default().extend(scanned);
+    }
+
+    /// Returns whether the scheduler is to be asked now.
+    pub(super) fn has_doubts(&self) -> bool {
+        self.unverified.is_some() && self.verifying.is_none()
+    }
+
+    pub(super) fn begin_verifying(&mut self, frontier: Ts) {
+        self.verifying =
+            self.unverified.take().map(|scanned| (scanned, frontier.min(self.ceiling)));
+    }
+
+    pub(super) fn end_verifying(&mut self, response: Option<DeletionsResponse>) -> Result<()> {
+        let (scanned, ts) = self.verifying.take().unwrap_or_default();
+        let Some(DeletionsResponse { deletions, safe_point, .. }) = response else {
+            self.unverified.get_or_insert_default().extend(scanned);
+            return Ok(());
+        };
+        let delivered = self.delivered;
+        if safe_point > delivered.get() && !self.subject.options.is_raw() {
+            return Err(Error::TooOld(format!(
+                "the changes after {delivered} are gone: garbage collection has reached {safe_point}; begin again \
+                 with a snapshot, and give the watch a name to keep its history"
+            )));
+        }
+        for listed in
+            deletions.iter().filter(|it| it.ts > delivered.get() && !it.bounds().is_empty())
+        {
+            let is_lossy = scanned.iter().any(|it| it.bounds().overlaps(&listed.bounds()));
+            self.deletion(listed.ts.into(), listed.bounds()).is_lossy |= is_lossy;
+        }
+        self.verified = self.verified.max(ts);
+        Ok(())
+    }
+
+    /// Returns the timestamp of the newest waiting change below `limit`.
+    pub(super) fn wanted(&self, limit: Ts) -> Option<Ts> {
+        let commit = self.commits.range(..(limit, Vec::new())).next_back().map(|((ts, _), _)| *ts);
+        let deletion = self.deletions.range(..limit).next_back().map(|(ts, _)| *ts);
+        commit.max(deletion).max(Some(self.ceiling).filter(|ceiling| *ceiling < limit))
+    }
+
+    /// Delivers the changes up to `frontier`. Returns the ranges that must be read anew.
+    pub(super) fn advance(&mut self, frontier: Ts) -> Vec<Cursor> {
+        let frontier = frontier.min(self.ceiling);
+        if self.unverified.is_none() && self.verifying.is_none() {
+            self.verified = frontier;
+        }
+        let (limit, mut rewound) = (frontier.min(self.verified), Vec::new());
+        while self.reload.is_none() && limit >= self.delivered {
+            let deletion_ts = self.deletions.keys().next().copied().filter(|ts| *ts <= limit);
+            let is_exact = !self.deletions.values().any(|deletion| deletion.is_lossy);
+            self.delivered = deletion_ts.unwrap_or(limit);
+            while let Some(first) =
+                self.commits.first_entry().filter(|it| it.key().0 <= self.delivered)
+            {
+                let ((ts, key), value) = first.remove_entry();
+                self.bytes -= bytes_of(&key, &value);
+                let resume = (is_exact && Some(ts) != deletion_ts).then_some(ts);
+                self.push(ts, Change { key, value, expires_at: None }, resume);
+            }
+            let Some((ts, deletion)) = deletion_ts.and_then(|_| self.deletions.pop_first()) else {
+                if is_exact && rewound.is_empty() && limit > self.checkpoint {
+                    self.checkpoint = limit;
+                    self.events.push_back((Event::Checkpoint(limit), Some(limit)));
+                }
+                if limit == self.ceiling {
+                    (self.ceiling, self.verified) = (Ts::MAX, limit);
+                    self.verifying.iter_mut().for_each(|(_, ts)| *ts = limit.min(*ts));
+                    rewound.push(self.subject.range.clone());
+                }
+                break;
+            };
+            match deletion {
+                Deletion { range, .. } if self.subject.options.is_raw() => rewound.push(range),
+                Deletion { range, is_logged: false, .. } => self.reload = Some(range),
+                Deletion { range, is_lossy: true, .. } => {
+                    self.push_reload(ts, range.bounds(), Vec::new())
+                }
+                Deletion { range, .. } => self
+                    .push_range(range.bounds(), |start, end| Event::DeleteRange { ts, start, end }),
+            }
+        }
+        rewound
+    }
+}
+
+fn bytes_of(key: &[u8], value: &Option<Vec<u8>>) -> usize {
+    CHANGE_BYTES + key.len() + value.as_ref().map_or(0, Vec::len)
+}

@@ -1,0 +1,224 @@
+//! The requests of a watch. Each runs as a task of the transport: one that a busy consumer left unread would time out,
+//! and hold up the others on its connection. Dropping [`Requests`] ends them.
+
+use std::collections::BTreeSet;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_channel::oneshot;
+use futures_util::future::{Either, select};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use skerry_proto::etcd::RESERVED;
+use skerry_proto::kvrpcpb::{ApiVersion, Context, KeyError};
+use skerry_proto::metapb::Region;
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::watchpb::log_request::Read;
+use skerry_proto::watchpb::*;
+
+use super::spans::Store;
+use super::subject::Subject;
+use crate::call::Target;
+use crate::client::{Client, Options};
+use crate::error::{Error, Result};
+use crate::locks::TxnStatus;
+
+/// The pause after a failure, and between two lookups.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// The pause after a read that has not advanced, because its leader has just moved.
+const STALLED_PAUSE: Duration = Duration::from_millis(10);
+/// The longest that a store waits for a change.
+const WAIT_MAX: Duration = Duration::from_secs(2);
+const BULK_PAUSE: Duration = Duration::from_millis(500);
+
+/// What a request is for. There is at most one of each.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Slot {
+    /// Waits for a change. It is never cancelled, so a round is asked for beside it.
+    Changes(StoreId),
+    Round(StoreId),
+    Log(StoreId),
+    Scan(StoreId),
+    Locks(StoreId),
+    Reload,
+    Deletions,
+    Lookup,
+}
+
+pub(super) enum Reply {
+    /// With the sequence of the request.
+    Regions(StoreId, u64, RegionsResponse),
+    Log(LogResponse),
+    Page(PageResponse),
+    /// A read state that has passed old locks.
+    Resolved(Cursor, Ts),
+    Deletions(DeletionsResponse),
+    Region(Region),
+}
+
+pub(super) struct Requests {
+    pub(super) client: Client,
+    subject: Arc<Subject>,
+    slots: BTreeSet<Slot>,
+    running: FuturesUnordered<oneshot::Receiver<(Slot, Result<Reply>)>>,
+}
+
+impl Requests {
+    pub(super) fn new(client: Client, subject: Arc<Subject>) -> Requests {
+        Requests { client, subject, slots: BTreeSet::new(), running: FuturesUnordered::new() }
+    }
+
+    pub(super) fn is_free(&self, slot: Slot) -> bool {
+        !self.slots.contains(&slot)
+    }
+
+    pub(super) async fn next(&mut self) -> Result<(Slot, Result<Reply>)> {
+        let ended =
+            self.running.next().await.expect("a watch always asks a store or the scheduler");
+        let (slot, reply) =
+            ended.map_err(|_| Error::Open("the client's runtime has stopped".to_string()))?;
+        self.slots.remove(&slot);
+        Ok((slot, reply))
+    }
+
+    /// Does nothing if the slot is taken.
+    fn start<F>(&mut self, slot: Slot, work: impl FnOnce(Client) -> F)
+    where
+        F: Future<Output = Result<Reply>> + Send + 'static,
+    {
+        if !self.slots.insert(slot) {
+            return;
+        }
+        let ((mut sender, receiver), client) = (oneshot::channel(), self.client.clone());
+        let work = Box::pin(work(client.clone()));
+        self.running.push(receiver);
+        self.client.transport().spawn(Box::pin(async move {
+            let Either::Left((reply, _)) = select(work, pin!(sender.cancellation())).await else {
+                return;
+            };
+            if reply.is_err() {
+                client.transport().sleep(RETRY_PAUSE).await;
+            }
+            let _ = sender.send((slot, reply));
+        }));
+    }
+
+    fn header(&self) -> (Option<Context>, Option<skerry_proto::watchpb::Subject>) {
+        let api_version = self.client.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();
+        (Some(Context { api_version, ..Context::default() }), Some(self.subject.wire.clone()))
+    }
+
+    fn response_bytes(&self) -> u64 {
+        self.subject.options.buffer_bytes_max as u64 / 4
+    }
+
+    /// Asks for a round if the store is below `wanted`, and otherwise waits for a change.
+    pub(super) fn regions(&mut self, id: StoreId, store: &Store, wanted: Ts) {
+        let (slot, wanted, pause) = match store.ts < wanted {
+            true => (Slot::Round(id), wanted, None),
+            false if self.subject.options.is_bulk => {
+                (Slot::Changes(id), store.ts.next(), Some(BULK_PAUSE))
+            }
+            false => (Slot::Changes(id), Ts::ZERO, None),
+        };
+        let ((context, subject), Store { session, sequence, .. }) = (self.header(), store);
+        let request = RegionsRequest {
+            context,
+            subject,
+            session: *session,
+            sequence: *sequence,
+            wanted_ts: wanted.get(),
+        };
+        self.start(slot, move |client| async move {
+            if let Some(pause) = pause {
+                client.transport().sleep(pause).await;
+            }
+            let attempt_timeout = client.options.attempt_timeout.saturating_add(WAIT_MAX);
+            let (client, since) = (
+                client.with_options(Options { attempt_timeout, ..client.options }),
+                request.sequence,
+            );
+            let mut response = client.call_store(id, request).await?;
+            check(&mut response.error).map(|()| Reply::Regions(id, since, response))
+        });
+    }
+
+    pub(super) fn log(&mut self, store: StoreId, reads: Vec<Read>, after: Ts) {
+        let ((context, subject), bytes_max) = (self.header(), self.response_bytes());
+        let first = reads[0].cursor.clone();
+        let request = LogRequest { context, subject, reads, after_ts: after.get(), bytes_max };
+        self.start(Slot::Log(store), move |client| async move {
+            let mut response = client.call_store(store, request).await?;
+            if response
+                .batches
+                .first()
+                .is_none_or(|it| it.cursors.is_empty() || it.cursors == first.as_slice())
+            {
+                client.transport().sleep(STALLED_PAUSE).await;
+            }
+            check(&mut response.error).map(|()| Reply::Log(response))
+        });
+    }
+
+    pub(super) fn page(&mut self, slot: Slot, request: PageRequest) {
+        let ((context, subject), bytes_max) = (self.header(), self.response_bytes());
+        let request = PageRequest { context, subject, bytes_max, ..request };
+        self.start(slot, move |client| async move {
+            // The regions of etcd's tenants have no such keys, and need not wake.
+            let reserved = KeyBounds::new(&request.start, &request.end).clamp(&RESERVED);
+            if let Some(skipped) = reserved.filter(|it| it.start == request.start) {
+                return Ok(Reply::Page(PageResponse {
+                    cursor: Some(Cursor::new(skipped, None)),
+                    ..Default::default()
+                }));
+            }
+            let mut response =
+                client.call(Target::At(&request.start), |_| request.clone()).await?.response;
+            check(&mut response.error).map(|()| Reply::Page(response))
+        });
+    }
+
+    /// Treats the locks in a range as a read at `ts` would: ends dead transactions, and pushes live ones above it.
+    pub(super) fn locks(&mut self, store: StoreId, Cursor { start, end, .. }: Cursor, ts: Ts) {
+        let (context, subject) = self.header();
+        let request = LocksRequest { context, subject, start, end, ts: ts.get() };
+        self.start(Slot::Locks(store), move |client| async move {
+            loop {
+                let mut found =
+                    client.call(Target::At(&request.start), |_| request.clone()).await?.response;
+                check(&mut found.error)?;
+                let resolutions = client.resolve(&found.locks, ts).await?;
+                // The commits of those that have ended lie beyond this response's position, so look again.
+                if !resolutions.iter().any(|it| matches!(it.status, TxnStatus::Ended(_))) {
+                    let alive = resolutions.iter().filter(|it| it.status != TxnStatus::Pushed);
+                    let ts = alive.map(|it| it.lock.lock_version).fold(found.ts, u64::min);
+                    return Ok(Reply::Resolved(found.cursor.unwrap_or_default(), ts.into()));
+                }
+            }
+        });
+    }
+
+    pub(super) fn deletions(&mut self, after: Ts) {
+        let ((context, subject), start) = (self.header(), self.subject.range.start.clone());
+        let request = DeletionsRequest { context, subject, after_ts: after.get() };
+        self.start(Slot::Deletions, move |client| async move {
+            let mut response = client.call(Target::At(&start), |_| request.clone()).await?.response;
+            check(&mut response.error).map(|()| Reply::Deletions(response))
+        });
+    }
+
+    pub(super) fn look_up(&mut self, boundary: Bytes, is_first: bool) {
+        self.start(Slot::Lookup, move |client| async move {
+            if !is_first {
+                client.transport().sleep(RETRY_PAUSE).await;
+            }
+            client.look_up_region(&boundary).await.map(Reply::Region)
+        });
+    }
+}
+
+fn check(error: &mut Option<KeyError>) -> Result<()> {
+    error.take().map_or(Ok(()), |error| Err(error.into()))
+}
