@@ -234,9 +234,8 @@ skerry_base::section! {
         /// The longest that a lock request waits for another transaction, even if its client asks for more. The client
         /// then checks whether the holder is alive, and retries at the region's current leader.
         lock_wait_ms: u32 = 1_000,
-        /// How often the resolved timestamp advances; up to it, any replica serves reads without its leader. A store
-        /// with hundreds of regions stretches the interval, up to 20 seconds. 0: never, and every stale read asks the
-        /// leader.
+        /// How often the resolved timestamp advances; up to it, any replica serves reads without its leader.
+        /// A watch makes it advance sooner. 0: only for watches, so that stale reads ask the leader.
         resolved_ts_interval_ms: u32 = 1_000,
         /// Disk space that must stay free, capped at a fifth of the disk. Below it, writes that add data are refused
         /// with `DiskFull`; deletes, reads, commits and rollbacks continue. With 0 nothing is refused, and a full disk
