@@ -187,3 +187,6 @@ fn commit_change(key: &Key, ts: Ts, record: &RecordRef<'_>) -> Result<Option<(Ch
     };
     Ok(Some((change, kind == Kind::Put && record.short_value.is_none())))
 }
+
+#[cfg(test)]
+mod tests;

@@ -349,3 +349,54 @@ impl<T> Recent<T> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lead(table: &ReplicaTable, id: u64) -> Arc<Region> {
+        let region = Arc::new(Region { id, ..Region::default() });
+        table.begin(region.clone(), &RaftApplyState::default());
+        table.set_role(
+            region.region_id(),
+            Some(Role { epoch: region.epoch(), term: 6, leads: true }),
+        );
+        region
+    }
+
+    #[test]
+    fn the_cache_is_bounded_and_goes_with_the_last_watch() {
+        let table = ReplicaTable::default();
+        let region = lead(&table, 1);
+        let apply = |applied_index, cached_bytes| {
+            let state = RaftApplyState { applied_index, ..Default::default() };
+            table.publish([Update {
+                region: region.clone(),
+                state,
+                cached_bytes,
+                ..Update::default()
+            }]);
+            [1, 2].map(|index| table.cached(1, index).is_some())
+        };
+        assert_eq!(apply(1, Some(CACHE_BYTES_MAX / 2)), [true, false]);
+        assert_eq!(apply(2, Some(CACHE_BYTES_MAX / 2)), [false, true]);
+        assert_eq!([table.take_entries(), table.take_entries()], [None, Some(Vec::new())]);
+        assert_eq!(apply(3, None), [false, false]);
+    }
+
+    #[test]
+    fn lock_tables_are_bounded_together_and_go_with_a_destroyed_range() {
+        let table = ReplicaTable::default();
+        let key = bytes::Bytes::from(vec![0; lock_table::BYTES_MAX - lock_table::LOCK_BYTES]);
+        for id in 0..20 {
+            let scan = || Ok::<_, ()>(Some((0, vec![(key.clone(), 7.into())])));
+            table.track_locks(lead(&table, id).region_id(), |_| None, scan).unwrap();
+        }
+        assert_eq!(
+            table.take_changed_leaders().into_values().filter_map(|it| it?.locks).count(),
+            16
+        );
+        table.forget_locks();
+        assert_eq!((table.take_changed_leaders().len(), table.lock().locks_bytes), (16, 0));
+    }
+}

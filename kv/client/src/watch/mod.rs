@@ -40,6 +40,8 @@ mod order;
 mod requests;
 mod spans;
 mod subject;
+#[cfg(test)]
+mod tests;
 
 /// A lock is resolved once it has held a span back for so long, and then at the same interval.
 const LOCK_PATIENCE_MS: u64 = 900;

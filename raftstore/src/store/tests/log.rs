@@ -139,3 +139,27 @@ fn what_is_cut_from_a_log_goes_from_every_disk() {
         assert_eq!(bounds.first, truncated + 1, "on store {store}");
     }
 }
+
+#[test]
+fn a_watched_store_keeps_recent_entries_within_the_limits() {
+    let mut cluster = Cluster::led(1, 1);
+    cluster.reopen(
+        1,
+        RaftConfig { log_gc_ticks: 2, log_gc_threshold: 5, log_gc_count_max: 50, ..config() },
+    );
+    cluster.run(30);
+    let stored = cluster.machine(1).store.handle().stored();
+    let mut kept_after = |ms, twenties, is_watched: bool| {
+        cluster.clock.advance_ms(ms);
+        is_watched.then(|| stored.note_watch());
+        (0..twenties).for_each(|_| cluster.put_twenty("k"));
+        done(cluster.put(1, "k", "v"));
+        cluster.run(6);
+        let (_, leader) = cluster.leader(1);
+        leader.applied - leader.truncated
+    };
+    assert!(kept_after(0, 1, true) > 20);
+    assert!((20..=50).contains(&kept_after(0, 6, true)));
+    assert!(kept_after(30_000, 0, true) < 5);
+    assert!(kept_after(60_000, 1, false) < 5);
+}

@@ -28,3 +28,23 @@ fn a_stored_replica_agrees_with_its_view() {
         }
     });
 }
+
+/// A watch skips the scan of a region by it.
+#[test]
+fn the_newest_commit_survives_a_split_a_snapshot_and_a_restart() {
+    let (mut cluster, mut batch) = (Cluster::led(2, 1), WriteBatch::new());
+    for ts in [70u64, 60] {
+        batch.put(ColumnFamily::Write, [&b"za"[..], &(!ts).to_be_bytes()].concat(), "");
+    }
+    let (reply, answers) = cluster.reply();
+    cluster.send(1, cluster.context(1), CommandKind::Write { batch, reply });
+    done(cluster.wait(&answers));
+    cluster.split(1, "m", 2);
+    cluster.run(30);
+    cluster.change(2, &[(ConfChangeType::AddLearnerNode, peer(99, 2))]);
+    cluster.run(30);
+    cluster.restart(2);
+    cluster.run(1);
+    let replica = cluster.machine(2).store.environment().replicas.get(RegionId::new(2));
+    assert_eq!(replica.unwrap().0.newest_commit, Some(70));
+}

@@ -1,0 +1,157 @@
+//! The frontier and the order, without requests. The simulator runs whole watches.
+
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::watchpb::change::Kind;
+use skerry_proto::watchpb::{self, DeletionsResponse, Position, RegionState, RegionsResponse};
+
+use super::*;
+
+const STORE: StoreId = StoreId::new(1);
+
+fn state(region_id: u64, version: u64, start: &'static str, end: &'static str) -> RegionState {
+    let position = Some(Position { region_id, version, index: 5, offset: 0 });
+    RegionState {
+        start: start.into(),
+        end: end.into(),
+        position,
+        stores: vec![1],
+        ..Default::default()
+    }
+}
+
+/// Its sequence is its timestamp.
+fn response(ts: u64, removed: &[u64], regions: &[RegionState]) -> RegionsResponse {
+    let (removed, regions) = (removed.to_vec(), regions.to_vec());
+    RegionsResponse { session: 1, sequence: ts, ts, removed, regions, ..Default::default() }
+}
+
+fn read_all(spans: &mut Spans) -> u64 {
+    spans.update(KeyBounds::ALL, |span| {
+        span.position = span.leader.as_ref().and_then(|it| it.1.position)
+    });
+    spans.frontier().get()
+}
+
+fn one_region() -> Spans {
+    let mut spans = Spans::new(KeyBounds::new(b"a", b"z"));
+    let first =
+        RegionsResponse { is_complete: true, ..response(10, &[], &[state(1, 1, "a", "z")]) };
+    assert!(spans.receive(STORE, 0, first), "it may have destroyed a range before");
+    assert_eq!([spans.frontier().get(), read_all(&mut spans)], [0, 10]);
+    spans
+}
+
+#[test]
+fn the_frontier_waits_for_the_other_half_of_a_split() {
+    let mut spans = one_region();
+    spans.receive(STORE, 10, response(20, &[1], &[state(1, 2, "m", "z")]));
+    assert_eq!(read_all(&mut spans), 10);
+    spans.receive(STORE, 20, response(30, &[], &[state(2, 2, "a", "m")]));
+    assert_eq!([spans.frontier().get(), read_all(&mut spans)], [10, 30]);
+    spans.receive(STORE, 30, response(40, &[1, 2], &[state(1, 4, "a", "z")]));
+    assert_eq!((read_all(&mut spans), spans.iter().count(), spans.unsettled().count()), (40, 1, 0));
+}
+
+#[test]
+fn a_difference_counts_only_on_top_of_its_own_base() {
+    let mut spans = one_region();
+    assert!(!spans.receive(STORE, 10, response(30, &[], &[])));
+    spans.receive(STORE, 10, response(20, &[], &[]));
+    spans.receive(STORE, 35, response(40, &[], &[]));
+    spans.receive(STORE, 30, RegionsResponse { session: 2, ..response(50, &[], &[]) });
+    assert_eq!(spans.frontier().get(), 30);
+    spans.receive(STORE, 30, RegionsResponse { is_complete: true, ..response(60, &[], &[]) });
+    assert_eq!(spans.frontier().get(), 30, "the store no longer leads the region");
+}
+
+/// Begins after 10, and has memory for four changes.
+fn order() -> Order {
+    let options = WatchOptions { buffer_bytes_max: 600, ..WatchOptions::range("a", "z") };
+    let mut order = Order::new(Arc::new(Subject::new(options, None)), 10.into());
+    verify(&mut order, 10, &[]).expect("the start is at the safe point");
+    order
+}
+
+fn range() -> Cursor {
+    Cursor::new(KeyBounds::new(&encode_bytes(b"b"), &encode_bytes(b"d")), None)
+}
+
+fn verify(order: &mut Order, safe_point: u64, deleted_at: &[u64]) -> Result<()> {
+    let deletions = deleted_at.iter().map(|ts| RangeDeletion::new(range().bounds(), *ts)).collect();
+    order.begin_verifying(Ts::ZERO);
+    order.end_verifying(Some(DeletionsResponse { deletions, safe_point, ..Default::default() }))
+}
+
+fn commit(order: &mut Order, keys: &str, ts: u64) {
+    keys.bytes().for_each(|key| {
+        order.add(watchpb::Change { key: vec![key].into(), ts, ..Default::default() })
+    });
+}
+
+/// An event from which no watch can resume has a question mark.
+fn events(order: &mut Order, frontier: u64) -> String {
+    let rewound = order.advance(frontier.into()).into_iter().map(|_| "rewind".to_string());
+    let show = |(event, resume): (Event, Option<Ts>)| {
+        let (name, ts) = match event {
+            Event::Commit { ts, changes } => {
+                (changes.iter().map(|it| it.key[0] as char).collect(), ts)
+            }
+            Event::DeleteRange { ts, .. } => ("delete".to_string(), ts),
+            Event::Reload { ts, .. } => ("reload".to_string(), ts),
+            Event::Checkpoint(ts) => (String::new(), ts),
+        };
+        format!("{name}@{}{}", ts.get(), if resume.is_some() { "" } else { "?" })
+    };
+    order.events.drain(..).map(show).chain(rewound).collect::<Vec<_>>().join(" ")
+}
+
+#[test]
+fn commits_come_once_whole_and_before_a_deletion_with_their_timestamp() {
+    let (mut order, Cursor { start: key, end: value, .. }) = (order(), range());
+    order.add(watchpb::Change {
+        kind: Kind::DeleteRange.into(),
+        key,
+        value,
+        ts: 30,
+        ..Default::default()
+    });
+    for (keys, ts) in [("c", 30), ("c", 20), ("bc", 20), ("a", 10)] {
+        commit(&mut order, keys, ts);
+    }
+    assert_eq!([25, 40].map(|ts| events(&mut order, ts)), ["bc@20 @25", "c@30? delete@30? @40"]);
+}
+
+#[test]
+fn without_memory_the_newer_commits_are_read_again_but_the_oldest_stays_whole() {
+    let mut order = order();
+    for (keys, ts) in [("abc", 30), ("abcdef", 20), ("d", 30)] {
+        commit(&mut order, keys, ts);
+    }
+    assert_eq!((events(&mut order, 40).as_str(), order.bytes), ("abcdef@20 @29 rewind", 0));
+}
+
+#[test]
+fn after_a_scan_there_is_no_checkpoint_before_the_deletions_that_it_may_have_met() {
+    let mut order = order();
+    commit(&mut order, "a", 20);
+    order.doubt(Some(range()));
+    assert_eq!(events(&mut order, 25), "");
+    verify(&mut order, 0, &[30]).unwrap();
+    assert_eq!([25, 40].map(|ts| events(&mut order, ts)), ["a@20?", ""]);
+    order.reloaded(range(), Vec::new());
+    assert_eq!(events(&mut order, 40), "reload@30?", "the reload is a scan too");
+    verify(&mut order, 30, &[]).unwrap();
+    assert_eq!(events(&mut order, 40), "@40");
+    assert!(matches!(verify(&mut order, 41, &[]), Err(Error::TooOld(_))));
+}
+
+#[test]
+fn a_commit_below_a_checkpoint_reloads_its_key_unless_a_rollback_has_repeated_it() {
+    let mut order = order();
+    events(&mut order, 30);
+    order.add(watchpb::Change { key: "b".into(), ts: 20, may_repeat: true, ..Default::default() });
+    assert_eq!(events(&mut order, 40), "@40");
+    commit(&mut order, "b", 20);
+    assert_eq!((events(&mut order, 50).as_str(), order.reload.unwrap().start), ("", range().start));
+}
