@@ -30,7 +30,7 @@ impl Node {
         let deadlocks =
             DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe())
                 .with_scopes(listeners.security.scopes());
-        let repair = RepairService::new(self.receiver(), self.replicas.handle());
+        let repair = RepairService::new(self.receiver(), self.replicas.handle(), self.scheduler());
         let resolver = self.replicas.receiver.resolver.clone();
         let admission = server::admission(&config.server);
         let service = self.etcd.insert(self.start_etcd(config, admission.clone())).clone();

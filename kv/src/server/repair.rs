@@ -1,5 +1,8 @@
 //! The service for repairs: digests for the background checks of other stores, and the two calls of `ctl recover`.
 
+use std::sync::Arc;
+
+use skerry_proto::repairpb::order::Kind;
 use skerry_proto::repairpb::repair_server::Repair;
 use skerry_proto::repairpb::{
     DigestRequest, DigestResponse, Inventory, RebuildRequest, RebuildResponse, Receiver,
@@ -7,6 +10,7 @@ use skerry_proto::repairpb::{
 use skerry_raftstore::store::threads::StoreHandle;
 use tonic::{Request, Response, Status};
 
+use crate::scheduler_client::SchedulerClient;
 use crate::tasks::scrub::hash;
 
 /// The most that a digest reads. The piece of a healthy replica is much smaller, so a cut one just fails to match.
@@ -15,11 +19,16 @@ const DIGEST_BYTES_MAX: u64 = 64 << 20;
 pub struct RepairService {
     own: Receiver,
     store: StoreHandle,
+    scheduler: Arc<SchedulerClient>,
 }
 
 impl RepairService {
-    pub fn new(own: Receiver, store: StoreHandle) -> RepairService {
-        RepairService { own, store }
+    pub fn new(
+        own: Receiver,
+        store: StoreHandle,
+        scheduler: Arc<SchedulerClient>,
+    ) -> RepairService {
+        RepairService { own, store, scheduler }
     }
 
     /// Runs `work`, which blocks on the disk, if the request is meant for this store.
@@ -71,6 +80,18 @@ impl Repair for RepairService {
         request: Request<RebuildRequest>,
     ) -> tonic::Result<Response<RebuildResponse>> {
         let RebuildRequest { receiver, orders } = request.into_inner();
+        // The new regions may lack commits that watches and backups have seen, as after a range deletion.
+        for order in orders.iter().filter(|_| receiver == Some(self.own)) {
+            let regions = match &order.kind {
+                Some(Kind::Replace(replacement)) => &replacement.successors[..],
+                Some(Kind::Create(region)) => std::slice::from_ref(region),
+                Some(Kind::Bury(_)) | None => &[],
+            };
+            for region in regions {
+                let recorded = self.scheduler.record_range_deletion(region.bounds()).await;
+                recorded.map_err(|failure| Status::unavailable(failure.to_string()))?;
+            }
+        }
         let start = move |store: &StoreHandle| {
             orders
                 .into_iter()

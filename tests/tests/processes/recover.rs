@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use skerry_client::{Client, Event, WatchOptions};
 use skerry_tests::chaos::{Cluster, Ledger, Placement, WriteLoad, Writers, cut};
 use skerry_tests::process::{Ended, ctl};
-use skerry_tests::wait::{until, until_async};
+use skerry_tests::wait::{PATIENCE, until, until_async};
 
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n";
 const LOAD: WriteLoad =
@@ -58,6 +59,9 @@ async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty()
     let lost = cluster.store_id(0).await.expect("it has joined");
     ctl(scheduler, "raw put old 1").assert_clean();
     ctl(scheduler, "scheduler remove balance-region").assert_clean();
+    let client = Client::connect(&scheduler.to_string()).await.expect("it runs");
+    let mut watch =
+        client.with_deadline(10 * PATIENCE).watch(WatchOptions::key("k")).await.unwrap();
     cluster.add_store();
     cluster.kill(0);
     let recover = format!("recover --lost {lost} --yes");
@@ -76,4 +80,6 @@ async fn keys_without_any_replica_stay_unavailable_until_they_are_wanted_empty()
     ctl(scheduler, &format!("{recover} --empty")).assert_clean();
     ctl(scheduler, "raw put new 2").assert_clean();
     assert_eq!(ctl(scheduler, "raw scan").stdout, "new\t2");
+    println!("a watch learns that its keys are gone");
+    while !matches!(watch.next().await.unwrap(), Event::Reload { .. }) {}
 }

@@ -43,7 +43,8 @@ async fn serve(service: KvService, config: ServerConfig) -> Served {
         let stopped = async move { drop(stopped.wait_for(|stop| *stop).await) };
         let home = tempfile::tempdir().expect("a temporary directory");
         let store = empty_store(home.path(), 0);
-        let repair = RepairService::new(Default::default(), store.handle());
+        let repair =
+            RepairService::new(Default::default(), store.handle(), unreachable_scheduler());
         let resolver = Arc::new(Resolver::new(unreachable_scheduler()));
         resolver.learn(StoreId::new(1), &listener.local_addr().expect("it is bound").to_string());
         let admission = crate::server::admission(&config);
