@@ -23,7 +23,7 @@ use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::types::Ts;
 
-pub use crate::cluster::Cluster;
+pub use crate::cluster::{Cluster, Reported};
 use crate::cut::Cut;
 use crate::draft::Draft;
 use crate::encryption::sha256;
@@ -136,13 +136,8 @@ pub async fn create(
 async fn follow(repository: &Repository, cluster_id: u64) -> Result<(u64, Option<Manifest>)> {
     let Some(&last) = repository.numbers().await?.last() else { return Ok((1, None)) };
     let previous = repository.newest_whole(last).await?;
-    match previous.as_ref().map(|previous| previous.cluster_id) {
-        Some(other) if other != cluster_id => Err(Error::Refused(format!(
-            "{} holds backups of cluster {other}, and this is cluster {cluster_id}; choose another place",
-            repository.location()
-        ))),
-        _ => Ok((last + 1, previous)),
-    }
+    repository.check_cluster(previous.as_ref().map(|it| it.cluster_id), cluster_id)?;
+    Ok((last + 1, previous))
 }
 
 /// Steps 2 to 4.

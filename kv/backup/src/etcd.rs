@@ -82,3 +82,9 @@ pub async fn read_part(repository: &Repository, part: &EtcdPart) -> Result<Load>
         reason: "it is no part of an etcd tenant".to_string(),
     })
 }
+
+/// Parses the list of parts in a segment of the log.
+pub fn parts_of(json: &[u8]) -> Result<Vec<EtcdPart>> {
+    serde_json::from_slice(json)
+        .map_err(|error| Error::Corrupted { file: "a segment".into(), reason: error.to_string() })
+}

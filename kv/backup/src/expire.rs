@@ -1,4 +1,4 @@
-//! Deletes old backups, and the files that only they need. Safe while another backup is being made.
+//! Deletes old backups, and the files and segments that only they need. Safe while another backup is being made.
 //!
 //! A backup takes over files only from the one before it. So a file that is no newer than the oldest backup that stays,
 //! and that this backup does not name, is needed by no later backup either, finished or not. That also finds the files
@@ -43,7 +43,7 @@ pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Resu
     spare.retain(|name, _| {
         File::written_at(name).is_some_and(|ts| ts <= oldest.ts) && !needed.contains(name.as_str())
     });
-    expired.files = spare.len();
+    expired.files = spare.len() + repository.expire_log(oldest.ts).await?;
     let deletions = stream::iter(spare.keys()).map(|name| repository.delete_data_file(name));
     deletions.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     Ok(expired)

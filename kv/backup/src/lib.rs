@@ -9,6 +9,7 @@
 //! data/TS-SHA256        records, compressed; TS is the timestamp of the backup that wrote the file
 //! unfinished            the manifest of an interrupted backup, as far as it got
 //! increments/3          the pieces that it has finished since, in its third further save
+//! log/000012/345        segment 12,345 of the log, if the backup is continuous
 //! oldest                a hint: the number of the oldest backup, once some have expired
 //! ```
 //!
@@ -40,10 +41,11 @@
 //! | `repository`, `range`, `cluster` | the folder or bucket; ranges of keys; the interface to the cluster |
 //! | `cut`, `pages` | the raw pairs' moment; read one file of a piece, and skip what has not changed |
 //! | `moment`, `target` | read the pairs of one moment; write pairs to a cluster |
-//! | `verify`, `expire` | check and delete backups, without a cluster |
 //! | `access` | what a store needs to open a repository |
 //! | `jobs` | has stores write and read the files in an object store |
 //! | `export`, `etcd` | back up one piece; one tenant of etcd's API |
+//! | `log` | records all changes between backups, and replays them |
+//! | `verify`, `expire` | check and delete backups, without a cluster |
 //! | `draft` | the manifest of a backup under way |
 //! | `create`, `restore`, `import` | make a backup; restore one; copy from another cluster |
 //! | `serve`, `plain` | run a job on a store; copy from and to lines of JSON |
@@ -75,6 +77,7 @@ pub mod expire;
 mod export;
 pub mod import;
 pub mod jobs;
+pub mod log;
 pub mod manifest;
 pub mod meter;
 pub mod moment;

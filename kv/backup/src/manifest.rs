@@ -220,7 +220,7 @@ pub fn is_raw(space: Space) -> bool {
 }
 
 /// Returns the spaces of a cluster, the raw ones first.
-pub(crate) fn spaces(has_keyspaces: bool) -> &'static [Space] {
+pub fn spaces(has_keyspaces: bool) -> &'static [Space] {
     match has_keyspaces {
         true => &[Space::Raw, Space::Transactional],
         false => &[Space::Raw, Space::RawLock, Space::RawWrite, Space::Transactional],

@@ -22,4 +22,6 @@ pub(crate) use planted;
 pub enum Planted {
     /// A backup takes over the files of the previous one without checking them.
     LostFileOverlooked,
+    /// The log moves its barrier before it has stored the segment.
+    BarrierBeforeSegment,
 }

@@ -10,6 +10,9 @@ use skerry_proto::types::KeyspaceId;
 
 use crate::manifest::{About, is_raw};
 
+/// The mode and keyspace before a key of API V2.
+pub const PREFIX_BYTES: usize = 4;
+
 /// `None` with API V1.
 pub type Keyspace = Option<KeyspaceId>;
 
@@ -29,6 +32,15 @@ impl Keys {
         KeyBounds::new(&self.start, &self.end).contains(key)
     }
 
+    /// Returns those of a keyspace that lie in a range of keys as requests carry them.
+    pub fn within(&self, space: Space, keyspace: Keyspace, range: KeyBounds<'_>) -> Option<Keys> {
+        let form = form(space, keyspace);
+        let (start, end) = (form.wire(&self.start), form.wire_end(&self.end));
+        let inside = range.clamp(&KeyBounds::new(&start, &end)).filter(|it| !it.is_empty())?;
+        let end = if inside.end == end { self.end.clone() } else { form.user(inside.end) };
+        Some(Keys { start: form.user(inside.start), end, ..self.clone() })
+    }
+
     pub(crate) fn scan(&self) -> Scan {
         Scan::range(&self.start, &self.end)
     }
@@ -45,6 +57,16 @@ impl Keys {
             false => next_prefix(&self.new_prefix),
         };
         Scan::range(self.renamed(&self.start), end)
+    }
+}
+
+/// Divides a key as requests carry it into its keyspace and the application's key.
+pub fn split_key(key: &[u8], has_keyspaces: bool) -> (Keyspace, &[u8]) {
+    match key.split_first_chunk::<PREFIX_BYTES>().filter(|_| has_keyspaces) {
+        Some(([_mode, high, middle, low], rest)) => {
+            (u32::from_be_bytes([0, *high, *middle, *low]).try_into().ok(), rest)
+        }
+        None => (None, key),
     }
 }
 

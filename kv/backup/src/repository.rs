@@ -78,7 +78,7 @@ impl Repository {
             }
             Some(folder) => {
                 let store = LocalFileSystem::new_with_prefix(folder).map_err(|it| refused(&it))?;
-                Arc::new(store.with_fsync(true))
+                Arc::new(store.with_fsync(true).with_automatic_cleanup(true))
             }
             None => {
                 let url = url_of(location)?;
@@ -218,14 +218,8 @@ impl Repository {
         if self.numbers().await?.last() > Some(&manifest.number) {
             return Err(overtaken());
         }
-        match self.store.put_opts(&path, content.clone().into(), PutMode::Create.into()).await {
-            // The store's client repeats a write whose response was lost.
-            Err(object_store::Error::AlreadyExists { .. }) => {
-                if self.get(&path).await? != Some(content) {
-                    return Err(overtaken());
-                }
-            }
-            written => drop(written.map_err(|error| self.failed("write", &path, &error))?),
+        if !self.create(&path, content).await? {
+            return Err(overtaken());
         }
         // A leftover does no harm: the next backup ignores it, because of its number.
         let _ = self.delete(&UNFINISHED.into()).await;
@@ -233,6 +227,27 @@ impl Repository {
             let _ = self.delete(&format!("{INCREMENTS}/{name}").into()).await;
         }
         Ok(())
+    }
+
+    /// Writes a file that does not exist. Returns `false` if it does, with another content.
+    pub(crate) async fn create(&self, path: &Path, content: Bytes) -> Result<bool> {
+        match self.store.put_opts(path, content.clone().into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(true),
+            // The store's client repeats a write whose response was lost.
+            Err(object_store::Error::AlreadyExists { .. }) => {
+                Ok(self.get(path).await? == Some(content))
+            }
+            Err(error) => Err(self.failed("write", path, &error)),
+        }
+    }
+
+    /// Fails if a file that was `found` here is of another cluster.
+    pub(crate) fn check_cluster(&self, found: Option<u64>, cluster_id: u64) -> Result<()> {
+        let Some(other) = found.filter(|it| *it != cluster_id) else { return Ok(()) };
+        Err(Error::Refused(format!(
+            "{} holds backups of cluster {other}, and this is cluster {cluster_id}; choose another place",
+            self.location
+        )))
     }
 
     /// Returns the progress of an interrupted backup. A corrupted record of it only costs that progress.
@@ -311,7 +326,7 @@ impl Repository {
         is_whole
     }
 
-    async fn compute<T: Send + 'static>(
+    pub(crate) async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Repository) -> Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -363,11 +378,7 @@ impl Repository {
 
     async fn read_manifest(&self, path: &Path) -> Result<Option<Manifest>> {
         let Some(content) = self.get(path).await? else { return Ok(None) };
-        let (json, checksum) = content.split_at(content.len().saturating_sub(CHECKSUM_LINE_BYTES));
-        if checksum != format!("{}\n", sha256(json)).as_bytes() {
-            return Err(self.corrupted(path, "its checksum is wrong"));
-        }
-        let json = &self.opened(path, json)?;
+        let json = &self.unseal(path, &content)?;
         // The format first: the other fields of a later one may not parse.
         #[derive(serde::Deserialize)]
         struct Head {
@@ -375,12 +386,7 @@ impl Repository {
         }
         let corrupted = |error: serde_json::Error| self.corrupted(path, &error.to_string());
         let Head { format } = serde_json::from_slice(json).map_err(corrupted)?;
-        if format > FORMAT {
-            return Err(Error::Refused(format!(
-                "{}/{path} has format {format}, and this skerry knows only {FORMAT}; use the version that wrote it",
-                self.location
-            )));
-        }
+        self.check_format(path, format, FORMAT)?;
         let mut manifest: Manifest = serde_json::from_slice(json).map_err(corrupted)?;
         if format == 1 {
             // It has no gaps, so only its own moment is certain.
@@ -389,16 +395,34 @@ impl Repository {
         Ok(Some(manifest))
     }
 
-    /// Returns the manifest as a line of JSON, or as the key's name and that line encrypted. Its checksum follows.
+    pub(crate) fn check_format(&self, path: &Path, format: u32, known: u32) -> Result<()> {
+        if format > known {
+            return Err(Error::Refused(format!(
+                "{}/{path} has format {format}, and this skerry knows only {known}; use the version that wrote it",
+                self.location
+            )));
+        }
+        Ok(())
+    }
+
     fn sealed(&self, manifest: &Manifest) -> Result<Bytes> {
         let json = serde_json::to_string(manifest).expect("its maps have text as keys") + "\n";
+        self.seal(json.into())
+    }
+
+    /// Returns `plain`, or the key's name and `plain` encrypted. A checksum follows.
+    pub(crate) fn seal(&self, plain: Vec<u8>) -> Result<Bytes> {
         let head = self.key.as_ref().map(|key| format!("{KEY_LINE}{}\n", key.fingerprint()));
-        let body = [head.unwrap_or_default().into(), self.encrypted(json.into())?].concat();
+        let body = [head.unwrap_or_default().into(), self.encrypted(plain)?].concat();
         Ok([&body, sha256(&body).as_bytes(), b"\n"].concat().into())
     }
 
-    /// Returns the JSON of a manifest. A wrong key must not pass for corruption, which a backup would try to repair.
-    fn opened<'a>(&self, path: &Path, body: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+    /// Undoes [`Repository::seal`]. A wrong key must not pass for corruption, which a backup would try to repair.
+    pub(crate) fn unseal<'a>(&self, path: &Path, content: &'a [u8]) -> Result<Cow<'a, [u8]>> {
+        let (body, checksum) = content.split_at(content.len().saturating_sub(CHECKSUM_LINE_BYTES));
+        if checksum != format!("{}\n", sha256(body)).as_bytes() {
+            return Err(self.corrupted(path, "its checksum is wrong"));
+        }
         let mut lines = body.splitn(2, |byte| *byte == b'\n');
         let needed =
             lines.next().and_then(|line| str::from_utf8(line).ok()?.strip_prefix(KEY_LINE));
@@ -432,7 +456,7 @@ impl Repository {
             .map_err(|error| self.corrupted(path, &error.to_string()))
     }
 
-    async fn list(&self, folder: &str) -> Result<Listing> {
+    pub(crate) async fn list(&self, folder: &str) -> Result<Listing> {
         let folder = Path::from(folder);
         let listed: Result<Vec<_>, _> = self.store.list(Some(&folder)).try_collect().await;
         let listed = listed.map_err(|error| self.failed("list", &folder, &error))?;
@@ -442,7 +466,7 @@ impl Repository {
             .collect())
     }
 
-    async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
+    pub(crate) async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
         match async { content_of(self.store.get(path).await?).await }.await {
             Ok(content) => Ok(Some(content)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
@@ -455,26 +479,26 @@ impl Repository {
         written.map(drop).map_err(|error| self.failed("write", path, &error))
     }
 
-    async fn delete(&self, path: &Path) -> Result<()> {
+    pub(crate) async fn delete(&self, path: &Path) -> Result<()> {
         match self.store.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(error) => Err(self.failed("delete", path, &error)),
         }
     }
 
-    fn failed(&self, verb: &str, path: &Path, error: &object_store::Error) -> Error {
+    pub(crate) fn failed(&self, verb: &str, path: &Path, error: &object_store::Error) -> Error {
         // A response's body may have several lines, and an error is one.
         let reason = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
         Error::Storage(format!("cannot {verb} {}/{path}: {reason}", self.location))
     }
 
-    fn corrupted(&self, path: &Path, reason: &str) -> Error {
+    pub(crate) fn corrupted(&self, path: &Path, reason: &str) -> Error {
         Error::Corrupted { file: format!("{}/{path}", self.location), reason: reason.to_string() }
     }
 }
 
 /// The size in front of the block is checked first, because that much memory is taken at once.
-fn decompressed(content: &[u8]) -> Result<Vec<u8>, String> {
+pub(crate) fn decompressed(content: &[u8]) -> Result<Vec<u8>, String> {
     let (size, block) = lz4_flex::block::uncompressed_size(content).map_err(|it| it.to_string())?;
     if size > block.len().saturating_mul(EXPANSION_MAX) {
         return Err(format!("it is too short for the {size} bytes that it claims"));

@@ -21,20 +21,21 @@ use skerry_proto::region::KeyBounds;
 
 use crate::error::{Error, Result};
 use crate::jobs::{Job, JobTarget, PieceJob, Workers, in_turns};
+use crate::log::Write;
 use crate::manifest::{About, Gap, Manifest, Piece};
 use crate::meter::Meter;
 use crate::moment::Moment;
 use crate::pages::RECORD_BYTES;
-use crate::range::{Keys, Keyspace, boundaries, id_of, keyspace_of};
+use crate::range::{Keys, Keyspace, boundaries, id_of, keyspace_of, split_key};
 use crate::repository::Repository;
 use crate::target::{Checkpoint, Pair, REGION_BYTES, Scheduler, Target, batch_bytes};
 
 /// The regions of steps 2 and 3. Empty ones would be merged again if all were split off at the start.
 const REGIONS_TOGETHER: usize = 32;
+/// The keyspaces to which the changes of the log are written at once.
+const KEYSPACES_TOGETHER: usize = 8;
 /// A store has neither the memory nor the time for a larger piece.
 const JOB_BYTES_MAX: u64 = 32 << 20;
-/// The mode and keyspace before a key of API V2.
-pub const PREFIX_BYTES: usize = 4;
 
 /// The part of a moment that is to be restored.
 pub struct Restore<'a> {
@@ -66,7 +67,7 @@ struct Found {
     pair_bytes_max: usize,
 }
 
-type Targets<'a> = BTreeMap<Keyspace, Target<'a>>;
+pub type Targets<'a> = BTreeMap<Keyspace, Target<'a>>;
 
 /// What a restore would write to one keyspace.
 #[derive(Debug, Default)]
@@ -75,6 +76,14 @@ pub struct Contents {
     /// The longest key, and the largest key with its value.
     pub key_bytes_max: usize,
     pub pair_bytes_max: usize,
+}
+
+impl Contents {
+    pub fn add(&mut self, space: Space, key_bytes: usize, pair_bytes: usize) {
+        self.spaces.insert(space);
+        self.key_bytes_max = self.key_bytes_max.max(key_bytes);
+        self.pair_bytes_max = self.pair_bytes_max.max(pair_bytes);
+    }
 }
 
 #[derive(Debug, Default)]
@@ -159,9 +168,7 @@ impl<'a> Restore<'a> {
             }
             for found in &step.found {
                 let contents = checked.contents.entry(keyspace_of(found.keyspace)).or_default();
-                contents.spaces.insert(step.piece.space);
-                contents.key_bytes_max = contents.key_bytes_max.max(found.key_bytes_max);
-                contents.pair_bytes_max = contents.pair_bytes_max.max(found.pair_bytes_max);
+                contents.add(step.piece.space, found.key_bytes_max, found.pair_bytes_max);
             }
         }
         checked.corrupted.sort_by_key(|(piece, _)| (piece.space, piece.start.clone()));
@@ -321,13 +328,7 @@ impl<'a> Restore<'a> {
     fn by_keyspace(&self, piece: &Piece, records: Vec<Record>) -> BTreeMap<Keyspace, Vec<Pair>> {
         let mut pairs: BTreeMap<Keyspace, Vec<Pair>> = BTreeMap::new();
         for Record { key, value, expires_at, .. } in records {
-            let prefixed = key.split_first_chunk::<PREFIX_BYTES>();
-            let (keyspace, key) = match prefixed.filter(|_| self.moment.manifest.has_keyspaces()) {
-                Some(([_mode, high, middle, low], rest)) => {
-                    (u32::from_be_bytes([0, *high, *middle, *low]).try_into().ok(), rest)
-                }
-                None => (None, &key[..]),
-            };
+            let (keyspace, key) = split_key(&key, self.moment.manifest.has_keyspaces());
             let pair = Pair { space: piece.space, key: key.to_vec(), value, expires_at };
             pairs.entry(keyspace).or_default().push(pair);
         }
@@ -380,6 +381,39 @@ impl PieceJob {
         let targets = self.targets.into_iter().map(target).collect();
         Ok(restore.write_piece(&self.piece, &targets, meter).await?.into())
     }
+}
+
+/// Applies a write of the log to the keyspaces that have a target. Returns the number of keys that it has written.
+pub async fn apply(write: Write, targets: &Targets<'_>, meter: &Meter<'_>) -> Result<u64> {
+    let (has_keyspaces, mut count) = (!targets.contains_key(&None), 0);
+    match write {
+        Write::Records(space, records) => {
+            let mut all = BTreeMap::<Keyspace, Vec<Record>>::new();
+            for record in records {
+                let (keyspace, key) = split_key(&record.key, has_keyspaces);
+                if targets.get(&keyspace).is_some_and(|target| target.keys.contains(key)) {
+                    let key = record.key.slice_ref(key);
+                    all.entry(keyspace).or_default().push(Record { key, ..record });
+                    count += 1;
+                }
+            }
+            let writes = stream::iter(all)
+                .map(|(keyspace, records)| targets[&keyspace].change(space, records, meter));
+            // All end first, so that none overwrites what a further attempt writes.
+            let results: Vec<_> = writes.buffer_unordered(KEYSPACES_TOGETHER).collect().await;
+            results.into_iter().collect::<Result<()>>()?;
+        }
+        Write::Erase(space, erased) => {
+            let range = KeyBounds::new(&erased.start, &erased.end);
+            for (keyspace, target) in targets {
+                if let Some(keys) = target.keys.within(space, *keyspace, range) {
+                    target.erase(space, &keys).await?;
+                }
+            }
+        }
+        Write::Tenant(_) => {}
+    }
+    Ok(count)
 }
 
 /// Divides pieces among regions, and orders them for writing. Checkpoints of other releases count in this order too.

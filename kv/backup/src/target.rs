@@ -13,7 +13,7 @@ use futures_util::TryStreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use skerry_client::{Client, Options, Scan};
-use skerry_proto::backuppb::Space;
+use skerry_proto::backuppb::{Record, Space};
 
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
@@ -29,7 +29,7 @@ const SMALL_BATCH_BYTES: usize = 512 << 10;
 const PAIR_OVERHEAD_BYTES: usize = 128;
 /// A new region is split off after this many bytes: by default too many to be merged, and too few to be split.
 pub(crate) const REGION_BYTES: u64 = 64 << 20;
-/// Keys that one transaction counts. A single one would not outlive garbage collection.
+/// Keys that one transaction counts or erases. A single one would not outlive garbage collection.
 const COUNTED_TOGETHER: usize = 10_000;
 /// How often a write is tried. The client retries within each try.
 const TRIES: usize = 5;
@@ -138,12 +138,54 @@ impl<'a> Target<'a> {
     pub(crate) async fn write(&self, mut pairs: Vec<Pair>, meter: &Meter<'_>) -> Result<u64> {
         let now = (self.now_seconds)();
         pairs.retain(|pair| pair.expires_at == 0 || pair.expires_at > now);
+        self.write_all(pairs, Op::Put, meter).await
+    }
+
+    /// Puts and deletes distinct keys of the range. A pair that has expired deletes the value before it.
+    pub(crate) async fn change(
+        &self,
+        space: Space,
+        records: Vec<Record>,
+        meter: &Meter<'_>,
+    ) -> Result<()> {
+        let (now, mut puts, mut deletes) = ((self.now_seconds)(), Vec::new(), Vec::new());
+        for Record { key, value, expires_at, is_delete, .. } in records {
+            let is_gone = is_delete || (1..=now).contains(&expires_at);
+            let pairs = if is_gone { &mut deletes } else { &mut puts };
+            pairs.push(Pair { space, key: key.into(), value, expires_at });
+        }
+        self.write_all(deletes, Op::Delete, meter).await?;
+        self.write_all(puts, Op::Put, meter).await.map(drop)
+    }
+
+    /// Deletes a part of the range. Transactional keys keep their history, as with any client's delete.
+    pub async fn erase(&self, space: Space, part: &Keys) -> Result<()> {
+        let mut scan =
+            Scan { limit: Some(COUNTED_TOGETHER), keys_only: true, ..part.renamed_range() };
+        if is_raw(space) {
+            self.client.delete_range_in(family(space), &scan).await?;
+            return Ok(());
+        }
+        // The scan returns keys that are renamed already.
+        let all = Keys::default();
+        let plain = Target::new(&self.client, &all, self.now_seconds.clone());
+        let pair = |(key, _)| Pair { space, key, value: Bytes::new(), expires_at: 0 };
+        loop {
+            let txn = self.client.begin().await?;
+            let page: Vec<Pair> = txn.stream(&scan).map_ok(pair).try_collect().await?;
+            let Some(last) = page.last() else { return Ok(()) };
+            scan.start = [&last.key, &[0][..]].concat();
+            plain.write_all(page, Op::Delete, &Meter::silent()).await?;
+        }
+    }
+
+    async fn write_all(&self, mut pairs: Vec<Pair>, op: Op, meter: &Meter<'_>) -> Result<u64> {
         pairs.sort_by(|one, other| (one.space, &one.key).cmp(&(other.space, &other.key)));
         for mut rest in pairs.chunk_by(|one, other| one.space == other.space) {
             while !rest.is_empty() {
                 let bytes_max = self.batch_bytes_max.get().min(batch_bytes(meter));
                 let (batch, later) = rest.split_at(first_batch(rest, bytes_max));
-                match self.write_batch(batch[0].space, batch).await {
+                match self.write_batch(batch[0].space, op, batch).await {
                     Err(Error::Cluster(skerry_client::Error::Invalid(_)))
                         if bytes_max > SMALL_BATCH_BYTES =>
                     {
@@ -161,12 +203,13 @@ impl<'a> Target<'a> {
         Ok(pairs.len() as u64)
     }
 
-    async fn write_batch(&self, space: Space, pairs: &[Pair]) -> Result<()> {
+    async fn write_batch(&self, space: Space, op: Op, pairs: &[Pair]) -> Result<()> {
         let mut tries = 1;
         loop {
             let written = match is_raw(space) {
+                true if op == Op::Delete => self.delete(space, pairs).await,
                 true => self.put(space, pairs).await,
-                false => self.commit(pairs).await,
+                false => self.commit(op, pairs).await,
             };
             match written {
                 Err(error) if error.is_temporary() && tries < TRIES => tries += 1,
@@ -175,25 +218,44 @@ impl<'a> Target<'a> {
         }
     }
 
-    async fn commit(&self, pairs: &[Pair]) -> Result<()> {
+    async fn commit(&self, op: Op, pairs: &[Pair]) -> Result<()> {
         let mut txn = self.client.with_whole_batches().begin().await?;
-        txn.put_many(pairs.iter().map(|pair| (self.keys.renamed(&pair.key), &pair.value[..])))?;
+        for pair in pairs {
+            match op {
+                Op::Put => txn.put(self.keys.renamed(&pair.key), &pair.value[..])?,
+                Op::Delete => txn.delete(self.keys.renamed(&pair.key))?,
+            }
+        }
         Ok(txn.commit().await?)
     }
 
+    async fn delete(&self, space: Space, pairs: &[Pair]) -> Result<()> {
+        let keys = pairs.iter().map(|pair| self.keys.renamed(&pair.key));
+        Ok(self.client.delete_many_in(family(space), keys).await?)
+    }
+
     async fn put(&self, space: Space, pairs: &[Pair]) -> Result<()> {
-        let family = match space {
-            Space::RawLock => "lock",
-            Space::RawWrite => "write",
-            Space::Raw | Space::Transactional => "",
-        };
         let now = (self.now_seconds)();
         // A TTL of 0 would make a pair that has just expired stay for ever.
         let ttl = |at: u64| if at == 0 { 0 } else { at.saturating_sub(now).max(1) };
         let pairs = pairs
             .iter()
             .map(|it| (self.keys.renamed(&it.key), it.value.to_vec(), ttl(it.expires_at)));
-        Ok(self.client.with_whole_batches().put_many_with_ttls(family, pairs).await?)
+        Ok(self.client.with_whole_batches().put_many_with_ttls(family(space), pairs).await?)
+    }
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum Op {
+    Put,
+    Delete,
+}
+
+fn family(space: Space) -> &'static str {
+    match space {
+        Space::RawLock => "lock",
+        Space::RawWrite => "write",
+        Space::Raw | Space::Transactional => "",
     }
 }
 

@@ -19,12 +19,13 @@ const SHARE_BYTES_MIN: u64 = if cfg!(test) { 1 } else { 16 << 20 };
 pub struct Verified {
     pub backups: usize,
     pub files: usize,
+    pub segments: usize,
     pub stored_bytes: u64,
     /// One [`Error::Corrupted`] for each file that is.
     pub corrupted: Vec<Error>,
 }
 
-/// Checks backup `number`, or all. A file that several backups share is read once.
+/// Checks backup `number`, or all and the log. A file that several backups share is read once.
 pub async fn verify(
     repository: &Repository,
     number: Option<u64>,
@@ -35,9 +36,11 @@ pub async fn verify(
         None => repository.numbers().await?,
     };
     let (mut verified, mut files) = (Verified::default(), BTreeSet::new());
+    let mut oldest_ts = None;
     for number in numbers {
         let checked = async {
             let Some(manifest) = repository.manifest(number).await? else { return Ok(0) };
+            oldest_ts.get_or_insert(manifest.ts);
             files.extend(manifest.files().cloned());
             Moment::new(repository, &manifest, manifest.earliest())?;
             Moment::new(repository, &manifest, manifest.ts).map(|_| 1)
@@ -56,6 +59,9 @@ pub async fn verify(
     verified.stored_bytes = files.iter().map(|file| file.stored_bytes).sum();
     let corrupted = corrupted_among(repository, files.iter().collect(), meter).await?;
     verified.corrupted.extend(corrupted.into_iter().map(|(_, error)| error));
+    if let Some(ts) = oldest_ts.filter(|_| number.is_none()) {
+        verified.segments = repository.verify_log(ts, &mut verified.corrupted, meter).await?;
+    }
     Ok(verified)
 }
 

@@ -1,23 +1,27 @@
 //! A running cluster as `skerry-backup` needs it. `ctl backup` and the [`schedule`] of a scheduler both use it.
 
 use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, LocalBoxFuture};
 use futures_util::stream::{LocalBoxStream, TryStreamExt as _};
 use serde_json::{Value, json};
 use skerry_backup::Repository;
-use skerry_backup::create::Cluster;
+use skerry_backup::create::{Cluster, Reported};
+use skerry_backup::encryption::Key;
 use skerry_backup::jobs::Workers;
+use skerry_backup::log::Head;
 use skerry_backup::manifest::{About, EtcdTenant, KeyspaceSettings};
 use skerry_backup::target::WallClock;
-use skerry_base::time::{Clock, ClusterClock, SystemClock};
+use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_client::grpc::{GrpcOptions, SchedulerClient, describe};
 use skerry_client::{Client, Options};
 use skerry_proto::etcd::{TenantId, is_reserved};
-use skerry_proto::etcdpb::{ExportRequest, ExportResponse};
+use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
@@ -27,12 +31,16 @@ use skerry_scheduler::api::etcd::EtcdTenantShape;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::NewKeyspace;
 use skerry_scheduler::api::shapes::{KeyspaceShape, KeyspacesShape, StatusShape};
+use skerry_scheduler::health::backup_log::LogStatus;
+use skerry_scheduler::health::backups::Schedule;
 use skerry_security::Dialer;
+use tokio::sync::oneshot;
 
 use crate::error::{Error, Result};
 use crate::etcd::{EtcdAdmin, is_temporary};
 use crate::http::Http;
 
+pub(crate) mod log;
 pub(crate) mod schedule;
 pub(crate) mod worker;
 
@@ -128,6 +136,8 @@ impl Connected {
         let (config, rules): (Value, Value) =
             (self.http.get(paths::CONFIG).await?, self.http.get(paths::RULES).await?);
         let status: StatusShape = self.http.get(paths::STATUS).await?;
+        // A log and a standby run for months.
+        status.now_ms.into_iter().for_each(|now_ms| self.clock.set(now_ms));
         let now = self.client.timestamp().await?;
         Ok(About {
             clock_lead_ms: now.physical_ms().saturating_sub(self.clock.wall_ms()),
@@ -189,13 +199,31 @@ impl Cluster for Connected {
                 return Ok(Vec::new());
             }
             let listed = self.etcd.list().await.map_err(|it| skerry_client::Error::Busy(it.0))?;
-            let tenant = |EtcdTenantShape { id, name, settings, .. }| EtcdTenant {
-                id,
-                name,
-                settings: json!(settings),
-                ..EtcdTenant::default()
+            Ok(listed.into_iter().map(tenant_of).collect())
+        })
+    }
+
+    fn etcd_revisions(&self) -> LocalBoxFuture<'_, skerry_backup::Result<Vec<Reported>>> {
+        Box::pin(async {
+            let listed = self.etcd.list().await.map_err(|it| skerry_client::Error::Busy(it.0))?;
+            let reported = |shape: EtcdTenantShape| {
+                let revision = match &*shape.state {
+                    "deleting" => return None,
+                    "loading" => shape.revision.and(Some(0)),
+                    _ => shape.revision,
+                };
+                Some((tenant_of(shape), revision))
             };
-            Ok(listed.into_iter().map(tenant).collect())
+            Ok(listed.into_iter().filter_map(reported).collect())
+        })
+    }
+
+    fn etcd_changes(
+        &self,
+        request: ChangesRequest,
+    ) -> LocalBoxFuture<'_, skerry_backup::Result<ChangesResponse>> {
+        Box::pin(async move {
+            self.etcd.changes(request).await.map_err(|it| unreadable(request.tenant_id, &it))
         })
     }
 
@@ -203,15 +231,60 @@ impl Cluster for Connected {
         &self,
         request: ExportRequest,
     ) -> LocalBoxStream<'_, skerry_backup::Result<ExportResponse>> {
-        let tenant = TenantId(request.tenant_id);
-        Box::pin(self.etcd.export(request).map_err(move |status| {
-            let reason = format!("{tenant} cannot be read: {}", describe(&status));
-            match is_temporary(&status) {
-                true => skerry_client::Error::Busy(reason).into(),
-                false => skerry_backup::Error::Refused(reason),
-            }
-        }))
+        let tenant_id = request.tenant_id;
+        Box::pin(self.etcd.export(request).map_err(move |status| unreadable(tenant_id, &status)))
     }
+}
+
+fn tenant_of(EtcdTenantShape { id, name, settings, .. }: EtcdTenantShape) -> EtcdTenant {
+    EtcdTenant { id, name, settings: json!(settings), ..EtcdTenant::default() }
+}
+
+fn unreadable(tenant_id: u32, status: &tonic::Status) -> skerry_backup::Error {
+    let reason = format!("{} cannot be read: {}", TenantId(tenant_id), describe(status));
+    match is_temporary(status) {
+        true => skerry_client::Error::Busy(reason).into(),
+        false => skerry_backup::Error::Refused(reason),
+    }
+}
+
+/// Notes that a log, or a standby, has a further segment.
+pub(crate) fn note_segment(status: &mut LogStatus, head: &Head) {
+    // While timestamps are ahead of the clock, the time of a checkpoint that stands would seem to move.
+    if status.ts != head.checkpoint() {
+        (status.ts, status.reached_ms) = (head.checkpoint(), head.checkpoint_ms());
+    }
+    (status.since, status.segment, status.error) = (head.since, head.number, None);
+}
+
+/// The client of an object store panics on some settings. That must not end one scheduler after the other.
+async fn without_panic<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+    let result = AssertUnwindSafe(work).catch_unwind().await;
+    result.unwrap_or_else(|_| Err(Error("it panicked; see the scheduler's log".to_string())))
+}
+
+fn repository_of(schedule: &Schedule) -> Result<Repository> {
+    let key = schedule.key_file.as_deref().map(Key::read).transpose()?;
+    Ok(Repository::open_or_create(&schedule.url)?.with_key(key))
+}
+
+/// Compressing and hashing would delay the scheduler's timestamps. Dropping the receiver abandons the work.
+fn on_own_thread(
+    work: impl AsyncFnOnce() -> Result<()> + Send + 'static,
+) -> oneshot::Receiver<Result<()>> {
+    let (mut sender, receiver) = oneshot::channel();
+    time::spawn("skerry-backup", move || {
+        let result = crate::process::runtime(1).and_then(|runtime| {
+            runtime.block_on(async {
+                tokio::select! {
+                    result = work() => result,
+                    () = sender.closed() => Err(Error("it was abandoned".to_string())),
+                }
+            })
+        });
+        let _ = sender.send(result);
+    });
+    receiver
 }
 
 fn may_get_secrets(address: &str, is_tls: bool) -> bool {

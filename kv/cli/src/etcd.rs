@@ -2,7 +2,7 @@
 //! ports of stores. `ctl etcd`, backups and restores use it.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,7 +13,9 @@ use skerry_client::grpc::{SchedulerClient, describe, endpoint};
 use skerry_etcd::{Request, TenantId};
 use skerry_proto::etcdpb::backup_client::BackupClient;
 use skerry_proto::etcdpb::etcd_client::EtcdClient;
-use skerry_proto::etcdpb::{Command, ExecuteRequest, ExportRequest, ExportResponse, Load};
+use skerry_proto::etcdpb::{
+    ChangesRequest, ChangesResponse, Command, ExecuteRequest, ExportRequest, ExportResponse, Load,
+};
 use skerry_proto::etcdserverpb::RangeRequest;
 use skerry_proto::metapb::Store;
 use skerry_scheduler::api::etcd::EtcdTenantShape;
@@ -101,7 +103,6 @@ impl EtcdAdmin {
         revision: i64,
         fill: impl AsyncFnOnce(u32) -> Result<()>,
     ) -> Result<EtcdTenantShape> {
-        let revision = first_revision(revision, self.scheduler.timestamp().await?.physical_ms());
         let tenant = self.create(NewEtcdTenant { needs_load: true, ..new }).await?;
         if let Err(error) = fill(tenant.id).await {
             // The name may be another tenant's by now. If this one stays, it serves no client.
@@ -110,16 +111,25 @@ impl EtcdAdmin {
             }
             return Err(error);
         }
-        self.load(tenant.id, Load { revision, ..Load::default() }).await?;
+        let revision = self.open(tenant.id, revision).await?;
         let state = "serving".to_string();
         Ok(EtcdTenantShape { state, revision: Some(revision), stored_bytes: None, ..tenant })
+    }
+
+    /// Ends the load of data of this `revision`. Returns the tenant's first revision.
+    pub(crate) async fn open(&self, tenant_id: u32, revision: i64) -> Result<i64> {
+        let revision = first_revision(revision, self.scheduler.timestamp().await?.physical_ms());
+        self.load(tenant_id, Load { revision, ..Load::default() }).await.map(|()| revision)
     }
 
     /// Writes leases and keys, in as many commands as it takes.
     pub(crate) async fn load(&self, tenant_id: u32, load: Load) -> Result<()> {
         let mut stack = vec![load];
         while let Some(mut load) = stack.pop() {
-            let half = (load.leases.len() + load.kvs.len()) / 2;
+            let half = match load.changes.len() {
+                0 => (load.leases.len() + load.kvs.len()) / 2,
+                changes => changes / 2,
+            };
             if half == 0 || load.encoded_len() <= self.load_bytes.get() {
                 let command = Command { request: Some(Request::Load(load.clone())) };
                 match self.execute(tenant_id, command).await {
@@ -132,12 +142,28 @@ impl EtcdAdmin {
                     Err(status) => return Err(Error(describe(&status))),
                 }
             }
+            if !load.changes.is_empty() {
+                let halves = [load.changes.split_off(half), load.changes];
+                stack.extend(halves.map(|changes| {
+                    let used = BTreeSet::from_iter(changes.iter().map(|kv| kv.lease));
+                    let leases = load.leases.iter().filter(|lease| used.contains(&lease.id));
+                    Load { leases: leases.copied().collect(), changes, ..Load::default() }
+                }));
+                continue;
+            }
             // Leases stay before keys.
             let leases = load.leases.split_off(half.min(load.leases.len()));
             let kvs = load.kvs.split_off(half - load.leases.len());
             stack.extend([Load { leases, kvs, ..Load::default() }, load]);
         }
         Ok(())
+    }
+
+    /// Makes one attempt.
+    pub(crate) async fn changes(&self, request: ChangesRequest) -> tonic::Result<ChangesResponse> {
+        let client = BackupClient::new(self.leader(request.tenant_id).await?);
+        let response = in_time(client.max_decoding_message_size(usize::MAX).changes(request)).await;
+        Ok(response?.into_inner())
     }
 
     /// Makes one attempt.

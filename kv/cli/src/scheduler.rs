@@ -11,7 +11,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::backup::schedule;
+use crate::backup::{log, schedule};
 use crate::error::Result;
 use crate::flags::{Common, checked, data_directory, set};
 use crate::process::{StopSignals, say, serve};
@@ -103,9 +103,11 @@ async fn serve_with_backups(
     stop: impl Future<Output = bool> + Send,
 ) -> skerry_kv::Result<()> {
     let backups = schedule::keep(opened.leader_state(), opened.address(), opened.logger());
+    let log = log::keep(opened.leader_state(), opened.address(), opened.logger());
     tokio::select! {
         served = opened.serve(listener, Box::pin(stop)) => served,
         never = backups => match never {},
+        never = log => match never {},
     }
 }
 

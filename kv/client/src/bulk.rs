@@ -70,9 +70,10 @@ impl Client {
     pub async fn run_backup_job(
         &self,
         store: StoreId,
-        request: JobRequest,
+        mut request: JobRequest,
         time: Duration,
     ) -> Result<JobResponse> {
+        request.context.get_or_insert_default().standby_writer = self.standby_writer;
         self.within(time, self.transport().send(store, request.into())).await?.try_into()
     }
 
@@ -122,6 +123,7 @@ impl Client {
         request: R,
     ) -> Result<R::Response> {
         let mut request: Request = request.into();
+        request.context().standby_writer = self.standby_writer;
         request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
         let sent = self.within(self.options.attempt_timeout, self.transport().send(store, request));
         let mut response = sent.await.map_err(Error::without_effect)?;

@@ -160,6 +160,7 @@ impl Client {
             false => route.peer,
         };
         context.peer = Some(peer);
+        context.standby_writer = self.standby_writer;
         context.region_id = route.region.id;
         context.region_epoch = route.region.region_epoch;
         context.api_version = self.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();

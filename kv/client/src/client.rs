@@ -21,6 +21,7 @@ pub struct Client {
     pub(crate) has_whole_batches: bool,
     /// 0 for the limit of the stores.
     pub(crate) response_bytes_max: u32,
+    pub(crate) standby_writer: u64,
     keyspace: Option<KeyspaceId>,
 }
 
@@ -91,6 +92,7 @@ impl Client {
             deadline: Duration::MAX,
             has_whole_batches: false,
             response_bytes_max: 0,
+            standby_writer: 0,
             keyspace,
         }
     }
@@ -109,6 +111,12 @@ impl Client {
     #[doc(hidden)]
     pub fn with_response_limit(&self, bytes: u32) -> Client {
         Client { response_bytes_max: bytes, ..self.clone() }
+    }
+
+    /// Returns a clone that only the standby with this writer serves; with 0, only a cluster that is no standby.
+    #[doc(hidden)]
+    pub fn as_standby_writer(&self, standby_writer: u64) -> Client {
+        Client { standby_writer, ..self.clone() }
     }
 
     /// Returns a clone that works in another keyspace, or with `None` in a cluster of API V1.

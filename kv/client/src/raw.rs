@@ -102,8 +102,19 @@ impl Client {
 
     /// Deletes raw keys, whether or not they exist. Not atomic: after an error, some of them may be gone.
     pub async fn delete_many(&self, keys: impl IntoIterator<Item: AsRef<[u8]>>) -> Result<()> {
+        self.delete_many_in("", keys).await
+    }
+
+    /// Like [`Client::delete_many`], in a column family.
+    #[doc(hidden)]
+    pub async fn delete_many_in(
+        &self,
+        family: &str,
+        keys: impl IntoIterator<Item: AsRef<[u8]>>,
+    ) -> Result<()> {
         let (keys, for_cas) = (sorted_keys(self.raw_keys(), keys), self.options.atomic_raw_writes);
         let build = |keys: &[Bytes]| RawBatchDeleteRequest {
+            cf: family.to_string(),
             keys: keys.to_vec(),
             for_cas,
             ..Default::default()
@@ -119,10 +130,21 @@ impl Client {
         start: impl AsRef<[u8]>,
         end: impl AsRef<[u8]>,
     ) -> Result<usize> {
-        let (mut cursor, mut regions) = (Cursor::new(self.raw_keys(), &Scan::range(start, end)), 0);
+        self.delete_range_in("", &Scan::range(start, end)).await
+    }
+
+    /// Like [`Client::delete_range`], in a column family.
+    #[doc(hidden)]
+    pub async fn delete_range_in(&self, family: &str, range: &Scan) -> Result<usize> {
+        let (mut cursor, mut regions) = (Cursor::new(self.raw_keys(), range), 0);
         while !cursor.is_done {
             let (start_key, end_key) = cursor.request_keys();
-            let request = RawDeleteRangeRequest { start_key, end_key, ..Default::default() };
+            let request = RawDeleteRangeRequest {
+                start_key,
+                end_key,
+                cf: family.into(),
+                ..Default::default()
+            };
             let reply = self.call(cursor.target(), |_| request.clone()).await?;
             check(reply.response.error)?;
             cursor.advance(&reply.region, &[]);

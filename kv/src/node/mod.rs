@@ -250,7 +250,7 @@ impl Node {
         let owned = (Arc::clone(&engine), Arc::clone(&txn), Arc::clone(&metrics));
         let stats_source = StoreStatsSource::new(identity, owned, &replicas, &config, &directory);
         stats_source.export(&replicas);
-        let context = store_context(&replicas, &identity, &engine, &metrics, &stopping);
+        let context = store_context(&replicas, &identity, &engine, &metrics, &stopping, &scheduler);
         let service = KvService::new(Arc::clone(&raw), Arc::clone(&txn), context);
         let mut node = Node {
             identity,
@@ -555,6 +555,7 @@ fn store_context(
     engine: &Arc<RocksEngine>,
     metrics: &Arc<Metrics>,
     stopping: &watch::Sender<bool>,
+    scheduler: &SchedulerClient,
 ) -> StoreContext {
     StoreContext {
         cluster_id: identity.cluster_id,
@@ -567,6 +568,7 @@ fn store_context(
         metrics: Arc::clone(metrics),
         timer: None,
         quotas: replicas.sources.quotas.clone(),
+        standby_writer: scheduler.standby_writer(),
     }
 }
 

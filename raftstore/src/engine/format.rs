@@ -16,5 +16,8 @@ pub const HISTORY: u32 = 3;
 /// Adds the tenants of etcd's API: their rows, and the scheduler's records of them.
 pub const ETCD: u32 = 4;
 
+/// Adds continuous backups and standbys: the scheduler's records of them, and the steps that replay a tenant's log.
+pub const LOG: u32 = 5;
+
 /// The newest format that this program reads.
-pub const NEWEST: u32 = ETCD;
+pub const NEWEST: u32 = LOG;

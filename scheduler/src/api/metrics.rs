@@ -234,6 +234,12 @@ fn of_health(facts: &Facts) -> Vec<Reading> {
         let help = "The age of the last scheduled backup.";
         readings.push(Reading::new("skerry_scheduler_backup_age_seconds", help, age.as_secs()));
     }
+    for (copy, log) in [("log", &facts.backup_log), ("standby", &facts.standby)] {
+        let help = "How far the continuous backup, or this standby, is behind; 0 without one.";
+        let lag = log.as_ref().map_or(0, |log| log.lag(facts.now.wall_ms).as_secs());
+        let reading = Reading::new("skerry_scheduler_backup_lag_seconds", help, lag);
+        readings.push(reading.with("copy", copy));
+    }
     readings
 }
 

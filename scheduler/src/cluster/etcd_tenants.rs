@@ -119,6 +119,9 @@ impl Cluster {
         if self.format < format::ETCD {
             return Err(invalid("etcd's API can be used after `skerry ctl upgrade finish`"));
         }
+        if !needs_load && self.standby_writer() != 0 {
+            return Err(invalid("this cluster is a standby; `skerry ctl backup promote` opens it"));
+        }
         if let Some(known) = self.etcd_tenants.named(&name) {
             let state = if known.is_deleted { "is still being deleted" } else { "exists already" };
             return Err(invalid(format!("the etcd tenant {name} {state}")));

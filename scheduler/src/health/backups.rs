@@ -35,6 +35,9 @@ pub struct Schedule {
     pub keep_seconds: Option<u64>,
     pub bytes_per_second: u64,
     pub set_ms: u64,
+    /// Whether all changes between the backups are copied too.
+    #[serde(default)]
+    pub has_log: bool,
 }
 
 /// The last attempt at a scheduled backup.

@@ -42,7 +42,7 @@ pub(super) const CHECKS: [Check; 13] = [
     ("replicas", |facts| degraded(facts).into_iter().chain(stuck(facts)).collect()),
     ("schedulers", schedulers),
     ("clocks", clocks),
-    ("backups", |facts| Vec::from_iter(backups(facts))),
+    ("backups", |facts| backups(facts).into_iter().chain(backup_logs(facts)).collect()),
     ("certificates", certificates),
     ("gc", |facts| Vec::from_iter(collection(facts))),
     ("watches", watches),
@@ -200,6 +200,19 @@ fn backups(facts: &Facts) -> Option<Finding> {
             .of("schedule")
             .with(command("Show the schedule", "backup status")),
     )
+}
+
+fn backup_logs(facts: &Facts) -> impl Iterator<Item = Finding> {
+    let logs = [
+        ("log", "The continuous backup to", &facts.backup_log),
+        ("standby", "This standby of the backups in", &facts.standby),
+    ];
+    logs.into_iter().filter_map(|(subject, words, log)| {
+        let log = log.as_ref()?;
+        let title = format!("{words} {} is behind", log.url);
+        let finding = Finding::new(Level::Fault, title, log.trouble(facts.now.wall_ms)?);
+        Some(finding.of(subject).with(command("Show its progress", "backup status")))
+    })
 }
 
 fn certificates(facts: &Facts) -> Vec<Finding> {

@@ -12,6 +12,7 @@
 //!
 //! What it does not do: it probes nothing, and so does not know whether a client can reach the stores.
 
+pub mod backup_log;
 pub mod backups;
 mod findings;
 mod survey;
@@ -23,6 +24,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use skerry_proto::nodepb::NodeReport;
 
+use self::backup_log::LogStatus;
 use self::backups::{Schedule, Status};
 pub use self::findings::CERTIFICATE_DAYS_MIN;
 pub use self::survey::{Condition, Survey};
@@ -95,6 +97,8 @@ pub struct Facts {
     pub knows_time: bool,
     pub is_time_disputed: bool,
     pub backups: Option<(Schedule, Option<Status>)>,
+    pub(crate) backup_log: Option<LogStatus>,
+    pub(crate) standby: Option<LogStatus>,
     pub(crate) now: Moment,
     /// Without tombstones.
     pub(crate) stores: Vec<StoreSummary>,
@@ -127,6 +131,8 @@ impl Facts {
             knows_time: true,
             is_time_disputed: false,
             backups: cluster.backup_schedule(),
+            backup_log: cluster.backup_log(),
+            standby: cluster.standby().map(|standby| standby.log),
             now,
             stores,
             collection: cluster.gc_status(now).ok(),

@@ -175,7 +175,8 @@ impl Pd for Placement {
                 info!(self.leader_state.logger, "store refused: {}", error; "store" => id)
             }
         }
-        reply(&self.leader_state, done, |header, _| PutStoreResponse { header, standby_writer: 0 })
+        let standby_writer = self.leader_state.cluster().standby_writer();
+        reply(&self.leader_state, done, |header, _| PutStoreResponse { header, standby_writer })
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
@@ -237,6 +238,7 @@ impl Pd for Placement {
             .or(Some(0));
         let quotas = self.leader_state.cluster().quotas_for_stores(now);
         let values = self.leader_state.cluster().overrides().of_store(stats.store_id);
+        let standby_writer = self.leader_state.cluster().standby_writer();
         let watermark = Some(self.leader_state.cluster().watermark());
         reply(&self.leader_state, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {
@@ -247,7 +249,7 @@ impl Pd for Placement {
                 now_ms,
                 watermark,
                 quotas,
-                standby_writer: 0,
+                standby_writer,
                 overrides: Some(skerry_proto::nodepb::Overrides { values }),
             },
             None => StoreHeartbeatResponse { header, ..StoreHeartbeatResponse::default() },

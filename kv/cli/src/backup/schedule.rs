@@ -9,29 +9,25 @@
 //! and a new leader overlap, the repository lets only one of them finish.
 
 use std::convert::Infallible;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::FutureExt as _;
+use skerry_backup::Meter;
 use skerry_backup::create::{Options, create};
-use skerry_backup::encryption::Key;
 use skerry_backup::expire::expire;
-use skerry_backup::{Meter, Repository};
-use skerry_base::time::{self, Clock};
+use skerry_base::time::Clock;
 use skerry_client::grpc::SchedulerClient;
 use skerry_proto::types::Ts;
 use skerry_scheduler::health::backups::{SCHEDULE_KEY, STATUS_KEY, Schedule, Status};
 use skerry_scheduler::leader_state::LeaderState;
 use slog::{Logger, info, warn};
-use tokio::sync::oneshot;
 
-use super::{Connected, ts_before};
-use crate::error::{Error, Result};
+use super::{Connected, on_own_thread, repository_of, ts_before, without_panic};
+use crate::error::Result;
 use crate::security::dialer;
 
 /// How often a scheduler looks at the two keys.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `ctl` waits for the first attempt. Wrong credentials, keys or folders fail at its beginning.
 const FIRST_ATTEMPT_WAIT: Duration = Duration::from_secs(10);
 /// Old versions are kept for this many intervals, so that a late backup is still incremental.
@@ -78,11 +74,7 @@ async fn attempt(
     logger: &Logger,
 ) -> Result<()> {
     let cluster = Connected::to(&[address], dialer()).await?;
-    // The client of an object store panics on some settings. That must not end one scheduler after the other.
-    let result =
-        AssertUnwindSafe(back_up(schedule, &cluster, &mut status, logger)).catch_unwind().await;
-    let result =
-        result.unwrap_or_else(|_| Err(Error("it panicked; see the scheduler's log".to_string())));
+    let result = without_panic(back_up(schedule, &cluster, &mut status, logger)).await;
     status.ended_ms = cluster.clock.wall_ms();
     match &result {
         Ok(()) => info!(logger, "backup made"; "url" => &schedule.url),
@@ -98,8 +90,7 @@ async fn back_up(
     status: &mut Status,
     logger: &Logger,
 ) -> Result<()> {
-    let key = schedule.key_file.as_deref().map(Key::read).transpose()?;
-    let repository = Repository::open_or_create(&schedule.url)?.with_key(key);
+    let repository = repository_of(schedule)?;
     let meter = Meter::silent().limited(cluster.client.transport(), schedule.bytes_per_second);
     let next_within = schedule.interval().saturating_mul(INTERVALS_KEPT);
     let verified_within = VERIFIED_WITHIN_SECONDS / schedule.interval_seconds;
@@ -138,12 +129,16 @@ pub(crate) async fn keep(
     loop {
         tokio::time::sleep(LOOK_INTERVAL).await;
         let Some((schedule, status, began_ms)) = current() else { continue };
-        if began_ms < schedule.due_ms(status.as_ref(), began_ms) {
+        let log = leader_state().and_then(|leader_state| leader_state.cluster().backup_log());
+        if !schedule.is_due(status.as_ref(), log.as_ref(), began_ms) {
             continue;
         }
         let (url, set_ms) = (schedule.url.clone(), Some(schedule.set_ms));
         let status = Status { url, set_ms, began_ms, ..status.unwrap_or_default() };
-        let mut attempt = on_own_thread(schedule.clone(), address.clone(), status, logger.clone());
+        let mut attempt = {
+            let (schedule, address, logger) = (schedule.clone(), address.clone(), logger.clone());
+            on_own_thread(async move || attempt(&schedule, address, status, &logger).await)
+        };
         while current().is_some_and(|(current, ..)| current == schedule) {
             let Ok(ended) = tokio::time::timeout(LOOK_INTERVAL, &mut attempt).await else {
                 continue;
@@ -156,26 +151,4 @@ pub(crate) async fn keep(
             break;
         }
     }
-}
-
-/// Compressing and hashing would delay the scheduler's timestamps. Dropping the receiver abandons the attempt.
-fn on_own_thread(
-    schedule: Schedule,
-    address: String,
-    status: Status,
-    logger: Logger,
-) -> oneshot::Receiver<Result<()>> {
-    let (mut sender, receiver) = oneshot::channel();
-    time::spawn("skerry-backup", move || {
-        let result = crate::process::runtime(1).and_then(|runtime| {
-            runtime.block_on(async {
-                tokio::select! {
-                    result = attempt(&schedule, address, status, &logger) => result,
-                    () = sender.closed() => Err(Error("it was abandoned".to_string())),
-                }
-            })
-        });
-        let _ = sender.send(result);
-    });
-    receiver
 }

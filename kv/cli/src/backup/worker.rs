@@ -57,7 +57,9 @@ impl Worker {
             let _turn = turn;
             let job = async {
                 let opened = self.open(request.access)?;
-                let output = serve(&request.job, arrived, &self.client, &opened.1).await;
+                let writer = request.context.map_or(0, |it| it.standby_writer);
+                let client = self.client.as_standby_writer(writer);
+                let output = serve(&request.job, arrived, &client, &opened.1).await;
                 tokio::spawn(async move {
                     tokio::time::sleep(KEPT_FOR).await;
                     drop(opened);

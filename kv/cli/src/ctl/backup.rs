@@ -12,7 +12,6 @@ use skerry_backup::create::{Created, Options, create};
 use skerry_backup::encryption::Key;
 use skerry_backup::expire::{Expired, expire};
 use skerry_backup::manifest::Gap;
-use skerry_backup::repository::folder_of;
 use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
 use skerry_base::size::size;
@@ -20,6 +19,7 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::format;
 use skerry_scheduler::api::calendar;
+use skerry_scheduler::health::backup_log::{LOG_KEY, LogStatus};
 use skerry_scheduler::health::backups::Schedule;
 
 use self::place::{Place, keys_of, some_of, with_jobs};
@@ -31,8 +31,12 @@ use crate::security::dialer;
 use crate::text::table;
 
 mod etcd;
+mod log;
+mod mirror;
 mod place;
+mod prepare;
 mod restore;
+mod standby;
 
 /// Each old file is verified once in this many backups by hand.
 const VERIFIED_WITHIN: u64 = 7;
@@ -54,6 +58,15 @@ pub(super) enum Command {
     },
     /// Write the keys of a backup, or of a moment between two, to this cluster
     Restore(Box<restore::Arguments>),
+    /// Apply the rest of the log to this standby, and open it to clients; stop the other cluster first
+    Promote {
+        /// The key of the backups; default: the file that `restore --follow` has named
+        #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
+        key_file: Option<PathBuf>,
+        /// Do without the rest of the log, if that cannot be read
+        #[arg(long)]
+        as_is: bool,
+    },
     /// List the backups, and the moments that each can restore
     List(Place),
     /// Show what one backup holds
@@ -90,8 +103,11 @@ pub(super) enum Command {
         /// Delete backups that are older than this, such as 7d; default: none
         #[arg(long, value_name = "TIME", value_parser = parse_duration)]
         keep: Option<Duration>,
+        /// Also copy all changes every few seconds, so that a disaster loses only seconds
+        #[arg(long)]
+        log: bool,
     },
-    /// Show the cluster's schedule, and how its last backup went
+    /// Show the cluster's schedule, how its last backup went, and the lag of its log or of a standby
     Status,
     /// End the cluster's schedule; the backups stay
     Stop,
@@ -129,6 +145,9 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
             make(&cluster().await?, place, rate, options, is_json).await
         }
         Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
+        Command::Promote { key_file, as_is } => {
+            standby::promote(cluster().await?, key_file, as_is, is_json).await
+        }
         Command::List(place) => list(&place.open()?).await,
         Command::Describe { place, number } => Ok(described(&place.open()?.find(number).await?)),
         Command::Verify { place, number } => check(&place.open()?, number, is_json).await,
@@ -146,8 +165,8 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
                 json: json!({ "deleted_backups": backups, "deleted_files": files, "oldest": oldest }),
             })
         }
-        Command::Every { interval, place, rate, keep } => {
-            let schedule = schedule_of(interval, place, &rate, keep)?;
+        Command::Every { interval, place, rate, keep, log } => {
+            let schedule = schedule_of(interval, place, &rate, keep, log)?;
             every(&cluster().await?, schedule).await
         }
         Command::Keygen { file } => {
@@ -297,7 +316,9 @@ async fn list(repository: &Repository) -> Result<Answer> {
     rows.push(titled(&["backup", "taken", "keys", "size", "restores"]));
     rows.reverse();
     all.reverse();
-    Ok(Answer { text: table(&rows), json: all.into() })
+    let backups = Vec::from_iter(all.iter().filter_map(|it| it["ts"].as_u64()));
+    let (log, runs) = log::list(repository, &backups).await?;
+    Ok(Answer { text: table(&rows) + &log, json: [all, runs].concat().into() })
 }
 
 async fn check(repository: &Repository, number: Option<u64>, is_json: bool) -> Result<Answer> {
@@ -308,12 +329,18 @@ async fn check(repository: &Repository, number: Option<u64>, is_json: bool) -> R
         return Err(Error(corrupted.join("; ")));
     }
     let (backups, files, bytes) = (verified.backups, verified.files, verified.stored_bytes);
+    let segments = verified.segments;
+    let log = if segments > 0 {
+        format!(", nor in {segments} segments of the log")
+    } else {
+        String::new()
+    };
     Ok(Answer {
         text: format!(
-            "nothing is corrupted in {backups} backups with {files} files of {}\n",
+            "nothing is corrupted in {backups} backups with {files} files of {}{log}\n",
             size(bytes)
         ),
-        json: json!({ "backups": backups, "files": files, "stored_bytes": bytes }),
+        json: json!({ "backups": backups, "files": files, "stored_bytes": bytes, "segments": segments }),
     })
 }
 
@@ -322,23 +349,21 @@ fn schedule_of(
     place: Place,
     rate: &Rate,
     keep: Option<Duration>,
+    has_log: bool,
 ) -> Result<Schedule> {
     if interval.as_secs() == 0 {
         return Err(Error("the interval must be at least a second".to_string()));
     }
-    let url = match folder_of(&place.url) {
-        // The scheduler runs in another directory.
-        Some(folder) => std::path::absolute(folder)?.display().to_string(),
-        None => skerry_backup::repository::url_of(&place.url).map(|_| place.url.clone())?,
-    };
+    let Place { url, key_file } = place.absolute()?;
     let (interval_seconds, keep_seconds) = (interval.as_secs(), keep.map(|keep| keep.as_secs()));
     Ok(Schedule {
         url,
-        key_file: place.key_file.map(std::path::absolute).transpose()?,
+        key_file,
         interval_seconds,
         keep_seconds,
         bytes_per_second: rate.bytes_per_second(),
         set_ms: 0,
+        has_log,
     })
 }
 
@@ -347,6 +372,10 @@ async fn every(cluster: &Connected, schedule: Schedule) -> Result<Answer> {
     if schedule.key_file.is_some() && cluster.format < format::HISTORY {
         let reason =
             "an older scheduler would ignore the key; run `skerry ctl upgrade finish` first";
+        return Err(Error(reason.to_string()));
+    }
+    if schedule.has_log && cluster.format < format::LOG {
+        let reason = "an older scheduler would ignore --log; run `skerry ctl upgrade finish` first";
         return Err(Error(reason.to_string()));
     }
     let schedule = Schedule { set_ms: cluster.clock.wall_ms(), ..schedule };
@@ -361,13 +390,18 @@ async fn every(cluster: &Connected, schedule: Schedule) -> Result<Answer> {
 }
 
 async fn status(cluster: &Connected) -> Result<Answer> {
+    let now_ms = cluster.clock.wall_ms();
+    if let Some(log) = standby::get(&cluster.scheduler).await?.map(|standby| standby.log) {
+        let text = format!("standby of {}: {}\n", log.url, log::progress(&log, now_ms));
+        return Ok(Answer { text, json: json!({ "standby": log }) });
+    }
     let Some((schedule, status)) = schedule::get(&cluster.scheduler).await? else {
         let text = "the cluster makes no backups; `skerry ctl backup every` sets a schedule\n";
         return Ok(Answer { text: text.to_string(), json: json!({ "schedule": null }) });
     };
     let length = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
     let last = status.as_ref().and_then(|status| status.last_backup);
-    let now_ms = cluster.clock.wall_ms();
+    let log = LogStatus::parse(&schedule, cluster.scheduler.etcd_get(LOG_KEY).await?.as_deref());
     let trouble = schedule.trouble(status.as_ref(), now_ms);
     let due_ms = schedule.due_ms(status.as_ref(), now_ms);
     let rows = [
@@ -376,12 +410,13 @@ async fn status(cluster: &Connected) -> Result<Answer> {
         ("every", Some(length(schedule.interval_seconds))),
         ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
         ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),
+        ("log", log.as_ref().map(|log| log::progress(log, now_ms))),
         ("FAILED", trouble.map(|(_, title, advice)| format!("{title}. {advice}"))),
         ("next", Some(if due_ms <= now_ms { "now".into() } else { calendar(due_ms) })),
     ];
     let rows = rows.into_iter().filter_map(|(what, is)| Some(vec![what.to_string(), is?]));
     Ok(Answer {
         text: table(&Vec::from_iter(rows)),
-        json: json!({ "schedule": schedule, "status": status }),
+        json: json!({ "schedule": schedule, "status": status, "log": log }),
     })
 }

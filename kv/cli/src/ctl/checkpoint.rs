@@ -12,6 +12,7 @@ use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use skerry_backup::encryption::sha256;
+use skerry_backup::log::Replay;
 use skerry_backup::repository::folder_of;
 use skerry_backup::target::{Checkpoint, Scheduler};
 use skerry_base::time::{Clock, SystemClock};
@@ -32,6 +33,8 @@ const SCATTER_TRIES: usize = 5;
 pub(super) struct Saved {
     /// The number of the backup, and the timestamp in it. An import has none.
     pub(super) moment: Option<(u64, u64)>,
+    /// The part of the log that follows the backup.
+    pub(super) replay: Option<Replay>,
     pub(super) checkpoint: Checkpoint,
     /// Whether the destination had no keys before the first run.
     #[serde(default)]
@@ -92,6 +95,15 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Returns the restore with which a standby begins.
+    pub(super) async fn of_standby(cluster: &'a Connected) -> Result<Run<'a>> {
+        let key = "/skerry/restore/standby".to_string();
+        let found = cluster.scheduler.etcd_get(&key).await?;
+        let resumed: Option<Saved> = found.map(|it| serde_json::from_slice(&it)).transpose()?;
+        let saved = Cell::new(Some((resumed.unwrap_or_default(), SystemClock.monotonic())));
+        Ok(Run { cluster, key, resumed, saved })
+    }
+
     pub(super) fn checkpoint(&self) -> Checkpoint {
         self.resumed.unwrap_or_default().checkpoint
     }
@@ -100,10 +112,12 @@ impl<'a> Run<'a> {
     pub(super) async fn begin(
         &self,
         moment: Option<(u64, u64)>,
+        replay: Option<Replay>,
         destination: &Destination,
     ) -> Result<()> {
         let saved = self.resumed.unwrap_or(Saved {
             moment,
+            replay,
             was_empty: !destination.overwrite,
             ..Saved::default()
         });

@@ -141,7 +141,7 @@ async fn copy(
     for are_raw in kinds.clone().filter(|_| !destination.overwrite && !destination.resume) {
         target.check_empty(are_raw).await?;
     }
-    run.begin(None, destination).await?;
+    run.begin(None, None, destination).await?;
     let copied = with_gauge(is_json, async |meter| {
         let pairs = import::import(
             source,

@@ -138,3 +138,11 @@ groups:
         annotations:
           summary: Old versions of the last {{ $value | humanizeDuration }} are not collected.
           runbook: skerry monitoring explain SkerryGcBehind
+
+      - alert: SkerryBackupBehind
+        expr: skerry_scheduler_backup_lag_seconds > 60
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: The backup's {{ $labels.copy }} lacks the changes of the last {{ $value | humanizeDuration }}.
+          runbook: skerry monitoring explain SkerryBackupBehind

@@ -7,6 +7,7 @@
 //! **Invariant.** Every call here is safe to repeat: lost ids are not missed, and the other calls set or read state.
 //! Checked by `calls_to_the_scheduler_can_be_repeated`.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{RwLock, RwLockReadGuard};
 use std::time::Duration;
@@ -77,6 +78,7 @@ pub struct SchedulerClient {
     current: AtomicUsize,
     /// 0 until [`SchedulerClient::expect_cluster`].
     cluster_id: AtomicU64,
+    standby_writer: Arc<AtomicU64>,
     dialer: Dialer,
     observer: Box<dyn Fn(&'static str, &'static str) + Send + Sync>,
 }
@@ -149,6 +151,7 @@ impl SchedulerClient {
             endpoints: RwLock::new(endpoints),
             current: 0.into(),
             cluster_id: 0.into(),
+            standby_writer: Arc::default(),
             dialer: Dialer::default(),
             observer: Box::new(|_, _| {}),
         }
@@ -452,7 +455,14 @@ impl SchedulerClient {
 
     /// Registers a store, or its new address.
     pub async fn put_store(&self, store: metapb::Store) -> Outcome<()> {
-        call!(self.put_store(PutStoreRequest { store: Some(store) })).map(drop)
+        let response = call!(self.put_store(PutStoreRequest { store: Some(store) }))?;
+        self.standby_writer.store(response.standby_writer, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns the id of a standby's only client, or 0. Each registration and heartbeat of a store updates it.
+    pub fn standby_writer(&self) -> Arc<AtomicU64> {
+        self.standby_writer.clone()
     }
 
     /// Reports that a store is alive, and how full it is.
@@ -460,7 +470,9 @@ impl SchedulerClient {
         &self,
         stats: pdpb::StoreStats,
     ) -> Outcome<pdpb::StoreHeartbeatResponse> {
-        call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) }))
+        let response = call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) }))?;
+        self.standby_writer.store(response.standby_writer, Ordering::Relaxed);
+        Ok(response)
     }
 
     /// Reports the lowest resolved timestamp of a store's replicas.

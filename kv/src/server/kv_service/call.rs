@@ -10,6 +10,7 @@
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -48,6 +49,7 @@ pub(super) struct CallSetup {
     pub(super) timer: Option<Timer>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) quotas: Arc<Quotas>,
+    pub(super) standby_writer: Arc<AtomicU64>,
     pub(super) storage: Arc<dyn Storage>,
 }
 
@@ -115,6 +117,11 @@ impl<'a> Call<'a> {
             let reason = format!("the request is for cluster {named}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));
         }
+        check_standby(
+            T::METHOD,
+            wire.standby_writer,
+            setup.standby_writer.load(Ordering::Relaxed),
+        )?;
         let timeline = Timeline::start(SystemClock);
         let end = timeline.began() + budget(from_client, wire.max_execution_duration_ms);
         let end = account::begin(tenant(T::METHOD, wire, limited.is_some()), end);
@@ -243,6 +250,18 @@ impl<'a> Call<'a> {
             })),
         }
     }
+}
+
+/// Refuses all clients of a standby but its `writer`, and a former writer in any cluster.
+fn check_standby(method: &str, named: u64, writer: u64) -> Result<(), Status> {
+    // Garbage collection resolves the locks of a writer that has died.
+    const FOR_ALL: [&str; 5] =
+        ["KvScanLock", "KvCheckTxnStatus", "KvCheckSecondaryLocks", "KvResolveLock", "SplitRegion"];
+    Err(Status::permission_denied(match named {
+        _ if named == writer || FOR_ALL.contains(&method) => return Ok(()),
+        0 => "this cluster is a standby; `skerry ctl backup promote` opens it",
+        _ => "this command is not the writer of a standby",
+    }))
 }
 
 /// Returns the tenant of a request, unless it is that of its connection.

@@ -61,6 +61,8 @@ pub struct StoreContext {
     pub stopping: watch::Receiver<bool>,
     pub metrics: Arc<Metrics>,
     pub quotas: Arc<Quotas>,
+    /// The id of a standby's only client, or 0.
+    pub standby_writer: Arc<AtomicU64>,
     /// `None` outside the simulator.
     pub timer: Option<Timer>,
 }
@@ -82,6 +84,7 @@ impl StoreContext {
             stopping: watch::channel(false).1,
             metrics: Metrics::new(None),
             quotas: Arc::default(),
+            standby_writer: Arc::default(),
             timer: None,
         }
     }
@@ -111,6 +114,7 @@ impl StoreCalls {
                 timer: context.timer,
                 metrics: context.metrics,
                 quotas: context.quotas,
+                standby_writer: context.standby_writer,
                 storage: context.storage.clone(),
             },
             store_id: context.store_id,

@@ -7,6 +7,7 @@ use skerry_backup::encryption::Key;
 use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::Gap;
 use skerry_backup::range::describe;
+use skerry_backup::repository::{folder_of, url_of};
 use skerry_backup::{Manifest, Repository};
 use skerry_proto::backuppb::Space;
 
@@ -26,6 +27,15 @@ pub(crate) struct Place {
 impl Place {
     pub(super) fn key(&self) -> Result<Option<Key>> {
         Ok(self.key_file.as_deref().map(Key::read).transpose()?)
+    }
+
+    /// Returns it for a process that runs in another directory.
+    pub(super) fn absolute(&self) -> Result<Place> {
+        let url = match folder_of(&self.url) {
+            Some(folder) => std::path::absolute(folder)?.display().to_string(),
+            None => url_of(&self.url).map(|_| self.url.clone())?,
+        };
+        Ok(Place { url, key_file: self.key_file.as_ref().map(std::path::absolute).transpose()? })
     }
 
     pub(super) fn open(&self) -> Result<Repository> {

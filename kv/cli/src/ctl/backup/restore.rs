@@ -7,43 +7,35 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use serde_json::json;
 use skerry_backup::jobs::Workers;
+use skerry_backup::log::{Erased, Replay};
 use skerry_backup::manifest::{About, Gap, KeyspaceSettings, is_raw};
 use skerry_backup::moment::backup_for;
 use skerry_backup::range::{Keys, Keyspace, describe};
-use skerry_backup::restore::{Checked, Contents, PREFIX_BYTES, Restore};
-use skerry_backup::target::{Checkpoint, Target};
+use skerry_backup::restore::{Checked, Contents, Restore};
+use skerry_backup::target::Target;
 use skerry_backup::{Manifest, Meter, Moment, Repository};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
-use skerry_proto::backuppb::Space;
-use skerry_proto::types::{StoreId, Ts};
-use skerry_scheduler::api::paths;
-use skerry_scheduler::api::requests::{KeyspaceConfig, NewKeyspace, NewState, ResetTs};
+use skerry_proto::types::Ts;
 
 use super::etcd::{EtcdRestore, EtcdSelection};
+use super::log::{self, LogRestore};
 use super::place::{Place, keys_of, some_of, with_jobs};
+use super::prepare::{STATES, check_fit, restore_keyspace, succeed};
+use super::standby;
 use crate::backup::{Connected, time_of, ts_before};
 use crate::ctl::answer::Answer;
-use crate::ctl::checkpoint::Run;
+use crate::ctl::checkpoint::{Run, Saved};
 use crate::ctl::gauge::with_gauge;
 use crate::ctl::selection::{Destination, Selection};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
-/// The most that a log entry adds to a pair: its header, and the fields of a lock.
-const ENTRY_OVERHEAD_BYTES: usize = 320;
-
-/// A scheduler's timestamps lead its clock by up to a window, which is 3 seconds by default.
-const LEAD_MS_MAX: u64 = 5_000;
-
-/// The states that a keyspace goes through.
-const STATES: [&str; 4] = ["ENABLED", "DISABLED", "ARCHIVED", "TOMBSTONE"];
-
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
     #[command(flatten)]
     place: Place,
-    /// The moment: a time in UTC such as 2026-12-25T22:30:00Z, or a timestamp; default: the newest backup
+    /// The moment: a time in UTC such as 2026-12-25T22:30:00Z, or a timestamp; default: the newest
     #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with = "backup")]
     at: Option<At>,
     /// The number of a backup
@@ -61,12 +53,20 @@ pub(crate) struct Arguments {
     /// Leave out the keys that a range deletion has made unknown at that moment, and list their ranges
     #[arg(long)]
     skip_deleted: bool,
+    /// Use only the backups, and not the log of a continuous backup
+    #[arg(long)]
+    skip_log: bool,
+    /// Make this cluster a standby: apply the log as it grows, and refuse other clients until `backup promote`
+    #[arg(long, conflicts_with_all = ["at", "backup", "keyspace", "prefix", "start", "end", "into_keyspace", "into_prefix", "overwrite", "etcd_tenant", "skip_corrupted", "skip_deleted", "skip_log"])]
+    follow: bool,
 }
 
 /// What a restore has done.
 #[derive(Default)]
 struct Restored {
     pairs: u64,
+    /// The puts and deletes from the log.
+    changes: u64,
     left_out: Vec<String>,
     notes: Vec<String>,
 }
@@ -96,22 +96,34 @@ pub(super) async fn run(
 ) -> Result<Answer> {
     let repository = arguments.place.open()?;
     let cluster = Connected::to(schedulers, dialer()).await?;
+    if arguments.follow {
+        let (restart, rate) =
+            (arguments.destination.restart, arguments.selection.bytes_per_second());
+        return standby::follow(cluster, &arguments.place, restart, rate, is_json).await;
+    }
     if arguments.etcd.etcd_tenant.is_some() {
         return restore_etcd_tenant(&cluster, &repository, &arguments, is_json).await;
     }
     let run =
         Run::find(&cluster, repository.location(), &arguments.selection, &arguments.destination)
             .await?;
-    let (manifest, ts) =
-        choose(&repository, &arguments, run.resumed.and_then(|it| it.moment)).await?;
+    let (mut manifest, ts, replay) = choose(&repository, &arguments, run.resumed).await?;
+    if let Some(replay) = replay {
+        // Keyspaces may be younger than the backup.
+        let (about, later) =
+            (&mut manifest.cluster, repository.log_head(replay.last).await?.cluster);
+        about.keyspaces.extend(later.keyspaces);
+        about.keyspace_settings.extend(later.keyspace_settings);
+        about.clock_lead_ms = later.clock_lead_ms;
+    }
     let (moment, began) = (Moment::new(&repository, &manifest, ts)?, SystemClock.monotonic());
     let workers = cluster.workers(&repository).await?;
     let written = with_gauge(is_json, async |meter| {
         let meter =
             meter.limited(cluster.client.transport(), arguments.selection.bytes_per_second());
-        restore(&run, &workers, &moment, &arguments, &meter).await
+        restore(&run, &workers, &moment, replay, &arguments, &meter).await
     });
-    let Restored { pairs, left_out, notes } = written.await?;
+    let Restored { pairs, changes, left_out, notes } = written.await?;
     let seconds = (SystemClock.monotonic() - began).as_secs_f64();
     let mut text = format!("restored {pairs} keys as of {} in {seconds:.1} s\n", time_of(ts));
     let raw_backup = manifest.number - u64::from(ts < manifest.ts);
@@ -123,11 +135,22 @@ pub(super) async fn run(
         let time = time_of(manifest.earliest());
         text += &format!("Raw keys have no history, and are as of {time}, backup {raw_backup}.\n");
     }
+    if let Some(Replay { ts, raw_last, .. }) = replay {
+        let raw_ts = match raw_last {
+            0 => manifest.ts,
+            number => repository.log_head(number).await?.raw_ts,
+        };
+        let [time, raw_time] = [ts, raw_ts].map(time_of);
+        text += &format!(
+            "{changes} changes from the log bring them to {time}, and raw keys to {raw_time}.\n"
+        );
+    }
+    let ts = replay.map_or(ts, |it| it.ts);
     text.extend(left_out.iter().map(|keys| format!("LEFT OUT: {keys}\n")));
     text.extend(notes.iter().map(|note| format!("{note}\n")));
     let json = json!({
         "pairs": pairs, "ts": ts, "backup": manifest.number, "raw_backup": raw_backup, "seconds": seconds,
-        "left_out": left_out, "notes": notes,
+        "changes": changes, "left_out": left_out, "notes": notes,
     });
     Ok(with_jobs(Answer { text, json }, &workers))
 }
@@ -138,12 +161,12 @@ async fn restore_etcd_tenant(
     arguments: &Arguments,
     is_json: bool,
 ) -> Result<Answer> {
-    let (manifest, ts) = choose(repository, arguments, None).await?;
+    let (manifest, ts, replay) = choose(repository, arguments, None).await?;
     let (moment, mut notes) = (Moment::new(repository, &manifest, ts)?, Vec::new());
     let written = with_gauge(is_json, async |meter| {
         let meter =
             meter.limited(cluster.client.transport(), arguments.selection.bytes_per_second());
-        let etcd = check_etcd(cluster, &moment, arguments, &mut Vec::new(), &meter).await?;
+        let etcd = check_etcd(cluster, &moment, replay, arguments, &mut Vec::new(), &meter).await?;
         etcd.run(cluster, repository, &mut notes, &meter).await
     });
     let pairs = written.await?;
@@ -155,6 +178,7 @@ async fn restore_etcd_tenant(
 async fn check_etcd(
     cluster: &Connected,
     moment: &Moment<'_>,
+    replay: Option<Replay>,
     arguments: &Arguments,
     left_out: &mut Vec<String>,
     meter: &Meter<'_>,
@@ -164,39 +188,75 @@ async fn check_etcd(
     if keyspace.is_some() || selection.keys_into(destination) != Keys::default() {
         return Ok(EtcdRestore::default());
     }
-    let mut etcd = EtcdRestore::select(moment, &arguments.etcd).await?;
+    let mut etcd = EtcdRestore::select(moment, replay, &arguments.etcd).await?;
     left_out.extend(etcd.check_names(cluster, destination).await?);
     left_out.extend(skipped(etcd.check_files(moment.repository, meter).await?, arguments)?);
     Ok(etcd)
 }
 
-/// Returns the backup and the timestamp to restore. A restore that resumes keeps to those that it began with.
+/// Returns the backup, the timestamp in it, and the part of the log that follows. A restore that resumes keeps to those
+/// that it began with.
 async fn choose(
     repository: &Repository,
     arguments: &Arguments,
-    resumed: Option<(u64, u64)>,
-) -> Result<(Manifest, u64)> {
-    let (manifest, ts) = match (arguments.at, arguments.backup, resumed) {
-        (Some(at), ..) => find(repository, at).await?,
-        (None, None, Some((number, ts))) => (repository.find(Some(number)).await?, ts),
-        (None, number, _) => {
-            let manifest = repository.find(number).await?;
+    resumed: Option<Saved>,
+) -> Result<(Manifest, u64, Option<Replay>)> {
+    let Some(Saved { moment: Some((number, ts)), replay, .. }) = resumed else {
+        return choose_anew(repository, arguments).await;
+    };
+    let began = (number, replay.map_or(ts, |it| it.ts));
+    if arguments.at.is_some() || arguments.backup.is_some() {
+        let (manifest, ts, replay) = choose_anew(repository, arguments).await?;
+        if began != (manifest.number, replay.map_or(ts, |it| it.ts)) {
+            return Err(Error(format!(
+                "the interrupted restore is of backup {number} at timestamp {}; --resume cannot change that",
+                began.1
+            )));
+        }
+    }
+    Ok((repository.find(Some(number)).await?, ts, replay))
+}
+
+async fn choose_anew(
+    repository: &Repository,
+    Arguments { at, backup, etcd, destination, skip_log, .. }: &Arguments,
+) -> Result<(Manifest, u64, Option<Replay>)> {
+    let in_backup = match at {
+        Some(at) => find(repository, *at).await,
+        None => {
+            let manifest = repository.find(*backup).await?;
             let ts = manifest.ts;
-            (manifest, ts)
+            Ok((manifest, ts))
         }
     };
-    match resumed.filter(|began| *began != (manifest.number, ts)) {
-        Some((number, ts)) => Err(Error(format!(
-            "the interrupted restore is of backup {number} at timestamp {ts}; --resume cannot change that"
-        ))),
-        None => Ok((manifest, ts)),
+    let is_backup = at.is_some() && in_backup.as_ref().is_ok_and(|(it, ts)| it.ts == *ts);
+    let ts = at.map(|(At::Timestamp(ts) | At::Time(ts))| ts);
+    let in_log = match etcd.etcd_tenant.as_ref().zip(etcd.revision) {
+        Some((name, revision)) => {
+            Some(log::find_revision(repository, name, revision, ts.unwrap_or(u64::MAX)).await?)
+        }
+        None if *skip_log || is_backup || backup.is_some() => None,
+        None => log::find(repository, ts).await.map_err(log::advised)?,
+    };
+    let Some((manifest, replay)) = in_log else { return in_backup.map(|(it, ts)| (it, ts, None)) };
+    if destination.overwrite {
+        let reason = "the log also deletes keys, so it needs an empty place; leave out --overwrite, or add --skip-log";
+        return Err(Error(reason.to_string()));
     }
+    if let Some(At::Time(ts)) = at {
+        let head = repository.log_head(replay.last).await?;
+        let newest = repository.search_log(|_| false).await?[0].take().unwrap_or_default();
+        check_time(*ts, head.closed_ts, [&head.cluster, &newest.cluster])?;
+    }
+    let ts = manifest.ts;
+    Ok((manifest, ts, Some(replay)))
 }
 
 async fn restore(
     run: &Run<'_>,
     workers: &Workers,
     moment: &Moment<'_>,
+    replay: Option<Replay>,
     arguments: &Arguments,
     meter: &Meter<'_>,
 ) -> Result<Restored> {
@@ -208,32 +268,25 @@ async fn restore(
     let keyspaces = Vec::from_iter(names.keys().copied());
     let mut restore = Restore::new(moment, (!is_whole).then_some(&keyspaces), &keys);
     let mut restored = Restored::default();
-    let from = run.checkpoint();
-    let contents =
-        check_backup(&mut restore, from, workers, moment, arguments, &mut restored.left_out, meter)
-            .await?;
-    let etcd = check_etcd(cluster, moment, arguments, &mut restored.left_out, meter).await?;
-
-    let existing = cluster.keyspaces().await?;
-    for (keyspace, (_, name)) in &names {
-        let Some(contents) = contents.get(keyspace) else { continue };
-        check_fit(cluster, contents).await?;
-        if !destination.overwrite
-            && !destination.resume
-            && name.is_none_or(|name| existing.keyspaces.contains_key(name))
-        {
-            let target =
-                Target::new(&cluster.writing_to(*name).await?, &keys, cluster.wall_clock());
-            for space in &contents.spaces {
-                target.check_empty(is_raw(*space)).await?;
-            }
-        }
+    let (from, left_out, repository) =
+        (run.checkpoint(), &mut restored.left_out, moment.repository);
+    left_out.extend(check_gaps(&restore, moment, arguments)?);
+    let mut checked = restore.check(from, workers, meter).await?;
+    let log =
+        replay.map(|replay| LogRestore { repository, replay, keyspaces: &keyspaces, keys: &keys });
+    if let Some(log) = &log {
+        let gaps = log.check(&mut checked.contents, is_whole, meter).await?;
+        left_out.extend(check_log_gaps(&gaps, manifest, arguments)?);
     }
+    left_out.extend(check_corrupted(&checked, &manifest.cluster, arguments)?);
+    let etcd = check_etcd(cluster, moment, replay, arguments, left_out, meter).await?;
+    let existing = check_places(cluster, &names, &checked.contents, &keys, destination).await?;
 
     // Up to here, nothing has changed.
     let is_successor = is_whole && cluster.id != manifest.cluster_id;
     if is_successor {
-        succeed(cluster, manifest).await?;
+        succeed(cluster, replay.map_or(manifest.ts, |it| it.ts), manifest.cluster.clock_lead_ms)
+            .await?;
     }
     let clients = restore_keyspaces(
         cluster,
@@ -249,14 +302,45 @@ async fn restore(
         .iter()
         .map(|(keyspace, client)| (*keyspace, Target::new(client, &keys, cluster.wall_clock())))
         .collect();
-    run.begin(Some((manifest.number, moment.ts)), destination).await?;
+    run.begin(Some((manifest.number, moment.ts)), replay, destination).await?;
     // First, before a client's request creates an empty `default`.
     restored.pairs = etcd.run(cluster, moment.repository, &mut restored.notes, meter).await?;
-    let written = restore.run(&targets, run, from, workers, meter).await;
-    restored.pairs += written
-        .map_err(|error| run.interrupted(&error, &format!("--overwrite --at {}", moment.ts)))?;
+    let again =
+        replay.map_or(format!("--overwrite --at {}", moment.ts), |_| "an empty place".into());
+    let interrupted = |error| run.interrupted(&error, &again);
+    restored.pairs +=
+        restore.run(&targets, run, from, workers, meter).await.map_err(interrupted)?;
+    if let Some(log) = log {
+        restored.changes =
+            log.run(&targets, &checked.contents, meter).await.map_err(interrupted)?;
+    }
     run.end().await?;
     Ok(restored)
+}
+
+/// Checks that the keys fit, and that their places are empty. Returns the cluster's keyspaces.
+async fn check_places(
+    cluster: &Connected,
+    names: &BTreeMap<Keyspace, Names<'_>>,
+    contents: &BTreeMap<Keyspace, Contents>,
+    keys: &Keys,
+    destination: &Destination,
+) -> Result<About> {
+    let existing = cluster.keyspaces().await?;
+    for (keyspace, (_, name)) in names {
+        let Some(contents) = contents.get(keyspace) else { continue };
+        check_fit(cluster, contents).await?;
+        if !destination.overwrite
+            && !destination.resume
+            && name.is_none_or(|name| existing.keyspaces.contains_key(name))
+        {
+            let target = Target::new(&cluster.writing_to(*name).await?, keys, cluster.wall_clock());
+            for space in &contents.spaces {
+                target.check_empty(is_raw(*space)).await?;
+            }
+        }
+    }
+    Ok(existing)
 }
 
 /// Returns a client for each keyspace whose keys are to be written.
@@ -294,33 +378,53 @@ async fn restore_keyspaces(
     Ok(clients)
 }
 
-/// Checks that the backup has all the selected keys, or lists in `left_out` those that may be skipped.
-async fn check_backup(
-    restore: &mut Restore<'_>,
-    from: Checkpoint,
-    workers: &Workers,
+/// Checks that the backup knows all the selected keys at the moment, or returns those that may be skipped.
+fn check_gaps(
+    restore: &Restore<'_>,
     moment: &Moment<'_>,
     arguments: &Arguments,
-    left_out: &mut Vec<String>,
-    meter: &Meter<'_>,
-) -> Result<BTreeMap<Keyspace, Contents>> {
-    let about = &moment.manifest.cluster;
-    let deleted = |gap: &Gap| {
-        format!(
-            "{}, which a range deletion may have removed by {}",
-            keys_of(gap, moment.manifest),
-            time_of(gap.before)
-        )
-    };
-    left_out.extend(restore.gaps_at(moment.ts).map(deleted));
-    if !left_out.is_empty() && !arguments.skip_deleted {
-        let [earlier, later] = restore.nearest().map(|ts| format!("--at {ts} ({})", time_of(ts)));
+) -> Result<Vec<String>> {
+    let gaps = restore.gaps_at(moment.ts).cloned().collect();
+    skipped_gaps(gaps, restore.nearest(), moment.manifest, arguments)
+}
+
+fn check_log_gaps(
+    gaps: &[Erased],
+    manifest: &Manifest,
+    arguments: &Arguments,
+) -> Result<Vec<String>> {
+    let widen =
+        |[earlier, later]: [u64; 2], it: &Erased| [earlier.min(it.known_ts), later.max(it.ts)];
+    let nearest = gaps.iter().fold([u64::MAX, 0], widen);
+    skipped_gaps(gaps.iter().map(Erased::gap).collect(), nearest, manifest, arguments)
+}
+
+fn skipped_gaps(
+    gaps: Vec<Gap>,
+    nearest: [u64; 2],
+    manifest: &Manifest,
+    arguments: &Arguments,
+) -> Result<Vec<String>> {
+    let deleted = gaps.iter().map(|gap| {
+        let (keys, time) = (keys_of(gap, manifest), time_of(gap.before));
+        format!("{keys}, which a range deletion may have removed by {time}")
+    });
+    if !gaps.is_empty() && !arguments.skip_deleted {
+        let [earlier, later] = nearest.map(|ts| format!("--at {ts} ({})", time_of(ts)));
         return Err(Error(format!(
             "at that moment no backup has {}. The nearest moments are {earlier} and {later}; or add --skip-deleted",
-            some_of(left_out.drain(..))
+            some_of(deleted)
         )));
     }
-    let Checked { contents, corrupted } = restore.check(from, workers, meter).await?;
+    Ok(deleted.collect())
+}
+
+/// Checks that all the selected keys can be read and have a keyspace, or returns those that may be skipped.
+fn check_corrupted(
+    Checked { contents, corrupted }: &Checked<'_>,
+    about: &About,
+    arguments: &Arguments,
+) -> Result<Vec<String>> {
     let mut corrupted = Vec::from_iter(corrupted.iter().map(|(piece, error)| {
         format!("{}, because {error}", describe(piece.space, piece.bounds(), about))
     }));
@@ -333,8 +437,7 @@ async fn check_backup(
     corrupted.extend(unknown.map(|id| {
         format!("the keys of keyspace id {id}, because the old cluster had no such keyspace")
     }));
-    left_out.extend(skipped(corrupted, arguments)?);
-    Ok(contents)
+    skipped(corrupted, arguments)
 }
 
 /// Fails unless what is corrupted may be left out.
@@ -348,92 +451,19 @@ fn skipped(corrupted: Vec<String>, arguments: &Arguments) -> Result<Vec<String>>
     Ok(corrupted)
 }
 
-/// Checks that every store would take these keys.
-async fn check_fit(cluster: &Connected, contents: &Contents) -> Result<()> {
-    let has_keyspaces = cluster.client.keyspace().is_some();
-    if has_keyspaces
-        && [Space::RawLock, Space::RawWrite].iter().any(|it| contents.spaces.contains(it))
-    {
-        let reason = "the backup has raw keys in the column families lock or write, which only API version 1 has";
-        return Err(Error(reason.to_string()));
-    }
-    let key_bytes = contents.key_bytes_max + if has_keyspaces { PREFIX_BYTES } else { 0 };
-    for store in cluster.scheduler.stores().await? {
-        let stats = cluster
-            .scheduler
-            .store_and_stats(StoreId::new(store.id))
-            .await?
-            .stats
-            .unwrap_or_default();
-        let limits = [
-            ("key", key_bytes, stats.key_size_max),
-            // A transaction writes the key for the value and for the lock, which also names a primary key.
-            (
-                "entry",
-                contents.pair_bytes_max + 3 * key_bytes + ENTRY_OVERHEAD_BYTES,
-                stats.entry_size_max,
-            ),
-        ];
-        // A limit of 0 has not been reported.
-        if let Some((name, bytes, limit)) =
-            limits.into_iter().find(|(_, bytes, limit)| (1..*bytes as u64).contains(limit))
-        {
-            return Err(Error(format!(
-                "the backup needs a storage.{name}-size-max of {bytes} bytes or more, and store {} has {limit}",
-                store.id
-            )));
-        }
-    }
-    Ok(())
-}
-
-/// Creates a keyspace as it was. One that is `found` may be in use, so it keeps its state, and gets the old
-/// configuration only in a successor. Returns a note if it then differs.
-async fn restore_keyspace(
-    cluster: &Connected,
-    name: &str,
-    wanted: KeyspaceSettings,
-    found: Option<&KeyspaceSettings>,
-    is_successor: bool,
-) -> Result<Option<String>> {
-    let (http, KeyspaceSettings { state, config }) = (&cluster.http, wanted);
-    let Some(found) = found else {
-        let new = NewKeyspace { name: name.into(), config: Some(config) };
-        http.change_keyspace("POST", paths::KEYSPACES, &new).await?;
-        for state in &STATES[..=STATES.iter().position(|it| *it == state).unwrap_or(0)] {
-            let body = NewState { state: state.to_string() };
-            http.change_keyspace("PUT", &paths::with(paths::KEYSPACE_STATE, name), &body).await?;
-        }
-        return Ok(None);
-    };
-    if is_successor {
-        let config = config.into_iter().map(|(key, value)| (key, Some(value))).collect();
-        let path = paths::with(paths::KEYSPACE_CONFIG, name);
-        http.change_keyspace("PATCH", &path, &KeyspaceConfig { config }).await?;
-    }
-    Ok((found.state != state)
-        .then(|| format!("Keyspace {name} stays {}, and not {state}.", found.state)))
-}
-
 /// Returns the backup that holds a moment, and the moment's timestamp.
 async fn find(repository: &Repository, at: At) -> Result<(Manifest, u64)> {
     let (At::Timestamp(ts) | At::Time(ts)) = at;
     let Some(manifest) = backup_for(repository, ts).await? else {
         let newest = time_of(repository.find(None).await?.ts);
-        return Err(Error(format!("{} is after the newest backup, of {newest}", time_of(ts))));
+        let log = log::find(repository, None).await.ok().flatten();
+        let log = log.map_or(String::new(), |it| format!("; its log ends at {}", time_of(it.1.ts)));
+        return Err(Error(format!("{} is after the newest backup, of {newest}{log}", time_of(ts))));
     };
     if let At::Time(_) = at {
         // A backup that was made under the wrong clock does not know of it, but later ones do.
         let newest = repository.newest_whole(u64::MAX).await?.unwrap_or_default();
-        let [wanted_ms, taken_ms] = [ts, manifest.ts].map(|ts| Ts::from(ts).physical_ms());
-        let mut leads = [&manifest, &newest].into_iter().filter_map(|it| it.cluster.timestamp_lead);
-        if leads.any(|[start, end]| start <= taken_ms && wanted_ms <= end) {
-            return Err(Error(format!(
-                "around {} the cluster's timestamps were ahead of its clock, so a time names no moment; give a \
-                 timestamp, or --backup",
-                time_of(ts)
-            )));
-        }
+        check_time(ts, manifest.ts, [&manifest.cluster, &newest.cluster])?;
     }
     // Lists show times to the millisecond, and such a time means the moment that is shown.
     let is_shown =
@@ -446,6 +476,20 @@ async fn find(repository: &Repository, at: At) -> Result<(Manifest, u64)> {
         )));
     }
     Ok((manifest, ts))
+}
+
+/// Fails if timestamps were ahead of the clock between a time and the backup or segment that has it.
+fn check_time(ts: u64, taken_ts: u64, records: [&About; 2]) -> Result<()> {
+    let [wanted_ms, taken_ms] = [ts, taken_ts].map(|ts| Ts::from(ts).physical_ms());
+    let mut leads = records.into_iter().filter_map(|it| it.timestamp_lead);
+    if leads.any(|[start, end]| start <= taken_ms && wanted_ms <= end) {
+        return Err(Error(format!(
+            "around {} the cluster's timestamps were ahead of its clock, so a time names no moment; give a \
+             timestamp, or --backup",
+            time_of(ts)
+        )));
+    }
+    Ok(())
 }
 
 /// The name of a keyspace in the backup, and of the one that it is written to.
@@ -475,21 +519,6 @@ fn target_names<'a>(
         destination.into_keyspace.as_deref().or(name.filter(|_| target_has_keyspaces))
     };
     Ok(sources.into_iter().map(|(keyspace, name)| (keyspace, (name, renamed(name)))).collect())
-}
-
-/// Makes a cluster the successor of the one that was backed up: its timestamps go on above all that clients of the old
-/// one can have seen, even after the backup.
-async fn succeed(cluster: &Connected, manifest: &Manifest) -> Result<()> {
-    let old_clock_ms =
-        (cluster.clock.wall_ms() + LEAD_MS_MAX).saturating_add(manifest.cluster.clock_lead_ms);
-    if old_clock_ms > Ts::PHYSICAL_MS_MAX {
-        return Err(Error(
-            "the clock of this cluster or of the backup is beyond all timestamps".into(),
-        ));
-    }
-    let floor = Ts::compose(old_clock_ms, 0).get().max(manifest.ts);
-    let body = ResetTs { tso: floor.to_string(), force_use_larger: true };
-    cluster.http.post(paths::RESET_TS, &body).await.map(drop)
 }
 
 #[cfg(test)]

@@ -1,0 +1,226 @@
+//! The segments in a repository: `log/000012/345` is segment 12,345. It is compressed, and sealed like a manifest.
+//!
+//! A year has ten million. So they are found by binary search, and no listing covers more than one folder.
+
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+use futures_util::stream::{self, Stream, StreamExt as _, TryStreamExt as _};
+use object_store::path::Path;
+use prost::Message as _;
+use skerry_proto::types::Ts;
+
+use super::segment::{Entry, FORMAT, Head, Stored, TenantChange};
+use crate::error::{Error, Result};
+use crate::etcd::parts_of;
+use crate::meter::Meter;
+use crate::repository::{Repository, decompressed};
+
+const LOG: &str = "log";
+/// An object store lists this many in one response.
+const FOLDER_SEGMENTS: u64 = 1_000;
+/// Segments that are read, and deleted, at once.
+const READ_PARALLEL: usize = 4;
+const DELETE_PARALLEL: usize = 16;
+/// A check names no further corrupted segments.
+const CORRUPTED_MAX: usize = 100;
+
+pub(super) type Segment = (Head, Vec<Entry>);
+
+/// An hour, as a difference of timestamps. Segments stay for that long before the oldest backup, for a standby.
+pub(super) fn margin() -> u64 {
+    Ts::compose(3_600_000, 0).get()
+}
+
+impl Repository {
+    /// Fails if another segment has taken its number.
+    pub(super) async fn append(&self, head: &Head, entries: Vec<Entry>) -> Result<()> {
+        let stored = Stored { format: FORMAT, head: serde_json::json!(head).to_string(), entries };
+        let encode = move |it: &Repository| {
+            it.seal(lz4_flex::block::compress_prepend_size(&stored.encode_to_vec()))
+        };
+        match self.create(&path_of(head.number), self.compute(encode).await?).await? {
+            true => Ok(()),
+            false => Err(Error::Refused(format!(
+                "another scheduler has written segment {} to {}",
+                head.number,
+                self.location()
+            ))),
+        }
+    }
+
+    pub(super) async fn segment(&self, number: u64) -> Result<Option<Segment>> {
+        let path = path_of(number);
+        let Some(content) = self.get(&path).await? else { return Ok(None) };
+        let decode = move |it: &Repository| {
+            let corrupted = |reason: &dyn ToString| it.corrupted(&path, &reason.to_string());
+            let plain = decompressed(&it.unseal(&path, &content)?).map_err(|it| corrupted(&it))?;
+            let stored = Stored::decode(Bytes::from(plain)).map_err(|it| corrupted(&it))?;
+            it.check_format(&path, stored.format, FORMAT)?;
+            let head: Head = serde_json::from_str(&stored.head).map_err(|it| corrupted(&it))?;
+            match head.number == number {
+                true => Ok(Some((head, stored.entries))),
+                false => Err(corrupted(&format!("it is segment {}", head.number))),
+            }
+        };
+        self.compute(decode).await
+    }
+
+    pub(super) async fn needed_segment(&self, number: u64) -> Result<Segment> {
+        self.segment(number).await?.ok_or_else(|| self.missing(number))
+    }
+
+    pub async fn log_head(&self, number: u64) -> Result<Head> {
+        Ok(self.needed_segment(number).await?.0)
+    }
+
+    pub(super) fn segments(
+        &self,
+        numbers: RangeInclusive<u64>,
+    ) -> impl Stream<Item = Result<Segment>> {
+        stream::iter(numbers).map(|number| self.needed_segment(number)).buffered(READ_PARALLEL)
+    }
+
+    pub(super) fn missing(&self, number: u64) -> Error {
+        self.corrupted(&path_of(number), "it is missing")
+    }
+
+    /// Fails unless `head` is the successor of the segment with this `closed_ts`, if one is given.
+    pub(super) fn check_follows(&self, head: &Head, closed_ts: Option<u64>) -> Result<()> {
+        match closed_ts {
+            Some(ts) if ts < head.since => Err(Error::Refused(format!(
+                "the log in {} lacks the changes before segment {}",
+                self.location(),
+                head.number
+            ))),
+            Some(ts) if ts != head.opened_ts => {
+                Err(self.corrupted(&path_of(head.number), "it does not follow the segment before"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the number of the newest segment, or 0.
+    pub(super) async fn last_segment(&self) -> Result<u64> {
+        let (mut folders, mut last) = (self.folders().await?, 0);
+        while let Some(folder) = folders.pop().filter(|_| last == 0) {
+            last = self.numbers_in(folder).await?.pop().unwrap_or(0);
+        }
+        // A listing may be late.
+        while self.get(&path_of(last + 1)).await?.is_some() {
+            last += 1;
+        }
+        Ok(last)
+    }
+
+    /// Returns the last whole segment for which `is_late` is false, and the first for which it is true.
+    pub async fn search_log(&self, is_late: impl Fn(&Head) -> bool) -> Result<[Option<Head>; 2]> {
+        let (mut low, mut high, mut found) = (1, self.last_segment().await?, [None, None]);
+        while low <= high {
+            let middle = low.midpoint(high);
+            match self.first_whole(middle, high).await? {
+                None => high = middle - 1,
+                Some(head) if is_late(&head) => (high, found[1]) = (middle - 1, Some(head)),
+                Some(head) => (low, found[0]) = (head.number + 1, Some(head)),
+            }
+        }
+        Ok(found)
+    }
+
+    async fn first_whole(&self, mut number: u64, last: u64) -> Result<Option<Head>> {
+        while number <= last {
+            number = match self.segment(number).await {
+                Ok(Some((head, _))) => return Ok(Some(head)),
+                Ok(None) => self.listed_after(number).await?.unwrap_or(u64::MAX),
+                Err(Error::Corrupted { .. }) => number + 1,
+                Err(error) => return Err(error),
+            };
+        }
+        Ok(None)
+    }
+
+    async fn listed_after(&self, number: u64) -> Result<Option<u64>> {
+        let folders = self.folders().await?;
+        for folder in folders.into_iter().filter(|it| *it >= number / FOLDER_SEGMENTS) {
+            if let Some(next) = self.numbers_in(folder).await?.into_iter().find(|it| *it > number) {
+                return Ok(Some(next));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Deletes the segments that no backup from `ts` on needs, but never the newest. Returns their number.
+    pub(crate) async fn expire_log(&self, ts: u64) -> Result<usize> {
+        let is_needed = |head: &Head| head.closed_ts.saturating_add(margin()) > ts;
+        let [Some(kept), _] = self.search_log(is_needed).await? else { return Ok(0) };
+        let (folders, mut count) = (self.folders().await?, 0);
+        for folder in folders.into_iter().filter(|it| *it <= kept.number / FOLDER_SEGMENTS) {
+            let mut numbers = self.numbers_in(folder).await?;
+            numbers.retain(|number| *number < kept.number);
+            count += numbers.len();
+            let deletions = stream::iter(numbers).map(async |it| self.delete(&path_of(it)).await);
+            deletions.buffered(DELETE_PARALLEL).try_collect::<()>().await?;
+        }
+        Ok(count)
+    }
+
+    /// Reads the segments after the timestamp of the oldest backup, and the files that they name. Returns their number.
+    pub(crate) async fn verify_log(
+        &self,
+        ts: u64,
+        corrupted: &mut Vec<Error>,
+        meter: &Meter<'_>,
+    ) -> Result<usize> {
+        let first = match self.search_log(|head| head.closed_ts > ts).await? {
+            [Some(before), _] => before.number + 1,
+            [None, Some(head)] if (head.since..head.opened_ts).contains(&ts) => head.number - 1,
+            [None, _] => self.listed_after(0).await?.unwrap_or(1),
+        };
+        let (last, mut closed_ts) = (self.last_segment().await?, None);
+        let count = (last + 1).saturating_sub(first) as usize;
+        meter.begin("checking the log", count);
+        let mut segments = self.segments(first..=last);
+        while corrupted.len() < CORRUPTED_MAX
+            && let Some(segment) = segments.next().await
+        {
+            let before = closed_ts.take();
+            let check = async {
+                let (head, entries) = segment?;
+                closed_ts = Some(head.closed_ts);
+                for change in entries.into_iter().filter_map(|entry| entry.tenant?.change) {
+                    let TenantChange::Export(json) = change else { continue };
+                    for part in parts_of(&json)? {
+                        self.checked(&part.file).await?;
+                    }
+                }
+                self.check_follows(&head, before.filter(|_| head.opened_ts != head.since))
+            };
+            match check.await {
+                Err(error @ Error::Corrupted { .. }) => corrupted.push(error),
+                checked => checked?,
+            }
+            meter.step();
+        }
+        Ok(count)
+    }
+
+    async fn folders(&self) -> Result<Vec<u64>> {
+        let path = Path::from(LOG);
+        let listed = self.store.list_with_delimiter(Some(&path)).await;
+        let listed = listed.map_err(|error| self.failed("list", &path, &error))?.common_prefixes;
+        let numbers = listed.iter().filter_map(|it| it.filename()?.parse::<u32>().ok());
+        let mut folders = Vec::from_iter(numbers.map(u64::from));
+        folders.sort_unstable();
+        Ok(folders)
+    }
+
+    async fn numbers_in(&self, folder: u64) -> Result<Vec<u64>> {
+        let names = self.list(&format!("{LOG}/{folder:06}")).await?;
+        let places = names.keys().filter(|it| it.len() == 3).filter_map(|it| it.parse().ok());
+        Ok(places.map(|place: u64| folder * FOLDER_SEGMENTS + place).collect())
+    }
+}
+
+pub(super) fn path_of(number: u64) -> Path {
+    format!("{LOG}/{:06}/{:03}", number / FOLDER_SEGMENTS, number % FOLDER_SEGMENTS).into()
+}

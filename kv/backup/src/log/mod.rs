@@ -1,0 +1,40 @@
+//! Continuous backup: a *log* of all changes, beside the backups of a repository.
+//!
+//! 1. [`record`] watches each space, and reads the logs of etcd's tenants. Every three seconds it stores the changes as
+//!    a numbered *segment*, with the checkpoints that they reach and all that it needs to resume.
+//! 2. It then moves a GC barrier to the checkpoint. If that has lapsed, it begins a new *run* of segments.
+//! 3. A [`Replay`] brings a restored backup to a later moment of the run in which that backup was made.
+//! 4. A standby does so again and again, from its [`Position`].
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `segment` | the contents of a segment |
+//! | `files` | stores, finds, verifies and deletes segments |
+//! | `tenants` | the design for etcd's tenants |
+//! | `recorder`, `replay` | steps 1 and 2; steps 3 and 4 |
+//!
+//! # Invariants
+//!
+//! 1. The segments of a run, up to any one, have every commit from the run's start to that segment's checkpoint.
+//! 2. The barrier never passes the checkpoint of the last stored segment.
+//! 3. A number is written once, and a segment names the one before it. So a deposed scheduler cannot fork the log, and
+//!    no replay passes a segment that is lost or replaced.
+//! 4. A replay that was interrupted may be repeated, to the same moment or a later one.
+//!
+//! Checked by `backup_seeds_hold`, `no_replay_passes_a_lost_or_foreign_segment` and
+//! `every_moment_is_replayed_in_any_memory_and_twice`.
+//!
+//! What it does not do: it does not spread the work. One process carries all changes.
+
+mod files;
+mod recorder;
+mod replay;
+mod segment;
+mod tenants;
+#[cfg(test)]
+mod tests;
+
+pub use self::recorder::{BARRIER, Pace, record};
+pub use self::replay::{MEMORY_BYTES, Position, Replay, Replayed, Write};
+pub use self::segment::{Erased, Head, Tenant, TenantChange, TenantEntry};
+pub use self::tenants::TenantFilter;

@@ -1,0 +1,182 @@
+//! The log without a cluster. The simulator and `tests/tests/processes/backup/log.rs` record real ones.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use pollster::block_on;
+use skerry_proto::backuppb::{Record, Space};
+use skerry_proto::etcdpb::Load;
+use skerry_proto::etcdserverpb::KeyValue;
+use skerry_proto::region::KeyBounds;
+
+use super::files::{margin, path_of};
+use super::segment::Entry;
+use super::tenants::Backlog;
+use super::*;
+use crate::manifest::EtcdTenant;
+use crate::{Meter, Repository, Result};
+
+/// Segment 2 is open from 20 to 30, and has the checkpoint 28.
+fn head(number: u64) -> Head {
+    let (opened_ts, closed_ts, ts) = (10 * number, 10 * number + 10, 10 * number + 8);
+    let times = Head { opened_ts, closed_ts, newest_ts: closed_ts, ts, ..Head::default() };
+    Head { number, since: 10, raw_ts: ts, ..times }
+}
+
+/// An empty value is a delete, and the timestamp 0 makes the key raw.
+fn put(key: &'static str, commit_ts: u64, value: &'static str) -> Entry {
+    let (key, value, is_delete) = (key.into(), value.into(), value.is_empty());
+    let records = vec![Record { key, value, commit_ts, is_delete, expires_at: 0 }];
+    let space = if commit_ts == 0 { Space::Raw } else { Space::Transactional };
+    Entry { space: space.into(), records, ..Entry::default() }
+}
+
+fn reload(start: &str, end: &str, known_ts: u64, pair: Entry) -> Entry {
+    let erased = Erased { start: start.into(), end: end.into(), ts: pair.newest_ts(), known_ts };
+    Entry { erased: Some(erased.into()), ..pair }
+}
+
+fn example() -> Repository {
+    let deletion = Entry { records: vec![], ..reload("b", "d", 24, put("", 24, "")) };
+    let segments = [
+        vec![put("a", 19, "2"), put("a", 15, "1"), put("x", 11, "old"), put("r", 0, "1")],
+        vec![put("c", 25, "2"), deletion, put("b", 24, "1"), put("a", 15, "1"), put("s", 0, "1")],
+        vec![reload("c", "e", 31, put("d", 35, "1")), reload("s", "", 0, put("t", 0, "1"))],
+        vec![put("a", 39, ""), put("r", 0, "2"), put("r", 0, "")],
+    ];
+    let repository = Repository::in_memory();
+    for (number, entries) in (1..).zip(segments) {
+        block_on(repository.append(&head(number), entries)).unwrap();
+    }
+    repository
+}
+
+#[derive(Default)]
+struct Mirror(BTreeMap<(Space, Bytes), Bytes>);
+
+impl Mirror {
+    fn apply(&mut self, at: &Repository, replay: Replay, memory: usize) -> Result<Replayed> {
+        block_on(replay.run(at, memory, &Meter::silent(), async |write| {
+            match write {
+                Write::Records(space, records) => {
+                    assert!(memory > 0 || space == Space::Raw || records.len() <= 1);
+                    self.0.extend(records.into_iter().map(|it| ((space, it.key), it.value)));
+                    self.0.retain(|_, value| !value.is_empty());
+                }
+                Write::Erase(space, Erased { start, end, .. }) => {
+                    let range = KeyBounds::new(&start, &end);
+                    self.0.retain(|key, _| key.0 != space || !range.contains(&key.1));
+                }
+                Write::Tenant(_) => {}
+            }
+            Ok(())
+        }))
+    }
+
+    fn text(&self) -> String {
+        let pairs = self.0.iter().map(|(key, value)| [&key.1[..], value].concat());
+        String::from_utf8(Vec::from_iter(pairs).join(&b' ')).unwrap()
+    }
+}
+
+fn find(repository: &Repository, backup_ts: u64, at: Option<u64>) -> Option<Replay> {
+    block_on(Replay::find(repository, backup_ts, at)).unwrap()
+}
+
+#[test]
+fn every_moment_is_replayed_in_any_memory_and_twice() {
+    let moments = [
+        (Some(14), "", 0),
+        (Some(18), "a1", 0),
+        (Some(19), "a2", 0),
+        (Some(24), "a2 r1", 0),
+        (Some(31), "a2 c2 r1 s1", 0),
+        (Some(32), "a2 r1 s1", 1),
+        (Some(35), "a2 d1 r1 s1", 0),
+        (Some(40), "d1 r1 t1", 0),
+        (None, "d1 t1", 0),
+    ];
+    let repository = example();
+    for (at, expected, gaps) in moments {
+        for memory in [0, 700, MEMORY_BYTES] {
+            let (replay, mut mirror) = (find(&repository, 12, at).unwrap(), Mirror::default());
+            for _ in 0..2 {
+                let found = mirror.apply(&repository, replay, memory).unwrap().gaps.len();
+                assert_eq!((&*mirror.text(), found), (expected, gaps), "{at:?} in {memory}");
+            }
+        }
+    }
+    assert_eq!([find(&repository, 9, None), find(&repository, 12, Some(49))], [None; 2]);
+    assert_eq!(find(&repository, 19, Some(21)).unwrap().raw_last, 0, "it may undo a raw write");
+}
+
+#[test]
+fn no_replay_passes_a_lost_or_foreign_segment() {
+    let cases = [
+        (None, "003 is corrupted: it is missing", 1),
+        (Some(Head { opened_ts: 29, ..head(3) }), "does not follow", 1),
+        (Some(Head { opened_ts: 33, since: 33, ..head(3) }), "lacks the changes before", 0),
+    ];
+    for (third, words, corrupted) in cases {
+        let (at, mut mirror) = (&example(), Mirror::default());
+        let whole = find(at, 12, None).unwrap();
+        assert!(block_on(at.append(&head(3), vec![])).is_err(), "its number is taken");
+        block_on(at.delete(&path_of(3))).unwrap();
+        third.iter().for_each(|head| block_on(at.append(head, vec![])).unwrap());
+
+        let step = block_on(whole.from.next(at, MEMORY_BYTES)).unwrap().unwrap();
+        let position = mirror.apply(at, step, 0).unwrap().position;
+        assert_eq!(mirror.text(), "a2 c2 r1 s1");
+        let end = block_on(position.next(at, 0)).and(block_on(position.check_end(at)));
+        for error in [end.unwrap_err(), mirror.apply(at, whole, 0).unwrap_err()] {
+            assert!(error.to_string().contains(words), "{error}");
+        }
+        let mut errors = Vec::new();
+        block_on(at.verify_log(12, &mut errors, &Meter::silent())).unwrap();
+        assert_eq!(errors.len(), corrupted);
+    }
+}
+
+#[test]
+fn the_segments_of_a_year_are_found_and_expire() {
+    let (at, year) = (Repository::in_memory(), 10_512_000);
+    // A scheduler that was frozen for long has written the first.
+    for number in [7].into_iter().chain(year - 5..year + 5) {
+        block_on(at.append(&head(number), vec![])).unwrap();
+    }
+    let replay = find(&at, 10 * year - 15, None).unwrap();
+    assert_eq!((replay.from.first, replay.last), (year - 2, year + 4));
+    assert!(block_on(Replay::find(&at, 5 * year, None)).is_err());
+    let expired = [10 * year, 10 * year + margin(), u64::MAX].map(|ts| block_on(at.expire_log(ts)));
+    assert_eq!(expired.map(Result::unwrap), [0, 5, 5]);
+    assert_eq!(block_on(at.last_segment()).unwrap(), year + 4);
+}
+
+#[test]
+fn only_tenants_that_report_a_change_are_read() {
+    let (mut backlog, mut head) = (Backlog::default(), Head::default());
+    head.tenants.extend((0..40).map(|id| (id, Tenant { revision: 5, ..Tenant::default() })));
+    let mut list = |ts, reported| {
+        let all = (0..40).map(|id| (EtcdTenant { id, ..EtcdTenant::default() }, reported));
+        backlog.on_list(&mut head, ts, all.collect());
+        (std::iter::from_fn(|| backlog.next_request(&head)).count(), backlog.checkpoint())
+    };
+    let rounds = [list(1, Some(5)), list(2, None), list(3, Some(5)), list(4, Some(6))];
+    assert_eq!(rounds, [(0, 1), (0, 1), (0, 3), (16, 3)]);
+}
+
+#[test]
+fn a_tenant_takes_only_the_revisions_that_continue_it() {
+    let tenant = EtcdTenant { id: 2, revision: 5, ..EtcdTenant::default() };
+    let mut filter = TenantFilter::new(&[tenant], Some(8));
+    let mut admit = |id, previous, revision| {
+        let kv = |mod_revision| KeyValue { mod_revision, ..KeyValue::default() };
+        let load = Load { changes: (previous + 1..=revision).map(kv).collect(), ..Load::default() };
+        let change = Some(TenantChange::Revisions(load));
+        let entry = TenantEntry { id, name: String::new(), previous, revision, change };
+        let TenantChange::Revisions(load) = filter.admit(entry)?.change? else { return None };
+        Some(Vec::from_iter(load.changes.iter().map(|kv| kv.mod_revision)))
+    };
+    let admitted = [admit(1, 5, 6), admit(2, 6, 7), admit(2, 3, 6), admit(2, 6, 9)];
+    assert_eq!(admitted, [None, None, Some(vec![6]), Some(vec![7, 8])]);
+}
