@@ -2,7 +2,7 @@
 //!
 //! It has one bucket, in memory, and serves one request per connection. It wants a signature, but does not check it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -161,8 +161,17 @@ impl State {
     fn list(&self, query: &str) -> String {
         let prefix = query.split('&').find_map(|it| it.strip_prefix("prefix=")).unwrap_or_default();
         let mut list = String::from("<ListBucketResult>");
+        let (prefix, mut folders) = (prefix.replace("%2F", "/"), BTreeSet::new());
         for (key, (content, age)) in &self.objects {
-            if key.starts_with(&prefix.replace("%2F", "/")) && age.elapsed() >= LIST_LAG {
+            let Some(rest) = key.strip_prefix(&prefix).filter(|_| age.elapsed() >= LIST_LAG) else {
+                continue;
+            };
+            if let Some((folder, _)) = rest.split_once('/').filter(|_| query.contains("delimiter="))
+            {
+                folders.insert(format!(
+                    "<CommonPrefixes><Prefix>{prefix}{folder}/</Prefix></CommonPrefixes>"
+                ));
+            } else {
                 let modified = "<LastModified>2026-12-25T00:00:00.000Z</LastModified>";
                 list += &format!(
                     "<Contents><Key>{key}</Key><Size>{}</Size>{modified}</Contents>",
@@ -170,6 +179,7 @@ impl State {
                 );
             }
         }
+        list.extend(folders);
         list + "</ListBucketResult>"
     }
 

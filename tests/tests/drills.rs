@@ -18,6 +18,7 @@
 //! | the cause of each alert; half an hour of peace | Prometheus raises that alert; none |
 //! | the Helm chart is installed, scaled and upgraded | no failed write, and never two pods down |
 //! | a cluster that was set up by the production page loses a node | an alert fires; its backup can be restored |
+//! | a cluster under JuiceFS is killed, and its standby promoted | `fsck` is clean; at most 10 s of writes are lost |
 //! | rolling restarts, ten rounds | no failed write, 99.9 % under 200 ms, the longest 1 s |
 //!
 //! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
@@ -39,6 +40,7 @@ mod drills {
     mod restarts;
     mod scheduler_away;
     mod scheduler_lost;
+    mod standby;
 }
 
 /// Prints a duration, and at full size fails if it exceeds the limit.

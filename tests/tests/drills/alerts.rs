@@ -161,6 +161,37 @@ fn a_neglected_store_raises_its_alerts() {
     prometheus.fires_after("SkerryFilesRunOut", || leak(address, FILES_MAX * 9 / 10 - open as u64));
 }
 
+#[test]
+fn a_log_and_a_standby_that_fall_behind_raise_their_alert() {
+    let ground = Ground::new();
+    let start = |name| ground.playground().with("--data-dir", ground.path(name)).start();
+    let clusters = ["source", "standby"].map(start);
+    let [from, to] = clusters.each_ref().map(|it| it.addresses().scheduler);
+    let (Some(source), Some(standby)) = (watch(&[from], 1), watch(&[to], 1)) else { return };
+    let (folder, away) = (ground.path("backups"), ground.path("away"));
+    ctl(from, &format!("backup every 1h {} --log", folder.display())).assert_clean();
+    until("a backup is made", || ctl(from, "backup status").stdout.contains("taken").then_some(()));
+    let words = format!("--scheduler-addr {to} backup restore {} --follow", folder.display());
+    let _follower =
+        words.split(' ').fold(Launch::of("ctl"), Launch::argument).start_until("standby");
+    until("it follows", || ctl(to, "backup status").stdout.contains("behind").then_some(()));
+    // A file in place of the folder, in one step: the scheduler would create a missing one.
+    std::fs::write(&away, "").unwrap();
+    let swap = || {
+        use rustix::fs::{CWD, RenameFlags, renameat_with};
+        renameat_with(CWD, &folder, CWD, &away, RenameFlags::EXCHANGE).unwrap();
+    };
+    let alert = "SkerryBackupBehind";
+    standby.fires_after(alert, || source.fires_after(alert, swap));
+    for at in [from, to] {
+        let health = ctl(at, "health").stdout;
+        assert!(health.contains("is behind") && health.contains("The error"), "{health}");
+    }
+    swap();
+    source.until_silent(alert);
+    standby.until_silent(alert);
+}
+
 /// Opens connections like a careless client, and uses them now and then so that the scheduler does not close them.
 fn leak(address: SocketAddr, count: u64) {
     let connect = |_| TcpStream::connect(address).expect("the scheduler listens");

@@ -5,6 +5,7 @@ mod bulk;
 mod empty_key;
 mod incremental;
 mod load;
+mod log;
 mod mishaps;
 mod moments;
 mod moving;

@@ -9,7 +9,12 @@ use skerry_tests::wait::until;
 
 use super::{cluster, connect, contents, fill, json, parsed, place, run, started};
 
-async fn delete(at: SocketAddr, start: &'static str, end: &'static str, is_unsafe: bool) {
+pub(super) async fn delete(
+    at: SocketAddr,
+    start: &'static str,
+    end: &'static str,
+    is_unsafe: bool,
+) {
     let Leader { mut store, context, .. } =
         Leader::of(at, start.as_bytes(), ApiVersion::V1).await.expect("a leader");
     let (context, start_key, end_key) = (Some(context), start.into(), end.into());

@@ -1,0 +1,252 @@
+//! Continuous backups and standbys.
+
+use skerry_proto::etcdserverpb::lease_client::LeaseClient;
+use skerry_proto::etcdserverpb::*;
+use skerry_tests::client::http_with_body;
+use skerry_tests::etcd::{Etcd, block_on, everything};
+use skerry_tests::members::Members;
+use skerry_tests::s3::S3;
+use skerry_tests::wait::until;
+
+use super::range_deletions::delete;
+use super::*;
+
+fn now(at: SocketAddr) -> u64 {
+    json(at, "tso")["ts"].as_u64().expect("a timestamp")
+}
+
+/// Waits until the `log` or the `standby` has all changes up to `ts`. Returns its status.
+#[track_caller]
+fn reach(at: SocketAddr, copy: &str, ts: u64) -> Value {
+    until(copy, || {
+        skerry_tests::wait::let_pass(std::time::Duration::from_millis(300));
+        let status: Value = serde_json::from_str(&ctl(at, "--json backup status").stdout).ok()?;
+        let backup_ts = status["status"]["last_backup"][1].as_u64();
+        let is_usable = backup_ts >= status["log"]["since"].as_u64();
+        Some(status[copy].clone())
+            .filter(|it| is_usable && it["ts"].as_u64() >= backup_ts.max(Some(ts)))
+    })
+}
+
+fn follow(launch: Launch) -> Process {
+    launch.argument("--follow").start_until("is a standby")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_moment_is_restored_from_an_encrypted_log() {
+    let ground = Ground::new();
+    let ((source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
+    let (folder, key) = (place(&ground, "backups"), place(&ground, "key"));
+    let backup = |at, words: &str| ctl(at, &format!("backup {words} {folder} --key-file {key}"));
+    run(from, &format!("backup keygen {key}"));
+    run(from, "txn put a/1 1 b/1 1");
+    let client = connect(from).await;
+    client.put_many([("q", "1"), ("r", "1"), ("s", "1")]).await.unwrap();
+    backup(from, "every 1h --log").assert_clean();
+    reach(from, "log", 0);
+    run(from, "txn put a/1 secret-value");
+    let first = now(from);
+    delete(from, "a/", "a0", false).await;
+    run(from, "txn put a/2 3");
+    let second = now(from);
+    delete(from, "b/", "b0", true).await;
+    client.delete_range("q", "r").await.unwrap();
+    client.put_with_ttl("r", "2", 1).await.unwrap();
+    client.put_with_ttl("s", "2", 9_000).await.unwrap();
+    skerry_tests::wait::until_async("it expires", async || {
+        client.get("r").await.unwrap().is_none().then_some(())
+    })
+    .await;
+    let last = reach(from, "log", now(from))["segment"].as_u64().unwrap();
+    source.kill();
+
+    backup(to, &format!("restore --at {first} --prefix a/ --into-prefix 1/")).assert_clean();
+    backup(to, &format!("restore --at {second} --prefix a/ --into-prefix 2/")).assert_clean();
+    backup(to, "restore --into-prefix 3/").assert_clean();
+    let copy = connect(to).await;
+    assert_eq!(contents(&copy).await, "1/1=secret-value 2/2=3 3/a/2=3 | 3/s=2");
+    assert!((8_000..=9_000).contains(&copy.ttl("3/s").await.unwrap().unwrap()));
+    backup(to, "restore --overwrite").assert_failed(&["needs an empty place"]);
+    backup(to, "restore --at 2100-01-01T00:00:00Z").assert_failed(&["its log ends at"]);
+    assert!(backup(to, "list").stdout.contains("The log restores any moment"));
+    assert!(backup(to, "verify").stdout.contains("segments of the log"));
+
+    let path = |number: u64| format!("{folder}/log/000000/{number:03}");
+    for content in (1..=last).map(|number| std::fs::read(path(number)).unwrap()) {
+        assert!(!String::from_utf8_lossy(&content).contains("secret"));
+    }
+    std::fs::write(path(last - 1), "garbage").unwrap();
+    for words in ["verify", "restore --into-prefix 4/"] {
+        backup(to, words).assert_failed(&[&path(last - 1)]);
+    }
+    backup(to, "restore --into-prefix 4/ --skip-log").assert_clean();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_follows_through_kills_and_is_promoted() {
+    let (ground, s3) = (Ground::new(), S3::start());
+    let launch =
+        |name| ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name));
+    let (source, from) = started(launch("source").environment(s3.environment()));
+    let target = launch("standby");
+    let (standby, to) = started(target.clone());
+    let with_s3 = |at, words| command(at, words).environment(s3.environment());
+    let restore = |at| with_s3(at, "backup restore s3://bucket/skerry");
+    let refused = |at, words| restore(at).argument("--follow").run_to_end().assert_failed(&[words]);
+    run(from, "txn put a 1 b 1");
+    run(from, "backup every 1h s3://bucket/skerry --log");
+    reach(from, "log", 0);
+    refused(from, "of itself");
+    let follower = follow(restore(to));
+    reach(to, "standby", 1);
+    follower.kill();
+    standby.kill();
+    let _standby = target.start();
+    for words in ["txn get a", "txn put a 0", "raw put a 0", "etcd create shop"] {
+        ctl(to, words).assert_failed(&["is a standby"]);
+    }
+
+    // The new keyspace gets another id in the standby.
+    for (at, name) in [(to, "other"), (from, "shop")] {
+        let body = format!(r#"{{"name":"{name}"}}"#);
+        assert_eq!(http_with_body(at, "POST", "/pd/api/v2/keyspaces", &body).0, 200);
+    }
+    let inside = async |at, id: u32| connect(at).await.in_keyspace(id.try_into().ok());
+    let shop = inside(from, 1).await;
+    shop.put_many([("r", "1"), ("s", "1")]).await.unwrap();
+    let follower = follow(restore(to));
+    reach(to, "standby", now(from));
+    follower.signal(rustix::process::Signal::STOP);
+    shop.delete_range("s", "").await.unwrap();
+    run(from, "txn delete b");
+    reach(from, "log", now(from));
+    let last_ts = now(from);
+    source.kill();
+
+    with_s3(to, "backup promote").run_to_end().assert_clean();
+    assert_eq!(contents(&connect(to).await).await, "a=1 | ");
+    assert_eq!(contents(&inside(to, 2).await).await, " | r=1");
+    assert!(now(to) > last_ts);
+    run(to, "txn put b 2");
+    follower.signal(rustix::process::Signal::CONT);
+    follower.end().assert_clean();
+    assert_eq!(contents(&connect(to).await).await, "a=1 b=2 | ");
+    let late = connect(to).await.as_standby_writer(7).put("r", "2").await;
+    assert!(late.unwrap_err().to_string().contains("not the writer"));
+    refused(to, "while it has keys");
+    with_s3(to, "backup restore s3://bucket/skerry --keyspace shop --into-keyspace other")
+        .run_to_end()
+        .assert_clean();
+    assert_eq!(contents(&inside(to, 1).await).await, " | r=1");
+}
+
+#[test]
+fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    let gc = "[scheduler]\ngc-life-time-ms = 5000\ngc-interval-ms = 1000\n[gc]\npoll-interval-ms = 200\n";
+    let (gc, schedulers) = (ground.file("gc.toml", gc), Members::schedulers(&ground, 3));
+    members.add(&Vec::from_iter(schedulers.into_iter().map(|it| it.with("--config", &gc))));
+    let all = Vec::from_iter((0..3).map(|number| members.address(number).to_string())).join(",");
+    let _store = ground
+        .server(members.address(0))
+        .with("--scheduler-addr", all)
+        .with("--config", gc)
+        .start();
+    members.ctl("ready --wait 60 --replicas 1").assert_clean();
+    let ((_standby, to), folder) = (cluster(&ground, "standby"), place(&ground, "backups"));
+    let (every, leader) = (format!("backup every 1h {folder} --log"), members.leader());
+    let from = members.address(leader);
+    run(from, &every);
+    let since = reach(from, "log", 0)["since"].clone();
+    let restore = command(to, &format!("backup restore {folder}"));
+    let follower = follow(restore.clone());
+    run(from, "txn put a 1 b 1");
+    members.take(leader).kill();
+    let from = members.address(members.leader());
+    assert_eq!(reach(to, "standby", now(from))["since"], since);
+
+    run(from, "backup stop");
+    until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
+    run(from, "txn delete b");
+    let barriers = run(from, "gc status");
+    for name in barriers.split_whitespace().filter(|it| it.starts_with("scheduled-backup")) {
+        run(from, &format!("gc barrier delete {name}"));
+    }
+    let ts = now(from);
+    until("collection passes the log", || {
+        (json(from, "gc status")["gc_safe_point"].as_u64() > Some(ts)).then_some(())
+    });
+    run(from, &every);
+    follower.end().assert_failed(&["lacks the changes", "--restart"]);
+    let follower = follow(restore.argument("--restart"));
+    reach(to, "standby", now(from));
+    run(from, "backup stop");
+    until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
+    let runs = json(to, &format!("backup list {folder}"));
+    let runs = Vec::from_iter(runs.as_array().unwrap().iter().filter(|it| it["log"] == true));
+    assert_eq!(runs.len(), 2);
+    let segments = std::fs::read_dir(format!("{folder}/log/000000")).unwrap();
+    let last = segments.filter_map(|it| it.ok()?.file_name().to_str()?.parse::<u64>().ok()).max();
+    until("it has all", || (reach(to, "standby", 0)["segment"].as_u64() == last).then_some(()));
+    follower.kill();
+    std::fs::rename(&folder, ground.path("gone")).unwrap();
+    ctl(to, "backup promote").assert_failed(&["--as-is"]);
+    run(to, "backup promote --as-is");
+    assert_eq!(block_on(async { contents(&connect(to).await).await }), "a=1 | ");
+}
+
+#[test]
+fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
+    let ground = Ground::new();
+    let (launch, folder) = (ground.playground(), place(&ground, "backups"));
+    let ((source, from), (standby, to)) = (started(launch), cluster(&ground, "standby"));
+    let [shop, late] = ["shop", "late"].map(|name| Etcd::at(source.etcd_address()).tenant(name));
+    let kvs = |etcd: &Etcd| etcd.range(everything()).unwrap().kvs;
+    let leases = |etcd: &Etcd| LeaseClient::new(etcd.channel());
+    run(from, "etcd create gone");
+    run(from, "etcd create shop");
+    shop.put("a", "1").unwrap();
+    run(from, &format!("backup every 1h {folder} --log"));
+    reach(from, "log", 0);
+    let _follower = follow(command(to, &format!("backup restore {folder}")));
+    for words in ["delete gone", "create late", "quota shop 1GiB"] {
+        run(from, &format!("etcd {words}"));
+    }
+    for (lease, key) in [(7, "kept"), (8, "revoked")] {
+        block_on(leases(&shop).lease_grant(LeaseGrantRequest { id: lease, ttl: 900 })).unwrap();
+        block_on(shop.kv().put(PutRequest { key: key.into(), lease, ..Default::default() }))
+            .unwrap();
+    }
+    let (revision, then) = (shop.put("a", "2").unwrap(), kvs(&shop));
+    block_on(leases(&shop).lease_revoke(LeaseRevokeRequest { id: 8 })).unwrap();
+    let last = shop.put("a", "3").unwrap();
+    // Together they take several loads, and their deletion is too large for a response.
+    for number in 0..5 {
+        late.put(&number.to_string().repeat(900_000), "").unwrap();
+    }
+    late.put("z", "1").unwrap();
+    let digits = DeleteRangeRequest { key: "0".into(), range_end: "9".into(), prev_kv: false };
+    block_on(late.kv().delete_range(digits)).unwrap();
+    for (name, revision) in [("shop", last), ("late", 8)] {
+        until("it is reported", || {
+            (json(from, &format!("etcd show {name}"))["revision"] == revision).then_some(())
+        });
+    }
+    reach(to, "standby", now(from));
+    let copy = |name| Etcd::at(standby.etcd_address()).tenant(name);
+    assert!(copy("shop").get("a").is_err());
+
+    run(to, "backup promote");
+    assert_eq!([kvs(&copy("shop")), kvs(&copy("late"))], [kvs(&shop), kvs(&late)]);
+    let listed = block_on(leases(&copy("shop")).lease_leases(LeaseLeasesRequest {})).unwrap();
+    assert_eq!(listed.into_inner().leases, [LeaseStatus { id: 7 }]);
+    assert!(copy("shop").put("a", "4").unwrap() > last);
+    let first = &json(to, "etcd list")[0];
+    assert!(first["id"] == 2 && first["quota_bytes"] == 1 << 30, "{first}");
+
+    let restore = |words: &str| ctl(to, &format!("backup restore {folder} --etcd-tenant {words}"));
+    restore(&format!("shop --revision {revision} --into-etcd-tenant then")).assert_clean();
+    restore("late --into-etcd-tenant again").assert_clean();
+    assert_eq!([kvs(&copy("then")), kvs(&copy("again"))], [then, kvs(&late)]);
+    restore("shop --revision 99 --into-etcd-tenant never").assert_failed(&["lacks revision 99"]);
+}
