@@ -25,6 +25,7 @@ use crate::client::Options;
 use crate::error::{Error, Result};
 use crate::raw::Swapped;
 use crate::scan::{Pair, Scan};
+use crate::watch::{Event, WatchOptions};
 
 /// Returns the runtime of the background thread, starting it on first use.
 #[doc(hidden)]
@@ -108,11 +109,17 @@ impl Client {
         fn compare_and_swap(key: impl AsRef<[u8]>, old: Option<&[u8]>, new: Option<&[u8]>, ttl_seconds: u64) -> Swapped;
         fn scan(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>, limit: usize) -> Vec<Pair>;
         fn timestamp() -> Ts;
+        fn remove_watch(name: &str) -> ();
     }
 
     /// See [`crate::Client::stream`].
     pub fn iter(&self, scan: &Scan) -> impl Iterator<Item = Result<Pair>> + use<'_> {
         iterate(self.0.stream(scan))
+    }
+
+    /// See [`crate::Client::watch`].
+    pub fn watch(&self, options: WatchOptions) -> Result<Watch> {
+        Ok(Watch { inner: block_on(self.0.watch(options))?, has_failed: false })
     }
 
     /// Begins a transaction.
@@ -187,6 +194,34 @@ impl Transaction {
     /// See [`crate::Transaction::rollback`].
     pub fn rollback(self) {
         block_on(self.0.rollback());
+    }
+}
+
+/// A blocking [`crate::Watch`]: an iterator that ends only after an error.
+pub struct Watch {
+    inner: crate::Watch,
+    has_failed: bool,
+}
+
+impl Watch {
+    /// Returns the next event, or `None` if there is none within `time`. No event is lost by that.
+    pub fn next_timeout(&mut self, time: Duration) -> Result<Option<Event>> {
+        block_on(async { tokio::time::timeout(time, self.inner.next()).await }).ok().transpose()
+    }
+
+    /// See [`crate::Watch::token`].
+    pub fn token(&self) -> Option<String> {
+        self.inner.token()
+    }
+}
+
+impl Iterator for Watch {
+    type Item = Result<Event>;
+
+    fn next(&mut self) -> Option<Result<Event>> {
+        let event = (!self.has_failed).then(|| block_on(self.inner.next()))?;
+        self.has_failed = event.is_err();
+        Some(event)
     }
 }
 

@@ -57,8 +57,11 @@ pub mod settings;
 #[cfg(test)]
 mod tests;
 
-pub use skerry_client::blocking::Transaction;
-pub use skerry_client::{CommitMode, Dialer, Error, Options, Pair, Result, Scan, Swapped};
+pub use skerry_client::blocking::{Transaction, Watch};
+pub use skerry_client::{
+    Change, CommitMode, Dialer, Error, Event, Options, Pair, Result, Scan, Start, Swapped,
+    WatchOptions,
+};
 
 pub use barrier::Barrier;
 pub use settings::Settings;
@@ -118,7 +121,7 @@ impl Db {
         Ok(Db { client: client.into(), scheduler, fleet: None, _logging: None })
     }
 
-    /// Finishes the requests in progress and releases the directory.
+    /// Finishes the requests in progress and releases the directory. Its watches end with [`Error::Open`].
     pub fn close(mut self) -> Result<()> {
         self.stop()
     }

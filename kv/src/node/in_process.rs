@@ -3,7 +3,7 @@
 //! Clones of the client may outlive the database. They get an error once it is closed.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
@@ -13,6 +13,7 @@ use skerry_client::transport::BoxFuture;
 use skerry_client::{Client, Error, Result, Transport};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
+use tokio::sync::watch;
 
 use crate::node::VIEWS_TIMEOUT;
 use crate::scheduler_client::SchedulerClient;
@@ -28,18 +29,18 @@ pub(crate) struct Stores {
     pub(crate) dead_before: Ts,
 }
 
-pub(crate) struct InProcess(RwLock<Option<Arc<Stores>>>);
+pub(crate) struct InProcess(watch::Sender<Option<Arc<Stores>>>);
 
 impl InProcess {
     /// Returns the transport and a client over it.
     pub(crate) fn open(stores: Stores) -> (Arc<InProcess>, Client) {
-        let transport = Arc::new(InProcess(RwLock::new(Some(Arc::new(stores)))));
+        let transport = Arc::new(InProcess(watch::Sender::new(Some(Arc::new(stores)))));
         (Arc::clone(&transport), Client::new(transport, None))
     }
 
     /// Refuses new requests, and waits a while for those in progress.
     pub(crate) fn close(&self) {
-        let Some(stores) = self.0.write().expect("no holder panics").take() else { return };
+        let Some(stores) = self.0.send_replace(None) else { return };
         let deadline = self.now() + VIEWS_TIMEOUT;
         while Arc::strong_count(&stores) > 1 && self.now() < deadline {
             block_on(self.sleep(Duration::from_millis(1)));
@@ -47,15 +48,27 @@ impl InProcess {
     }
 
     pub(crate) fn stores(&self) -> Result<Arc<Stores>> {
-        let stores = self.0.read().expect("no holder panics").clone();
-        stores.ok_or_else(|| Error::Open("the database is closed".to_string()))
+        self.0.borrow().clone().ok_or_else(closed)
     }
+
+    async fn until_closed(&self) {
+        let _ = self.0.subscribe().wait_for(Option::is_none).await;
+    }
+}
+
+fn closed() -> Error {
+    Error::Open("the database is closed".to_string())
 }
 
 impl Transport for InProcess {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
         Box::pin(async move {
             match self.stores()?.services.get(&store) {
+                // It waits for a change, and `close` must not wait with it.
+                Some(service) if matches!(request, Request::WatchRegions(_)) => tokio::select! {
+                    response = request.serve(service) => response,
+                    () = self.until_closed() => Err(closed()),
+                },
                 Some(service) => request.serve(service).await,
                 None => Err(Error::Busy(format!("{store} does not run in this process"))),
             }

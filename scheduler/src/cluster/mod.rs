@@ -92,7 +92,7 @@ pub(crate) mod store_life;
 pub(crate) mod summaries;
 mod timestamp_lead;
 pub(crate) mod upgrade;
-pub mod watches;
+pub(crate) mod watches;
 
 pub use self::patrol::StuckRepairs;
 pub use self::steps::Instruction;

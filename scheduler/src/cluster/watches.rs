@@ -13,7 +13,7 @@ use crate::persist::Change;
 use crate::state::moment::Moment;
 
 /// Begins the name of a watch's barrier.
-pub const WATCH_PREFIX: &str = "watch:";
+const WATCH_PREFIX: &str = "watch:";
 const LAG_MS_MAX: u64 = 86_400_000;
 /// Each that runs costs the scheduler a synced write every few seconds.
 const WATCHES_MAX: usize = 256;

@@ -14,6 +14,8 @@ pub struct WatchOptions {
     pub end: Vec<u8>,
     /// Default: [`Start::Now`].
     pub from: Start,
+    /// See [`WatchOptions::named`].
+    pub name: Option<String>,
     /// The memory for commits that wait for earlier ones. Beyond it, the newer half is dropped and read again later.
     /// A single transaction may exceed it. Default: 64 MiB.
     pub buffer_bytes_max: usize,
@@ -34,6 +36,17 @@ pub enum Start {
     Token(String),
 }
 
+/// Reads `now`, `snapshot`, or a token.
+impl From<&str> for Start {
+    fn from(text: &str) -> Start {
+        match text {
+            "now" => Start::Now,
+            "snapshot" => Start::Snapshot,
+            token => Start::Token(token.to_string()),
+        }
+    }
+}
+
 impl WatchOptions {
     /// Watches the transactional keys from `start` up to `end`.
     pub fn range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> WatchOptions {
@@ -41,6 +54,7 @@ impl WatchOptions {
             start: start.as_ref().to_vec(),
             end: end.as_ref().to_vec(),
             from: Start::Now,
+            name: None,
             buffer_bytes_max: 64 << 20,
             space: Space::Transactional,
             is_bulk: false,
@@ -66,6 +80,12 @@ impl WatchOptions {
     /// Begins elsewhere.
     pub fn from(self, from: Start) -> WatchOptions {
         WatchOptions { from, ..self }
+    }
+
+    /// Keeps old versions, so that the watch can be resumed from its token until that is a day old, or until
+    /// [`Client::remove_watch`](crate::Client::remove_watch). Not for raw keys, and not for limited clients.
+    pub fn named(self, name: impl Into<String>) -> WatchOptions {
+        WatchOptions { name: Some(name.into()), ..self }
     }
 
     /// Whether raw keys are watched.

@@ -20,6 +20,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
+use futures_util::stream::{self, BoxStream};
 use prost::Message as _;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
@@ -27,6 +28,7 @@ use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, Token};
 
 pub use self::event::{Change, Event, Start, WatchOptions};
+use self::named::Named;
 use self::order::Order;
 use self::requests::{Reply, Requests, Slot};
 use self::spans::{Span, Spans};
@@ -36,6 +38,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 
 mod event;
+mod named;
 mod order;
 mod requests;
 mod spans;
@@ -49,6 +52,10 @@ const LOCK_PATIENCE_MS: u64 = 900;
 const AHEAD_MS_MAX: u64 = 2_000;
 /// The cursors of one request.
 const READS_BYTES_MAX: usize = 64 << 10;
+/// The memory of a span and of its region's read state, with short keys.
+const SPAN_BYTES: usize = 400;
+
+type Reserve = Box<dyn FnMut(usize) -> Result<()> + Send + Sync>;
 
 /// An open watch; see [`Client::watch`].
 pub struct Watch {
@@ -66,6 +73,8 @@ pub struct Watch {
     resume: Option<Ts>,
     scans: u64,
     failure: Option<Error>,
+    named: Option<Named>,
+    reserve: Reserve,
 }
 
 impl Client {
@@ -85,6 +94,8 @@ impl Client {
             resume: None,
             scans: 0,
             failure: None,
+            named: None,
+            reserve: Box::new(|_| Ok(())),
         };
         // Boxed, so that the caller's future needs no space for it.
         Box::pin(watch.open(self)).await?;
@@ -96,17 +107,40 @@ impl Watch {
     /// Waits for the next event. It outlasts any outage, up to the client's deadline. Dropping the future loses
     /// nothing. After an error the watch is over; open another from the last [`Watch::token`].
     pub async fn next(&mut self) -> Result<Event> {
+        self.named.iter_mut().for_each(Named::report);
         loop {
             if let Some((event, resume)) = self.order.events.pop_front() {
                 self.resume = resume;
+                if let (Some(named), Event::Checkpoint(ts)) = (&mut self.named, &event) {
+                    named.checkpoint = Some(*ts);
+                }
                 return Ok(event);
             }
             self.failure.clone().map_or(Ok(()), Err)?;
             self.step();
             if self.order.events.is_empty() {
-                self.failure = self.receive().await.err();
+                let received = self.receive().await;
+                let held = self.order.bytes + SPAN_BYTES * self.spans.iter().len();
+                self.failure = received.and_then(|()| (self.reserve)(held)).err();
             }
         }
+    }
+
+    /// Returns the events as a stream, which ends after an error. It has no tokens, but a watch of transactional keys
+    /// also resumes [after](Start::After) a checkpoint.
+    pub fn into_stream(self) -> BoxStream<'static, Result<Event>> {
+        Box::pin(stream::try_unfold(self, |mut watch| async move {
+            Ok(Some((watch.next().await?, watch)))
+        }))
+    }
+
+    /// Has `reserve` called after each response, with the bytes that the watch holds. Its error ends the watch.
+    #[doc(hidden)]
+    pub fn reserve_with(
+        &mut self,
+        reserve: impl FnMut(usize) -> Result<()> + Send + Sync + 'static,
+    ) {
+        self.reserve = Box::new(reserve);
     }
 
     /// Returns the text from which [`Start::Token`] goes on after the last event. There is one after every checkpoint,
@@ -149,6 +183,9 @@ impl Watch {
             _ if self.spans.iter().next().is_none() => {
                 return Err(invalid("the range to watch has no keys"));
             }
+            _ if is_raw && subject.options.name.is_some() => {
+                return Err(invalid("a name keeps old versions, and raw keys have none"));
+            }
             Start::Snapshot if is_raw => self.opened_at,
             Start::Now | Start::Snapshot => self.seek_to_end(client, &backoff).await?,
             Start::After(_) if is_raw => {
@@ -177,6 +214,9 @@ impl Watch {
         self.requests.deletions(start_ts);
         while !self.requests.is_free(Slot::Deletions) {
             self.receive().await?;
+        }
+        if let Some(name) = subject.options.name.clone() {
+            self.named = Some(Named::register(client, name, start_ts).await?);
         }
         Ok(())
     }

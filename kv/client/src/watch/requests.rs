@@ -111,7 +111,10 @@ impl Requests {
     }
 
     fn response_bytes(&self) -> u64 {
-        self.subject.options.buffer_bytes_max as u64 / 4
+        match self.client.response_bytes_max {
+            0 => self.subject.options.buffer_bytes_max as u64 / 4,
+            bytes => bytes.into(),
+        }
     }
 
     /// Asks for a round if the store is below `wanted`, and otherwise waits for a change.

@@ -94,7 +94,7 @@ impl Spans {
         Spans { unsettled: all.keys().cloned().collect(), all, stores: BTreeMap::new() }
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&Bytes, &Span)> {
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&Bytes, &Span)> {
         self.all.iter()
     }
 
