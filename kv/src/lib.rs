@@ -35,7 +35,8 @@ pub mod error;
 mod fixtures;
 #[doc(hidden)]
 pub mod gc;
-mod http_api;
+#[doc(hidden)]
+pub mod http_api;
 #[doc(hidden)]
 pub mod logging;
 #[doc(hidden)]

@@ -8,6 +8,8 @@
 //!    and the stores are told that limit. If they refuse, the request starts over with more.
 //! 5. The `reply` keeps its memory until it is sent.
 //!
+//! A `watch` takes the place of steps 4 and 5, and sends [`messages`] until its caller goes.
+//!
 //! A read ends when its caller goes. A write runs to its end, so that it leaves no locks behind.
 //!
 //! **Invariant.** Every error but 504 means that nothing was written. Checked by
@@ -18,12 +20,14 @@
 //! What it does not do: transactions or snapshots that span requests; CORS.
 
 mod callers;
+pub mod messages;
 mod operations;
 mod plan;
 mod reply;
 mod request;
 #[cfg(test)]
 mod tests;
+mod watch;
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -40,7 +44,7 @@ use skerry_base::config::ByteSize;
 use skerry_base::metrics::render;
 use skerry_base::time::{Clock as _, SystemClock, cores};
 use skerry_scheduler::config::SchedulerConfig;
-use skerry_security::admission::{Admission, Admitted};
+use skerry_security::admission::{Admission, Admitted, Budget};
 use skerry_security::{Peer, Security};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::oneshot;
@@ -49,6 +53,7 @@ use tokio::time::timeout;
 use self::callers::Callers;
 use self::reply::{Refusal, Reply, Result};
 use self::request::{Request, Route};
+use self::watch::{Reader, Watches};
 
 const BODY_BYTES_MAX: usize = 4 << 20;
 /// A stream keeps the buffer of its largest message, outside any budget. So larger requests are calls of their own.
@@ -64,14 +69,20 @@ const BUCKETS_S: [f64; 9] = [0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0]
 pub(crate) struct HttpApi {
     admission: Arc<Admission>,
     callers: Arc<Callers>,
+    watches: Watches,
     /// Started by the first request.
     runtime: OnceLock<Runtime>,
     durations: HistogramVec,
 }
 
 impl HttpApi {
-    /// `budget` is the size of each of [`Admission`]'s budgets.
-    pub(crate) fn new(config: &SchedulerConfig, budget: ByteSize, security: &Security) -> HttpApi {
+    /// `budget` is the size of each of [`Admission`]'s budgets. Watches end once `stopping` is true.
+    pub(crate) fn new(
+        config: &SchedulerConfig,
+        budget: ByteSize,
+        security: &Security,
+        stopping: tokio::sync::watch::Receiver<bool>,
+    ) -> HttpApi {
         let options = HistogramOpts::new(
             "skerry_http_request_seconds",
             "Time to serve a request for keys over HTTP.",
@@ -81,6 +92,7 @@ impl HttpApi {
         HttpApi {
             admission: Admission::new(BODY_BYTES_MAX, budget.length(), "the memory for HTTP"),
             callers: Arc::new(Callers::new(config, security)),
+            watches: Watches { budget: Budget::new(budget.length() / 2), stopping },
             runtime: OnceLock::new(),
             durations: durations.expect("the names are well formed"),
         }
@@ -111,7 +123,13 @@ impl HttpApi {
         let route = Route::of(request.method(), request.uri().path());
         let operation = route.as_ref().map_or("none", Route::name);
         let is_head = request.method() == Method::HEAD;
-        let mut reply = self.admit(route, request).await.unwrap_or_else(Reply::from);
+        let refuse = match route {
+            Ok(Route::Watch(_)) if watch::is_event_source(request.headers()) => {
+                watch::refuse_event_source
+            }
+            _ => Reply::from,
+        };
+        let mut reply = self.admit(route, request).await.unwrap_or_else(refuse);
         // hyper leaves the body out only with HTTP/1.
         if is_head && !reply.body.is_empty() {
             reply
@@ -133,10 +151,11 @@ impl HttpApi {
             Route::Description => return Ok(Reply::json(include_str!("openapi.json"))),
             route => route,
         };
-        let (callers, (mut sender, reply)) = (self.callers.clone(), oneshot::channel());
+        let (callers, watches) = (self.callers.clone(), self.watches.clone());
+        let (mut sender, reply) = oneshot::channel();
         self.runtime()?.spawn(async move {
             // Boxed, so that spawning does not copy it several times.
-            let work = pin!(Box::pin(serve(&callers, &peer, &call, route, &head, body)));
+            let work = pin!(Box::pin(serve(&callers, &watches, &peer, &call, route, &head, body)));
             tokio::select! {
                 biased;
                 reply = call.time().run(work) => drop(sender.send(reply)),
@@ -165,14 +184,15 @@ impl Drop for HttpApi {
 
 /// Steps 3 to 5.
 async fn serve(
-    callers: &Callers,
+    callers: &Arc<Callers>,
+    watches: &Watches,
     peer: &Peer,
     call: &Arc<Admitted>,
     route: Route,
     head: &Parts,
     body: Bytes,
 ) -> Result<Reply> {
-    let Request { keyspace, timeout: time, mut operation } = Request::parse(route, head)?;
+    let Request { keyspace, timeout: time, mut operation, watch } = Request::parse(route, head)?;
     let deadline = SystemClock.monotonic() + time;
     let left = || deadline.saturating_sub(SystemClock.monotonic());
     let tree_bytes = if route == Route::Transaction { plan::tree_bytes(&body)? } else { 0 };
@@ -186,6 +206,12 @@ async fn serve(
     // A store checks this too, but its refusal would end the stream that the caller's other requests share.
     if peer.scope().is_some_and(|scope| !operation.is_within(scope, &by_calls)) {
         return Err(peer.refuse_keys().into());
+    }
+    if let Some(options) = watch {
+        let reader =
+            Reader { callers: callers.clone(), peer: peer.clone(), call: call.clone(), keyspace };
+        let opened = timeout(left(), Box::pin(watches.open(reader, &by_calls, options))).await;
+        return opened.map_err(|_| Refusal::unavailable("the watch has not opened in time"))?;
     }
 
     let mut memory = call.response_memory();

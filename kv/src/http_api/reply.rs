@@ -46,6 +46,24 @@ impl Refusal {
     pub(super) fn unavailable(sentence: impl Into<String>) -> Refusal {
         Refusal::new(StatusCode::SERVICE_UNAVAILABLE, sentence)
     }
+
+    pub(super) fn explained(&self) -> (StatusCode, String) {
+        match self {
+            Refusal::ReadsTooMuch => {
+                let sentence =
+                    "the request reads more than 16 MiB, or than storage.response-size-max";
+                (StatusCode::PAYLOAD_TOO_LARGE, sentence.into())
+            }
+            Refusal::Method(allowed) => {
+                (StatusCode::METHOD_NOT_ALLOWED, format!("this path takes only {allowed}"))
+            }
+            Refusal::Keyless(allowed) => (
+                StatusCode::METHOD_NOT_ALLOWED,
+                format!("this path takes only {allowed}; {KEY_HINT}"),
+            ),
+            Refusal::Other(status, sentence) => (*status, sentence.clone()),
+        }
+    }
 }
 
 /// Quotes the beginning of a caller's text, for an error.
@@ -94,11 +112,13 @@ pub(super) struct Reply {
     pub(super) status: StatusCode,
     pub(super) headers: HeaderMap,
     pub(super) body: Bytes,
+    /// Takes the place of `body`.
+    pub(super) stream: Option<axum::body::Body>,
 }
 
 impl Reply {
     pub(super) fn empty(status: StatusCode) -> Reply {
-        Reply { status, headers: HeaderMap::new(), body: Bytes::new() }
+        Reply { status, headers: HeaderMap::new(), body: Bytes::new(), stream: None }
     }
 
     pub(super) fn value(value: Vec<u8>) -> Reply {
@@ -115,7 +135,7 @@ impl Reply {
         Reply::json(text.into_boxed_slice())
     }
 
-    fn typed(content_type: &str, body: Bytes) -> Reply {
+    pub(super) fn typed(content_type: &str, body: Bytes) -> Reply {
         let reply = Reply::empty(StatusCode::OK).with(header::CONTENT_TYPE, content_type);
         let mut reply = Reply { body, ..reply };
         for (name, value) in INERT {
@@ -132,37 +152,27 @@ impl Reply {
 
 impl From<Refusal> for Reply {
     fn from(refusal: Refusal) -> Reply {
-        let error =
-            |status, sentence: &str| Reply { status, ..Reply::of(&json!({ "error": sentence })) };
+        let (status, sentence) = refusal.explained();
+        let reply = Reply { status, ..Reply::of(&json!({ "error": sentence })) };
         match refusal {
-            Refusal::ReadsTooMuch => {
-                let sentence =
-                    "the request reads more than 16 MiB, or than storage.response-size-max";
-                error(StatusCode::PAYLOAD_TOO_LARGE, sentence)
+            Refusal::Method(allowed) | Refusal::Keyless(allowed) => {
+                reply.with(header::ALLOW, allowed)
             }
-            Refusal::Method(allowed) => {
-                let sentence = format!("this path takes only {allowed}");
-                error(StatusCode::METHOD_NOT_ALLOWED, &sentence).with(header::ALLOW, allowed)
-            }
-            Refusal::Keyless(allowed) => {
-                let sentence = format!("this path takes only {allowed}; {KEY_HINT}");
-                error(StatusCode::METHOD_NOT_ALLOWED, &sentence).with(header::ALLOW, allowed)
-            }
-            Refusal::Other(status, sentence) => error(status, &sentence),
+            _ => reply,
         }
     }
 }
 
 impl From<Reply> for Response {
-    fn from(Reply { status, headers, body }: Reply) -> Response {
-        let mut response = Response::new(body.into());
+    fn from(Reply { status, headers, body, stream }: Reply) -> Response {
+        let mut response = Response::new(stream.unwrap_or_else(|| body.into()));
         (*response.status_mut(), *response.headers_mut()) = (status, headers);
         response
     }
 }
 
 /// A key or value in JSON. It takes at most twice its length, where escaped control characters would take six times.
-pub(super) struct Data(pub(super) Vec<u8>);
+pub struct Data(pub Vec<u8>);
 
 impl Serialize for Data {
     fn serialize<S: Serializer>(&self, to: S) -> std::result::Result<S::Ok, S::Error> {

@@ -8,7 +8,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method, StatusCode};
 use bytes::Bytes;
 use skerry_base::hex::{digit, from_hexadecimal};
-use skerry_client::Scan;
+use skerry_client::{Scan, Start, WatchOptions};
 use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
 use skerry_proto::region::compare_ends;
 
@@ -29,6 +29,7 @@ pub(super) enum Route {
     Put(KeyMode),
     Delete(KeyMode),
     Scan(KeyMode),
+    Watch(KeyMode),
     Transaction,
     Description,
 }
@@ -48,6 +49,13 @@ impl Route {
             ("raw", false, "PUT" | "DELETE") => Err(Refusal::Keyless("GET, HEAD")),
             ("txn", false, "PUT" | "DELETE") => Err(Refusal::Keyless("GET, HEAD, POST")),
             ("txn", false, _) => Err(Refusal::Method("GET, HEAD, POST")),
+            ("watch", _, "GET") if path == "/kv/watch/raw" => Ok(Route::Watch(Raw)),
+            ("watch", _, "GET") if path == "/kv/watch/txn" => Ok(Route::Watch(Transactional)),
+            ("watch", _, "GET") => Err(Refusal::new(
+                StatusCode::NOT_FOUND,
+                "watches are at /kv/watch/raw and /kv/watch/txn",
+            )),
+            ("watch", _, _) => Err(Refusal::Method("GET")),
             ("openapi.json", false, "GET" | "HEAD") => Ok(Route::Description),
             ("raw" | "openapi.json", false, _) => Err(Refusal::Method("GET, HEAD")),
             _ => {
@@ -65,10 +73,12 @@ impl Route {
             Route::Put(Raw) => "raw_put",
             Route::Delete(Raw) => "raw_delete",
             Route::Scan(Raw) => "raw_scan",
+            Route::Watch(Raw) => "raw_watch",
             Route::Get(_) => "txn_get",
             Route::Put(_) => "txn_put",
             Route::Delete(_) => "txn_delete",
             Route::Scan(_) => "txn_scan",
+            Route::Watch(_) => "txn_watch",
             Route::Transaction => "transaction",
             Route::Description => "openapi",
         }
@@ -80,6 +90,8 @@ pub(super) struct Request {
     pub(super) timeout: Duration,
     /// Still without the body.
     pub(super) operation: Operation,
+    /// Then `operation` is a scan of the same range, which is checked but not run.
+    pub(super) watch: Option<WatchOptions>,
 }
 
 impl Request {
@@ -89,6 +101,7 @@ impl Request {
             if_match: tags(&head.headers, "If-Match")?,
             if_none_match: tags(&head.headers, "If-None-Match")?,
         };
+        let mut watch = None;
         let operation = match route {
             Route::Get(mode) => {
                 let with_ttl = mode == Raw && query.flag("with_ttl")?;
@@ -118,12 +131,16 @@ impl Request {
                 return Err(Refusal::malformed(format!("this path scans; {KEY_HINT}")));
             }
             Route::Scan(mode) => Operation::Scan(mode, query.scan()?),
+            Route::Watch(mode) => {
+                let options = watch.insert(query.watch(mode, &head.headers));
+                Operation::Scan(mode, Scan::range(options.start.clone(), options.end.clone()))
+            }
             Route::Transaction | Route::Description => Operation::Transaction(Default::default()),
         };
         let timeout =
             Duration::from_secs(query.number("timeout", 1..=TIMEOUT_S_MAX)?.unwrap_or(TIMEOUT_S));
         let keyspace = query.text("keyspace");
-        query.finish().map(|()| Request { keyspace, timeout, operation })
+        query.finish().map(|()| Request { keyspace, timeout, operation, watch })
     }
 }
 
@@ -150,6 +167,11 @@ fn percent_decoded(text: &str) -> Result<Vec<u8>> {
         decoded.push(if byte == b'%' { half()? << 4 | half()? } else { byte });
     }
     Ok(decoded)
+}
+
+fn narrowed(one: Scan, other: Scan) -> Scan {
+    let end = std::cmp::min_by(one.end, other.end, |one, other| compare_ends(one, other));
+    Scan::range(one.start.max(other.start), end)
 }
 
 struct Query {
@@ -207,9 +229,28 @@ impl Query {
     }
 
     /// Returns the intersection of all ranges that the parameters name.
-    fn scan(&mut self) -> Result<Scan> {
+    fn range(&mut self) -> Scan {
         let [prefix, start, end] =
             ["prefix", "start", "end"].map(|it| self.bytes(it).unwrap_or_default());
+        narrowed(Scan::range(start, end), Scan::prefix(prefix))
+    }
+
+    fn watch(&mut self, mode: KeyMode, headers: &HeaderMap) -> WatchOptions {
+        let header =
+            |name| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()).into_owned());
+        let key = self.bytes("key").map(|key| Scan::range(key.clone(), [&key[..], &[0]].concat()));
+        let Scan { start, end, .. } = narrowed(self.range(), key.unwrap_or_default());
+        // A browser that reconnects repeats its first URL.
+        let from = header("last-event-id").filter(|id| !id.is_empty()).or(self.text("from"));
+        let mut options =
+            WatchOptions::range(start, end).from(from.as_deref().map_or(Start::Now, Start::from));
+        // Not a parameter: a name changes the cluster, and any web site can make a browser get a URL.
+        options.name = header("skerry-watch-name");
+        if mode == Raw { options.raw() } else { options }
+    }
+
+    fn scan(&mut self) -> Result<Scan> {
+        let range = self.range();
         let (reverse, keys_only) = (self.flag("reverse")?, self.flag("keys_only")?);
         let limit = Some(self.number("limit", 1..=LIMIT_MAX)?.unwrap_or(LIMIT) as usize);
         // A cursor is the boundary between two pages.
@@ -221,14 +262,7 @@ impl Query {
             Some(Some(boundary)) if reverse => Scan::range("", boundary),
             Some(Some(boundary)) => Scan::range(boundary, ""),
         };
-        let narrowed = |scan: Scan, other: Scan| Scan {
-            start: scan.start.max(other.start),
-            end: std::cmp::min_by(scan.end, other.end, |one, other| compare_ends(one, other)),
-            ..scan
-        };
-        Ok([Scan::prefix(prefix), rest]
-            .into_iter()
-            .fold(Scan { start, end, limit, reverse, keys_only }, narrowed))
+        Ok(Scan { limit, reverse, keys_only, ..narrowed(range, rest) })
     }
 
     fn finish(self) -> Result<()> {

@@ -9,7 +9,13 @@ use super::*;
 
 #[tokio::test(start_paused = true)]
 async fn a_body_gets_408_if_it_does_not_arrive_and_429_if_there_is_no_memory_for_it() {
-    let api = HttpApi::new(&SchedulerConfig::default(), ByteSize::mib(32), &Security::default());
+    let (_, stopping) = tokio::sync::watch::channel(false);
+    let api = HttpApi::new(
+        &SchedulerConfig::default(),
+        ByteSize::mib(32),
+        &Security::default(),
+        stopping,
+    );
     let put = async |_| {
         let peer = Peer::named("skerry-client", &SecurityConfig::default()).unwrap();
         let body = Body::from_stream(stream::pending::<std::io::Result<Bytes>>());

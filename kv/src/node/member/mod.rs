@@ -179,7 +179,12 @@ impl Opened {
             info!(member.logger, "scheduler serves"; "advertised" => member.config.advertised());
             let raft =
                 TikvServer::from_arc(member.clone()).max_decoding_message_size(RAFT_BYTES_MAX);
-            let keys = HttpApi::new(&member.config, member.http_budget, &member.security);
+            let keys = HttpApi::new(
+                &member.config,
+                member.http_budget,
+                &member.security,
+                member.gateway.stopping(),
+            );
             member.gateway.show_metrics(keys.metrics());
             let routes = Routes::from(keys.router())
                 .add_service(MembersServer::from_arc(member.clone()))

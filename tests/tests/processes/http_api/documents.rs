@@ -45,6 +45,8 @@ fn schemathesis_finds_nothing() {
     let config = concat!(env!("CARGO_MANIFEST_DIR"), "/python/schemathesis.toml");
     run.args(["-m", "schemathesis.cli", "--config-file", config, "run", "--checks=all"]);
     run.arg(format!("http://{}/kv/openapi.json", cluster.addresses().scheduler));
+    // It would wait for the end of a watch.
+    run.arg("--exclude-path-regex=^/kv/watch/");
     if !is_full_size() {
         run.args(["--max-examples=5", "--generation-deterministic"]);
     }

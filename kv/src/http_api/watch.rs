@@ -1,0 +1,181 @@
+//! A watch as server-sent events.
+//!
+//! A task takes the next event only once the connection has taken the last one, so a slow reader slows its watch and
+//! nothing piles up. The port cuts a connection that is not read or whose certificate is revoked, which ends the task.
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, StatusCode, header};
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use serde::Serialize;
+use serde_json::json;
+use skerry_client::{Client, Error, Start, WatchOptions};
+use skerry_security::Peer;
+use skerry_security::admission::{Admitted, Budget};
+use skerry_security::table::Access;
+use tokio::sync::{mpsc, watch};
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::callers::Callers;
+use super::messages::{Body, Messages, TOKEN_BYTES_MAX};
+use super::reply::{Refusal, Reply, Result};
+
+const CONTENT_TYPE: &str = "text/event-stream";
+/// Reserved for each watch besides its changes and cursors: for its tasks, and for responses under way.
+const BASE_BYTES: usize = 128 << 10;
+/// A larger transaction ends the watch. It is the largest reservation of the smallest budget.
+const HELD_BYTES_MAX: usize = 8 << 20;
+/// Without checkpoints, a comment this often keeps proxies from closing the connection.
+const SILENCE_MAX: Duration = Duration::from_secs(15);
+
+/// What the watches of a port share.
+#[derive(Clone)]
+pub(super) struct Watches {
+    /// The part of the budget for decoded bodies that watches may take. They keep it for days, unlike requests.
+    pub(super) budget: Arc<Budget>,
+    pub(super) stopping: watch::Receiver<bool>,
+}
+
+/// The caller of one watch.
+pub(super) struct Reader {
+    pub(super) callers: Arc<Callers>,
+    pub(super) peer: Peer,
+    pub(super) call: Arc<Admitted>,
+    pub(super) keyspace: Option<String>,
+}
+
+impl Watches {
+    pub(super) async fn open(
+        &self,
+        reader: Reader,
+        client: &Client,
+        mut options: WatchOptions,
+    ) -> Result<Reply> {
+        // The scheduler sees the node, not the caller.
+        if options.name.is_some() {
+            reader.peer.require(Access::UnlimitedClient)?;
+        }
+        if matches!(&options.from, Start::Token(token) if token.len() > TOKEN_BYTES_MAX) {
+            return Err(Refusal::malformed("the token is too long"));
+        }
+        let decoded = reader.call.reserve_decoded(0).await;
+        let mut memory = [self.budget.nothing(decoded.tenant()), decoded];
+        let mut reserve = move |held: usize| {
+            if held > HELD_BYTES_MAX {
+                return Err(Error::Invalid(
+                    "a transaction, or the range, is too large for a watch over HTTP".into(),
+                ));
+            }
+            let fits = memory.iter_mut().all(|it| it.try_resize(BASE_BYTES + held));
+            if fits {
+                Ok(())
+            } else {
+                Err(Error::Busy("this client's share of the memory for watches is used up".into()))
+            }
+        };
+        reserve(0)
+            .map_err(|error| Refusal::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()))?;
+        options.buffer_bytes_max = HELD_BYTES_MAX / 4;
+        let mut watch = client
+            .with_response_limit(BASE_BYTES as u32 / 4)
+            .watch(options)
+            .await
+            .map_err(refusal)?;
+        watch.reserve_with(reserve);
+
+        let ((sender, frames), mut stopping) = (mpsc::channel(1), self.stopping.clone());
+        tokio::spawn(async move {
+            let work = pin!(reader.send_all(Messages::new(watch), &sender));
+            tokio::select! {
+                () = reader.call.time().run(work) => {}
+                () = sender.closed() => {}
+                _ = stopping.wait_for(|it| *it) => {}
+            }
+        });
+        let stream =
+            axum::body::Body::from_stream(ReceiverStream::new(frames).map(Ok::<_, Infallible>));
+        // The header keeps nginx from holding events back.
+        let reply = Reply::typed(CONTENT_TYPE, Bytes::new())
+            .with(header::HeaderName::from_static("x-accel-buffering"), "no");
+        Ok(Reply { stream: Some(stream), ..reply })
+    }
+}
+
+impl Reader {
+    async fn send_all(&self, mut messages: Messages, sender: &mpsc::Sender<Bytes>) {
+        while let Ok(place) = sender.reserve().await {
+            let frame = match self.next_frame(&mut messages).await {
+                Ok(frame) => frame,
+                Err(refusal) => return place.send(self.call.outgoing(error_frame(refusal), ())),
+            };
+            let memory = self.call.response_memory().resized(frame.len()).await;
+            place.send(self.call.outgoing(frame, memory));
+        }
+    }
+
+    async fn next_frame(&self, messages: &mut Messages) -> Result<Bytes> {
+        let Ok(message) = timeout(SILENCE_MAX, messages.next()).await else {
+            return Ok(":\n\n".into());
+        };
+        let mut message = message.map_err(refusal)?;
+        // The keyspace may have been disabled.
+        if matches!(message.body, Body::Checkpoint)
+            && let Err(refusal @ Refusal::Other(StatusCode::FORBIDDEN, _)) =
+                self.callers.clients(&self.peer, self.keyspace.as_deref()).await
+        {
+            return Err(refusal);
+        }
+        Ok(frame(message.token.take(), &message))
+    }
+}
+
+fn refusal(error: Error) -> Refusal {
+    match error {
+        Error::TooOld(sentence) => Refusal::new(StatusCode::GONE, sentence),
+        error => error.into(),
+    }
+}
+
+fn frame(token: Option<String>, data: &impl Serialize) -> Bytes {
+    let mut frame = match token {
+        Some(token) if token.len() > TOKEN_BYTES_MAX => b"id: snapshot\ndata: ".to_vec(),
+        Some(token) => format!("id: {token}\ndata: ").into_bytes(),
+        None => b"data: ".to_vec(),
+    };
+    serde_json::to_writer(&mut frame, data).expect("it is plain data");
+    frame.extend(b"\n\n");
+    frame.into_boxed_slice().into()
+}
+
+fn error_frame(refusal: Refusal) -> Bytes {
+    let (status, sentence) = refusal.explained();
+    frame(None, &json!({ "type": "error", "status": status.as_u16(), "error": sentence }))
+}
+
+pub(super) fn is_event_source(headers: &HeaderMap) -> bool {
+    headers.get(header::ACCEPT).is_some_and(|accepted| accepted == CONTENT_TYPE)
+}
+
+/// An `EventSource` gives up for good at any status but 200, and connects again when a stream ends.
+pub(super) fn refuse_event_source(refusal: Refusal) -> Reply {
+    match refusal.explained().0.as_u16() {
+        429 | 503 | 504 => Reply::typed(CONTENT_TYPE, error_frame(refusal)),
+        _ => refusal.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_that_fits_no_header_resumes_with_a_snapshot() {
+        assert!(frame(Some("t".repeat(TOKEN_BYTES_MAX)), &1).ends_with(b"tt\ndata: 1\n\n"));
+        assert_eq!(frame(Some("t".repeat(TOKEN_BYTES_MAX + 1)), &1), "id: snapshot\ndata: 1\n\n");
+    }
+}
