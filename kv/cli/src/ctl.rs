@@ -2,7 +2,7 @@
 //!
 //! With API version 2, raw commands use the keyspace DEFAULT, adding and stripping its key prefix. Keys and values are
 //! text; unprintable bytes are written as `\xNN` in input and output. With `--json` every command prints one JSON
-//! value.
+//! value; `watch` prints one for each event.
 //!
 //! Pairs, regions and timestamps are requested over gRPC, as client libraries do. Admin commands ([`store`],
 //! [`operator`], [`balancer`], [`gc`]) use the JSON API on the same port ([`super::http`]).
@@ -52,6 +52,7 @@ mod top;
 mod transfer;
 mod txn;
 mod upgrade;
+mod watch;
 
 #[derive(Debug, Args)]
 pub(super) struct Arguments {
@@ -76,6 +77,10 @@ enum Command {
     /// Read and write the keys of transactions, each command as one transaction
     #[command(subcommand)]
     Txn(txn::Command),
+    /// Print the changes of a key, a range or a prefix as they happen
+    Watch(watch::Arguments),
+    /// List and remove named watches, for which old versions are kept
+    Watches(watch::Named),
     /// List and manage stores
     Store(Stores),
     /// Show regions
@@ -195,6 +200,8 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Txn(command) => {
                 pairs::with_client(&addresses, async |client| txn::run(command, client).await).await
             }
+            Command::Watch(arguments) => watch::run(arguments, scheduler.await?, is_json).await,
+            Command::Watches(named) => watch::named(named, &http, &scheduler.await?).await,
             Command::Region(Regions { id, .. }) => regions(&scheduler.await?, &http, id).await,
             Command::Tso => timestamp(&scheduler.await?).await,
         }
