@@ -88,3 +88,7 @@ pub use watch::{Change, Event, Start, Watch, WatchOptions};
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/use/rust.md")]
 struct Guide;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../../docs/use/watch.md")]
+struct WatchGuide;
