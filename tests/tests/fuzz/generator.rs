@@ -8,9 +8,11 @@ use prost::encoding::{bytes, fixed32, fixed64, uint64};
 use prost_types::FieldDescriptorProto as Field;
 use prost_types::field_descriptor_proto::{Label, Type};
 use skerry_base::random::Rng;
+use skerry_proto::backuppb::Space;
 use skerry_proto::codec::{KeyMode, encode_bytes};
 use skerry_proto::kvrpcpb::{Context, Op};
 use skerry_proto::pdpb::RequestHeader;
+use skerry_proto::watchpb::{Position, Subject};
 
 use crate::keys::{KEYSPACE, Keys};
 use crate::schema::{Call, Schema};
@@ -46,6 +48,7 @@ pub(crate) struct Generator<'a> {
     inside: Vec<&'a str>,
     /// Without it, a request leaves out the fields of pessimistic transactions.
     is_pessimistic: bool,
+    is_raw_watch: bool,
 }
 
 impl<'a> Generator<'a> {
@@ -60,6 +63,7 @@ impl<'a> Generator<'a> {
             wild_percent: [0, 3, 10, 35][rng.index(4)],
             length: [1, 1, 2, 3][rng.index(4)],
             is_pessimistic: rng.percent(40),
+            is_raw_watch: call.request.starts_with(".watchpb.") && rng.percent(40),
             inside: vec![&call.request],
             schema,
             wave,
@@ -88,7 +92,11 @@ impl<'a> Generator<'a> {
     }
 
     fn mode(&self) -> KeyMode {
-        if self.is_inside(".Raw") { KeyMode::Raw } else { KeyMode::Transactional }
+        if self.is_raw_watch || self.is_inside(".Raw") {
+            KeyMode::Raw
+        } else {
+            KeyMode::Transactional
+        }
     }
 
     fn route(&self) -> &'a Context {
@@ -101,6 +109,8 @@ impl<'a> Generator<'a> {
             _ if self.inside.len() == DEPTH_MAX => return Vec::new(),
             ".kvrpcpb.Context" => (self.route().encode_to_vec(), self.wild_percent / 2),
             ".pdpb.RequestHeader" => (self.wave.header.encode_to_vec(), self.wild_percent / 2),
+            ".watchpb.Subject" => (self.subject().encode_to_vec(), self.wild_percent),
+            ".watchpb.Position" => (self.position().encode_to_vec(), self.wild_percent),
             ".kvrpcpb.KeyError" => (Vec::new(), self.wild_percent),
             _ => (Vec::new(), 100),
         };
@@ -108,6 +118,30 @@ impl<'a> Generator<'a> {
         let fields = self.fields(name, percent);
         self.inside.pop();
         [base, fields].concat()
+    }
+
+    /// Returns the fuzzer's own keys, at times with the foreign ones around them.
+    fn subject(&mut self) -> Subject {
+        let [below, own, above] = self.wave.keys.prefixes(self.mode());
+        let (first, last) = if self.rng.percent(30) { (below, above) } else { (own.clone(), own) };
+        let space = if self.is_raw_watch { Space::Raw } else { Space::Transactional };
+        Subject {
+            space: space.into(),
+            start_key: first.into(),
+            end_key: [&last[..], b"z"].concat().into(),
+        }
+    }
+
+    /// The foreign data is in the first entries of a log.
+    fn position(&mut self) -> Position {
+        let (route, entries) = (self.route(), self.pick(&[20, 20, 2_000]));
+        let version = route.region_epoch.unwrap_or_default().version;
+        Position {
+            version,
+            index: self.rng.below(entries),
+            offset: self.pick(&[0, 0, 1]),
+            region_id: route.region_id,
+        }
     }
 
     /// Encodes `percent` of a message's fields, and one of those that are in a oneof.
@@ -140,6 +174,9 @@ impl<'a> Generator<'a> {
                 self.rng.percent(60)
             }
             "ignore_value" | "ignore_lease" | "lease" | "range_end" => self.rng.percent(70),
+            // Then only the subject keeps a watch from foreign keys.
+            "start" if self.is_inside(".watchpb.Cursor") => self.rng.percent(70),
+            "end" | "after_ts" | "resume_ts" if self.is_inside(".watchpb.") => self.rng.percent(70),
             name if name.contains("revision") => self.rng.percent(70),
             // Without keys these search the region, and without a commit they roll back.
             "keys" | "commit_version" if self.is_inside("ResolveLock") => self.rng.percent(50),
@@ -187,7 +224,8 @@ impl<'a> Generator<'a> {
         let mut key = keys.of_wave(mode, self.wave.number);
         if !self.is_wild() {
             key.push(self.pick(if name.contains("primary") { b"aaab" } else { b"abcd" }));
-            return key;
+            let is_boundary = self.is_inside(".watchpb.") && !name.ends_with("_key");
+            return if is_boundary { keys.boundary(mode, &key) } else { key };
         }
         match self.rng.below(10) {
             0..=2 => return self.pick(&keys.targets(mode)),
@@ -227,6 +265,7 @@ impl<'a> Generator<'a> {
             "keyspace_id" | "id" => self.pick(&[0, KEYSPACE.into(), u32::MAX.into()]),
             "region_id" | "regions_id" | "ids" => self.route().region_id,
             _ if has(&["revision"]) => (self.wave.revision + 4).saturating_sub(self.rng.below(12)),
+            "bytes_max" => self.pick(&[1, 1 << 20, 1 << 20]),
             "store_id" | "targetID" => self.pick(stores),
             _ if has(&["_ts", "version", "safe_point"]) => self.pick(&timestamps[2..]),
             _ if has(&["_locks"]) => self.pick(&timestamps[..3]),

@@ -22,7 +22,7 @@ mod keys;
 mod schema;
 mod wire;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
@@ -43,7 +43,18 @@ const REQUESTS_PER_WAVE: u64 = 100;
 const HTTP_REQUESTS_PER_WAVE: u64 = 15;
 const IN_FLIGHT: usize = 32;
 /// Unless each of these succeeds at times, the requests do not get past the first checks.
-const ESSENTIAL: [&str; 5] = ["RawPut", "KvScan", "KvPessimisticLock", "KvPrewrite", "KvCommit"];
+const ESSENTIAL: [&str; 10] = [
+    "RawPut",
+    "KvScan",
+    "KvPessimisticLock",
+    "KvPrewrite",
+    "KvCommit",
+    "WatchRegions",
+    "WatchLog",
+    "WatchPage",
+    "WatchLocks",
+    "WatchDeletions",
+];
 
 #[derive(Default)]
 struct Tally {
@@ -52,6 +63,8 @@ struct Tally {
     /// The first response with foreign data, and the first change to such data.
     seen: Option<String>,
     seen_by_http: Option<String>,
+    /// The paths of all calls that have returned foreign data.
+    seen_by: BTreeSet<String>,
     changed: Option<String>,
 }
 
@@ -81,9 +94,10 @@ impl Tally {
         *sent += 1;
         *succeeded += u64::from(responses.first().is_some_and(|it| call.is_success(it)));
         let all = responses.concat();
-        if self.seen.is_none() && String::from_utf8_lossy(&all).contains(SECRET) {
+        if String::from_utf8_lossy(&all).contains(SECRET) && self.seen_by.insert(call.path.clone())
+        {
             let (request, all) = (request.escape_ascii(), all.escape_ascii());
-            self.seen = Some(format!("{} of {request} returned {all}", call.path));
+            self.seen.get_or_insert(format!("{} of {request} returned {all}", call.path));
         }
     }
 }
@@ -147,7 +161,12 @@ async fn fuzz(holder: &str, layouts: &[Keys]) {
     }
     if holder != LIMITED {
         assert!(tally.seen_by_http.is_some(), "foreign data was never read over HTTP");
-        assert!(tally.seen.is_some(), "foreign data was never read");
+        for name in ["KvScan", "WatchLog", "WatchPage"] {
+            assert!(
+                tally.seen_by.contains(&format!("/tikvpb.Tikv/{name}")),
+                "{name} has never read foreign data"
+            );
+        }
         assert!(tally.changed.is_some(), "foreign data was never changed");
     }
 }

@@ -41,6 +41,7 @@ impl Call {
         match table::of_call(&self.path) {
             Some(Access::Node) => 1,
             _ if is_one_of(&["KV/Put", "KV/Txn", "KV/Range", "Watch/Watch"]) => 20,
+            _ if is_one_of(&["Tikv/Watch"]) => 30,
             // These hold up the writes of their wave.
             _ if is_one_of(&["/Alarm", "/MoveLeader"]) => 1,
             // These outdate the routes of their wave, or never end.
