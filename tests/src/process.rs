@@ -361,6 +361,11 @@ impl Launch {
         process
     }
 
+    /// Runs the binary and waits for nothing.
+    pub fn spawn(&self) -> Process {
+        Process::spawn(self)
+    }
+
     /// Runs the binary and waits until it exits by itself.
     #[track_caller]
     pub fn run_to_end(&self) -> Ended {
@@ -459,7 +464,7 @@ impl Process {
 
     /// The next line on stdout, or nothing when the process has ended; panics when it is silent instead.
     #[track_caller]
-    fn try_next_line(&mut self) -> Option<String> {
+    pub fn try_next_line(&mut self) -> Option<String> {
         match self.stdout.recv_timeout(PATIENCE) {
             Ok(line) => Some(line),
             Err(RecvTimeoutError::Disconnected) => None,

@@ -1,12 +1,12 @@
 //! Store processes are repeatedly killed, frozen, partitioned and restarted while clients work: no acknowledged write
-//! is lost, every history is linearizable, and writes resume soon.
+//! is lost, every history is linearizable, a watch misses nothing, and writes resume soon.
 //!
 //! `make verify` runs this for half a minute, `make nightly` for ten minutes.
 
 use std::time::Duration;
 
 use skerry_base::time::splitmix64;
-use skerry_tests::chaos::{Cluster, Ledger, Load};
+use skerry_tests::chaos::{Cluster, Ledger, Load, WatchedBank};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 use skerry_tests::{
     assert_in_time, is_full_size, not_tested, number_from_environment, text_from_environment,
@@ -125,6 +125,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
         true => Cluster::start_in_network(3, &[]).await.expect("this machine has namespaces"),
         false => Cluster::start_with_proxies(3, &[]).await,
     };
+    let bank = WatchedBank::start(cluster.scheduler(), seed).await;
     let load = Load::start(cluster.scheduler(), CLIENTS, seed);
     let watch = Stopwatch::start();
     let mut draw = seed;
@@ -143,6 +144,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
         let_pass_async(Duration::from_millis((draw >> 32) % 2_000)).await;
     }
     let report = load.stop(cluster.scheduler()).await;
+    println!("chaos: the mirror of the bank was right through {}", bank.stop().await);
     cluster.until_whole(3).await;
     cluster.stop();
     let mut pauses: Vec<Duration> = happened

@@ -7,6 +7,7 @@
 //! * [`Writers`]: clients that write all over the key range for minutes, with standard retries ([`PatientClient`]);
 //! * [`SettledClient`]: a client that keeps working without the scheduler;
 //! * [`Steady`]: such a client that writes continuously, to measure outages;
+//! * [`WatchedBank`]: transfers between accounts, and a mirror of them that is made from a watch;
 //! * [`Placement`]: where replicas are, according to the scheduler.
 //!
 //! What it does not do: it injects no faults. The test decides which process dies and when.
@@ -19,6 +20,7 @@ mod patient;
 mod placed;
 mod settled;
 mod steady;
+mod watched_bank;
 mod writers;
 
 pub use client::RoutingClient;
@@ -29,4 +31,5 @@ pub use patient::PatientClient;
 pub use placed::{Placed, Placement, cut, get};
 pub use settled::SettledClient;
 pub use steady::Steady;
+pub use watched_bank::WatchedBank;
 pub use writers::{Outcome, WriteLoad, Writers, value_of};

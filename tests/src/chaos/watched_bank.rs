@@ -1,0 +1,179 @@
+//! Transfers between accounts in three regions, and a mirror of them that is made from `skerry ctl watch`.
+//!
+//! That consumer is killed again and again, and resumes from its last token. The mirror must have the bank's total
+//! after every commit and at every checkpoint. Each teller numbers its transfers, so a lost or repeated one shows too.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use serde_json::Value;
+use skerry_base::random::Rng;
+use skerry_base::time::spawn;
+use skerry_client::{Client, CommitMode, Options, Result, Transaction};
+use tokio::task::JoinSet;
+
+use crate::client::cut;
+use crate::process::Launch;
+use crate::wait::{let_pass_async, until_async};
+
+const ACCOUNTS: u64 = 90;
+const BALANCE: i64 = 100;
+const PAUSE: Duration = Duration::from_millis(50);
+/// The most lines that one consumer process prints.
+const LIFE_MAX: u64 = 120;
+/// The last commit writes this key.
+const CLOSED: &str = "the-bank/closed";
+
+pub struct WatchedBank {
+    client: Client,
+    tellers: JoinSet<()>,
+    mirror: JoinHandle<Mirror>,
+}
+
+#[derive(Default)]
+struct Mirror {
+    pairs: BTreeMap<String, i64>,
+    ts: u64,
+    commits: u64,
+    checkpoints: u64,
+    kills: u64,
+}
+
+fn account(number: u64) -> String {
+    format!("the-bank/account/{number:02}")
+}
+
+fn number(value: &[u8]) -> i64 {
+    String::from_utf8_lossy(value).parse().expect("all values are numbers")
+}
+
+async fn add(txn: &mut Transaction, key: String, amount: i64) -> Result<()> {
+    let old = txn.get(key.clone()).await?.map_or(0, |value| number(&value));
+    txn.put(key, (old + amount).to_string())
+}
+
+async fn transfer(client: &Client, rng: &mut Rng) -> Result<()> {
+    let (mut txn, amount) = (client.begin().await?, rng.between(1, 50) as i64);
+    add(&mut txn, account(rng.below(ACCOUNTS)), -amount).await?;
+    add(&mut txn, account(rng.below(ACCOUNTS)), amount).await?;
+    add(&mut txn, format!("the-bank/teller/{:?}", client.options().commit), 1).await?;
+    txn.commit().await
+}
+
+impl WatchedBank {
+    pub async fn start(scheduler: SocketAddr, seed: u64) -> WatchedBank {
+        until_async("it splits", async || cut(scheduler, &[&account(30), &account(60)]).await.ok())
+            .await;
+        let client = Client::connect(&scheduler.to_string()).await.expect("a cluster");
+        let accounts = || (0..ACCOUNTS).map(|it| (account(it), BALANCE.to_string()));
+        client.transaction(async |txn| txn.put_many(accounts())).await.expect("a commit");
+        let tellers =
+            [CommitMode::TwoPhase, CommitMode::OnePhase, CommitMode::Async].map(|commit| {
+                // A short timeout leaves locks behind.
+                let client = client.with_options(Options {
+                    commit,
+                    timeout: Duration::from_secs(2),
+                    ..Options::default()
+                });
+                let mut rng = Rng::for_purpose(seed, &format!("{commit:?}"));
+                async move {
+                    loop {
+                        let _any_outcome = transfer(&client, &mut rng).await;
+                        let_pass_async(PAUSE).await;
+                    }
+                }
+            });
+        let mirror = spawn("mirror", move || Mirror::follow(scheduler, seed));
+        WatchedBank { client, tellers: tellers.into_iter().collect(), mirror }
+    }
+
+    /// Compares the mirror with the bank, and returns a summary.
+    pub async fn stop(mut self) -> String {
+        self.tellers.shutdown().await;
+        // It writes every account, so no transfer that is still under way commits between its read and its commit.
+        let closing = self.client.transaction(async |txn| {
+            txn.put(CLOSED, "1")?;
+            let pairs = txn.scan("the-bank/", "the-bank0", 100).await?;
+            txn.put_many(
+                pairs.iter().filter(|(key, _)| key.starts_with(b"the-bank/account")).cloned(),
+            )
+            .map(|()| pairs)
+        });
+        let stored = closing.await.expect("a commit").into_iter();
+        until_async("the mirror has the last commit", async || {
+            self.mirror.is_finished().then_some(())
+        })
+        .await;
+        let Mirror { pairs, commits, checkpoints, kills, .. } =
+            self.mirror.join().expect("the mirror is right");
+        assert_eq!(
+            pairs,
+            stored.map(|(key, value)| (key.escape_ascii().to_string(), number(&value))).collect()
+        );
+        let summary = format!(
+            "{commits} commits, {checkpoints} checkpoints and {kills} kills of its consumer"
+        );
+        assert!(commits > 1 && checkpoints > 0 && kills > 1, "only {summary}");
+        summary
+    }
+}
+
+impl Mirror {
+    fn follow(scheduler: SocketAddr, seed: u64) -> Mirror {
+        let (mut mirror, mut rng) = (Mirror::default(), Rng::for_purpose(seed, "mirror"));
+        let launch = ["watch", "the-bank/", "--prefix", "--json"]
+            .into_iter()
+            .fold(Launch::of("ctl"), Launch::argument);
+        let mut launch =
+            launch.with("--scheduler-addr", scheduler.to_string()).with("--from", "snapshot");
+        while !mirror.pairs.contains_key(CLOSED) {
+            let (mut consumer, mut pending) = (launch.spawn(), Vec::new());
+            // It cannot begin while the scheduler is down. Once it has begun, it must not end.
+            if consumer.try_next_line().is_none() {
+                crate::wait::let_pass(PAUSE);
+                continue;
+            }
+            for _ in 0..rng.between(1, LIFE_MAX.min(10 * (mirror.kills + 1))) {
+                let event: Value = serde_json::from_str(&consumer.next_line()).expect("JSON");
+                pending.push(event.clone());
+                if let Some(token) = event["token"].as_str() {
+                    launch = launch.with("--from", token);
+                    pending.drain(..).for_each(|event| mirror.apply(&event));
+                }
+                if mirror.pairs.contains_key(CLOSED) {
+                    break;
+                }
+            }
+            consumer.kill();
+            mirror.kills += 1;
+        }
+        mirror
+    }
+
+    fn apply(&mut self, event: &Value) {
+        let text = |value: &Value| value.as_str().expect("text").to_string();
+        let pairs = |name| {
+            event[name]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(|it| (text(&it["key"]), number(text(&it["value"]).as_bytes())))
+        };
+        let ts = text(&event["ts"]).parse().expect("a timestamp");
+        match event["type"].as_str() {
+            Some("reload") if self.ts == 0 => return self.pairs.extend(pairs("pairs")),
+            Some("commit") if ts > self.ts => self.commits += 1,
+            Some("checkpoint") if ts >= self.ts => self.checkpoints += 1,
+            _ => panic!("{event} after {}", self.ts),
+        }
+        self.ts = ts;
+        for (key, value) in pairs("changes") {
+            let old = self.pairs.insert(key.clone(), value).unwrap_or(0);
+            assert!(!key.contains("teller") || value == old + 1, "{event} after transfer {old}");
+        }
+        let total: i64 = (0..ACCOUNTS).map(|it| self.pairs[&account(it)]).sum();
+        assert_eq!(total, ACCOUNTS as i64 * BALANCE, "at {event}");
+    }
+}
