@@ -74,6 +74,36 @@ impl Http {
         Ok(chunk)
     }
 
+    /// Opens a watch, and returns the id of its first event.
+    pub async fn watch(&mut self, head: &str) -> Option<String> {
+        self.send(&head.replacen('?', "?timeout=60&", 1), b"").await.expect(head);
+        let response = self.receive_head().await.expect(head);
+        assert_eq!(
+            (response.status, response.header("content-type")),
+            (200, "text/event-stream"),
+            "{head}"
+        );
+        let (id, event) = self.receive_event().await.expect(head);
+        assert_eq!(event["type"], "start", "{event}");
+        id
+    }
+
+    /// Returns the id and the data of the next event that is no checkpoint, or `None` at the end of the stream.
+    pub async fn receive_event(&mut self) -> Option<(Option<String>, Value)> {
+        let next = async {
+            loop {
+                let chunk = self.receive_chunk().await.ok().filter(|it| !it.is_empty())?;
+                let text = String::from_utf8(chunk).expect("events are text");
+                let field = |name| text.lines().find_map(|line| line.strip_prefix(name));
+                let data = field("data: ").map(|it| serde_json::from_str::<Value>(it).expect(it));
+                if let Some(data) = data.filter(|data| data["type"] != "checkpoint") {
+                    return Some((field("id: ").map(String::from), data));
+                }
+            }
+        };
+        tokio::time::timeout(crate::wait::PATIENCE, next).await.expect("an event comes, or the end")
+    }
+
     pub async fn ask(&mut self, head: &str, body: &[u8]) -> io::Result<Response> {
         self.send(head, body).await?;
         let mut response = self.receive_head().await?;

@@ -47,4 +47,5 @@ mod starts;
 mod typed;
 mod unhealthy;
 mod upgrades;
+mod watch;
 mod wire;

@@ -14,6 +14,7 @@ mod overload;
 mod quotas;
 mod refusals;
 mod roles;
+mod watch;
 mod without_tls;
 
 use std::future::poll_fn;

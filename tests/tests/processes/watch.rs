@@ -1,0 +1,121 @@
+//! Watches of real clusters. This file has what the scenarios share; `security/watch.rs` has roles and shares.
+
+mod history;
+mod http;
+mod ways;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde_json::Value;
+use skerry_client::blocking::{Client, Watch, block_on};
+use skerry_client::{Change, Error, Event, Options, Scan, Start, WatchOptions};
+use skerry_tests::process::{Ground, Process, ctl};
+use skerry_tests::wait::{PATIENCE, Stopwatch, until};
+
+fn connect(scheduler: SocketAddr) -> Client {
+    let client = until("the cluster is ready", || Client::connect(&scheduler.to_string()).ok());
+    client.with_options(Options {
+        timeout: PATIENCE,
+        repeat_raw_writes: true,
+        ..Options::default()
+    })
+}
+
+/// Starts a playground of one store.
+fn start(ground: &Ground, config: &str) -> (Process, SocketAddr, Client) {
+    let process = ground.playground().with("--config", ground.file("skerry.toml", config)).start();
+    let scheduler = process.addresses().scheduler;
+    (process, scheduler, connect(scheduler))
+}
+
+/// Returns the output of a `ctl` command that must succeed.
+#[track_caller]
+fn run(scheduler: SocketAddr, words: &str) -> String {
+    let ended = ctl(scheduler, words);
+    ended.assert_clean();
+    ended.stdout
+}
+
+fn parsed(text: &str) -> Value {
+    serde_json::from_str(text).expect(text)
+}
+
+/// Sets keys in one transaction, and the raw keys of the same names.
+fn put(client: &Client, keys: &str, value: &str) {
+    let pairs = || keys.split(' ').map(|key| (key, value));
+    client.transaction(|txn| txn.put_many(pairs())).expect("a commit");
+    client.put_many(pairs()).expect("a put");
+}
+
+/// A copy of the keys that begin with `k`, made only of events.
+struct Mirror {
+    client: Client,
+    options: WatchOptions,
+    watch: Option<Watch>,
+    pairs: BTreeMap<Vec<u8>, Vec<u8>>,
+}
+
+impl Mirror {
+    /// Returns one of transactional keys, and one of raw keys.
+    fn both(client: &Client, from: Start) -> [Mirror; 2] {
+        let options = WatchOptions::prefix("k").from(from);
+        [options.clone(), options.raw()].map(|options| {
+            let watch = Some(client.watch(options.clone()).expect("it opens"));
+            Mirror { client: client.clone(), options, watch, pairs: BTreeMap::new() }
+        })
+    }
+
+    /// Keeps only the token.
+    fn close(&mut self) {
+        self.options.from = Start::Token(
+            self.watch.take().and_then(|it| it.token()).expect("it is at a checkpoint"),
+        );
+    }
+
+    /// Applies all events up to now, and compares the copy with a scan. Returns them as `k1=a,k2=a; delete k1..k2`.
+    #[track_caller]
+    fn catch_up(&mut self) -> String {
+        let Mirror { client, options, watch, pairs } = self;
+        let watch = watch.get_or_insert_with(|| client.watch(options.clone()).expect("it resumes"));
+        let (txn, time, mut seen) =
+            (client.begin().expect("a timestamp"), Stopwatch::start(), Vec::new());
+        let shown = |it: &Change| {
+            format!(
+                "{}={}",
+                it.key.escape_ascii(),
+                it.value.as_deref().unwrap_or(b"-").escape_ascii()
+            )
+        };
+        loop {
+            let event =
+                watch.next_timeout(PATIENCE.saturating_sub(time.elapsed())).expect("no error");
+            let (text, gone, changes) = match event
+                .unwrap_or_else(|| panic!("{options:?} stands after {seen:?}"))
+            {
+                Event::Checkpoint(ts) if ts >= txn.start_ts() => break,
+                Event::Checkpoint(_) => continue,
+                Event::Commit { changes, .. } => {
+                    (Vec::from_iter(changes.iter().map(shown)).join(","), vec![]..vec![], changes)
+                }
+                Event::DeleteRange { start, end, .. } => (
+                    format!("delete {}..{}", start.escape_ascii(), end.escape_ascii()),
+                    start..end,
+                    vec![],
+                ),
+                Event::Reload { start, end, pairs, .. } => ("reload".into(), start..end, pairs),
+            };
+            seen.push(text);
+            pairs.retain(|key, _| !gone.contains(key));
+            for Change { key, value, .. } in changes {
+                pairs.remove(&key);
+                pairs.extend(value.map(|value| (key, value)));
+            }
+        }
+        let all = Scan::prefix("k");
+        let stored: Result<_, _> =
+            if options.is_raw() { client.iter(&all).collect() } else { txn.iter(&all).collect() };
+        assert_eq!(Ok(&*pairs), stored.as_ref(), "{options:?} after {seen:?}");
+        seen.join("; ")
+    }
+}

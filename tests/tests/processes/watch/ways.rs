@@ -1,0 +1,92 @@
+//! Watches through the library and through `ctl`, and the commands of their page.
+
+use std::process::Command;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use serde_json::json;
+use skerry_kv::embedded::{Db, Settings};
+use skerry_tests::process::binary;
+use skerry_tests::snippets::{self, USUAL_SCHEDULER, output};
+
+use super::*;
+
+fn watches_work(db: &Db) {
+    let mut mirrors = Mirror::both(db, Start::Now);
+    let stream = block_on(db.as_async().watch(WatchOptions::key("k2").named("n")))
+        .expect("it opens")
+        .into_stream();
+    put(db, "k1 k2 k22 other", "a");
+    assert_eq!(mirrors.each_mut().map(Mirror::catch_up), ["k1=a,k2=a,k22=a"; 2]);
+    let mut commits =
+        stream.filter(|it| std::future::ready(!matches!(it, Ok(Event::Checkpoint(_)))));
+    let first = block_on(commits.next());
+    assert!(
+        matches!(&first, Some(Ok(Event::Commit { changes, .. })) if changes.len() == 1),
+        "{first:?}"
+    );
+}
+
+#[test]
+fn an_embedded_database_is_watched_until_it_is_closed() {
+    let ground = Ground::new();
+    for servers in [1, 3] {
+        let settings = Settings {
+            servers,
+            port: 0,
+            path: ground.path(&servers.to_string()),
+            ..Settings::default()
+        };
+        let db = Db::with(&settings).unwrap();
+        watches_work(&db);
+        let [waiting, mut unread] = [(); 2].map(|()| db.watch(WatchOptions::prefix("")).unwrap());
+        let waiting = skerry_base::time::spawn("watch", || waiting.last());
+        until("a wait runs out", || {
+            unread.next_timeout(Duration::from_millis(20)).unwrap().is_none().then_some(())
+        });
+        db.close().unwrap();
+        // No watch keeps the directory.
+        Db::with(&settings).unwrap();
+        for last in [waiting.join().unwrap(), unread.last()] {
+            assert!(matches!(last, Some(Err(Error::Open(_)))), "{last:?}");
+        }
+    }
+}
+
+#[test]
+fn a_cluster_is_watched_by_the_library_and_by_ctl() {
+    let ground = Ground::new();
+    let (_process, at, client) = start(&ground, "");
+    watches_work(&Db::connect(&at.to_string()).unwrap());
+
+    let token = client.watch(WatchOptions::range("k", "k2").raw()).unwrap().token().unwrap();
+    client.put("k2", "beyond").and(client.put_with_ttl("k1", [0xff], 600)).unwrap();
+    let watch = |words: String| run(at, &format!("watch k k2 --raw --limit 1 --from {words}"));
+    assert_eq!(watch(token.clone()), "put\tk1\t\\xff");
+    let event = parsed(watch(format!("{token} --json")).lines().last().unwrap());
+    assert_eq!(event["changes"][0]["value"], json!({"base64": "/w=="}));
+    assert!(event["changes"][0]["expires_at"].is_u64() && event["ts"].is_null(), "{event}");
+    ctl(at, &format!("watch other --raw --from {token}")).assert_failed(&["token"]);
+    ctl(at, "watch k --keyspace shop").assert_failed(&["API version 2"]);
+}
+
+#[test]
+fn the_commands_print_what_the_page_says() {
+    let ground = Ground::new();
+    let (_process, at, _) = start(&ground, "");
+    let session = snippets::blocks("docs/use/watch.md", "console")
+        .concat()
+        .replace(USUAL_SCHEDULER, &at.to_string());
+    let (commands, expected): (Vec<_>, Vec<_>) =
+        session.lines().partition(|it| it.starts_with("$ "));
+    let script = String::from_iter(commands.iter().map(|it| format!("{}\n", &it[2..])));
+    let mut shell = Command::new("sh");
+    shell.args([
+        "-ec",
+        &script
+            .replace("skerry ctl", &format!("'{}' ctl --scheduler-addr {at}", binary().display())),
+    ]);
+    // Timestamps differ.
+    let plain = |text: &str| text.replace(|it: char| it.is_ascii_digit() || it.is_whitespace(), "");
+    assert_eq!(plain(&output(shell.env("no_proxy", "*"))), plain(&expected.concat()));
+}
