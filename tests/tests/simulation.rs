@@ -14,6 +14,8 @@ use self::kind::Kind;
 mod kind;
 #[path = "simulation/planted.rs"]
 mod planted;
+#[path = "simulation/watches.rs"]
+mod watches;
 
 /// Whether a run with single keys was short, or had few faults or acknowledged operations.
 fn has_less_than(operations: usize, summary: &Summary) -> bool {
@@ -240,6 +242,47 @@ const BACKUP: Kind = Kind {
 #[test]
 fn backup_seeds_hold() {
     BACKUP.hold(&[("backup: moment restored", 100)]);
+}
+
+const WATCH: Kind = Kind {
+    name: "watch",
+    settings: |seed| Settings {
+        watches: true,
+        merges: !seed.is_multiple_of(5),
+        clients: 11,
+        dangerous: 30 * SECOND,
+        ..transactional(seed)
+    },
+    usual: 12,
+    kept: &[],
+    is_thin: |summary| summary.counts.get("watch: checkpoint").is_none_or(|count| *count < 50),
+    events: &[
+        "watch: from now",
+        "watch: from a snapshot",
+        "watch: from a timestamp",
+        "watch: from a raw token",
+        "watch: from a checkpoint's token",
+        "watch: from a commit's token",
+        "watch: too old",
+        "watch: page of a snapshot",
+        "watch: commit in bulk",
+        "watch: range deletion",
+        "watch: reload",
+        "watch: raw range deletion",
+        "watch: raw reload",
+        "watch: raw checkpoint",
+        "watch: mirror compared with a read",
+        "watch: lock abandoned",
+        "split",
+        "merge",
+        "snapshot install",
+    ],
+};
+
+/// Watches deliver exactly the changes of their ranges under the same faults, and through restarts of their consumers.
+#[test]
+fn watch_seeds_hold() {
+    WATCH.hold(&[("watch: commit", 1_000), ("watch: raw changes", 500)]);
 }
 
 const ETCD: Kind = Kind {

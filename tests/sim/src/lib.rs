@@ -105,6 +105,8 @@ pub struct Settings {
     pub backups: bool,
     /// Whether one of those is a limited client that attacks the others.
     pub hostile: bool,
+    /// Whether some of those watch ranges.
+    pub watches: bool,
     /// Whether regions are also merged. If the scheduler governs, the cluster is upgraded first, and replicas are
     /// corrupted.
     pub merges: bool,
@@ -154,6 +156,7 @@ impl Settings {
             transactions: false,
             backups: false,
             hostile: false,
+            watches: false,
             merges: false,
             recovers: false,
             lasting: false,

@@ -137,7 +137,7 @@ impl Scheduler {
             scheduler.decide(|cluster| cluster.put_store(Some(store_record(*id)), began));
         }
         // In the other seeds, a crash loses the records of range deletions.
-        if settings.backups && !seed.is_multiple_of(4) {
+        if (settings.backups || settings.watches) && !seed.is_multiple_of(4) {
             scheduler.install(vec![Change::Format(skerry_raftstore::engine::format::HISTORY)]);
         }
         let region = Region {
@@ -487,7 +487,7 @@ fn step_of(record: &RegionRecord, told: Instruction) -> Option<Step> {
     Some(Step { region: record.region.clone(), leader, command })
 }
 
-fn freeze(target: Region) -> Command {
+pub(crate) fn freeze(target: Region) -> Command {
     Command::Merge(mergepb::Step::new(mergepb::step::Kind::Freeze, target))
 }
 

@@ -1,12 +1,13 @@
 //! The end of a run: everything heals, clients must make progress, and all replicas must converge.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use skerry_proto::metapb::{PeerRole, Region};
 use skerry_proto::types::PeerId;
 use skerry_raftstore::engine::keys::{data_key, region_key};
-use skerry_raftstore::engine::{ColumnFamily, KeyRange};
+use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange};
 use skerry_raftstore::peer::PeerStatus;
 
 use super::clients::{KEYS, key};
@@ -129,13 +130,16 @@ impl World {
     }
 
     pub(super) fn value_at_leader(&self, key: &Bytes) -> Option<Bytes> {
+        self.engine_of_leader(key).get(ColumnFamily::Raw, &data_key(key)).expect("memory is read")
+    }
+
+    pub(super) fn engine_of_leader(&self, key: &[u8]) -> Arc<dyn Engine> {
         let leader = (0..self.nodes.len()).find(|number| {
             let mut shown = self.invariants.shown(*number);
             shown.any(|status| status.is_leader && status.region.contains_key(key))
         });
         let leader = leader.expect("replicas have agreed, so every key is led");
-        let engine = self.nodes[leader].disk().engine();
-        engine.get(ColumnFamily::Raw, &data_key(key)).expect("memory is read")
+        self.nodes[leader].disk().engine()
     }
 
     /// Checks that every key has one leader, that its followers exist and match it, and that no stray replicas, data or

@@ -244,7 +244,10 @@ impl World {
         self.transactions_must_end()?;
         self.tenants_must_settle()?;
         self.must_agree()?;
-        self.must_rest()?;
+        match self.settings.watches {
+            true => self.watches_must_settle()?,
+            false => self.must_rest()?,
+        }
         self.read_everything();
         Ok(())
     }

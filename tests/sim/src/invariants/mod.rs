@@ -142,6 +142,8 @@ invariants! {
     SNAPSHOTS = "every transaction sees a snapshot, and no update is lost";
     CLIENTS_CONTENT = "what clients of transactions see makes sense";
     RESTORED_TRULY = "a backup has deleted keys as they were, or names a gap";
+    CHECKPOINT_IS_TRUE = "a checkpoint follows exactly the commits at or below it";
+    MIRROR_IS_TRUE = "a mirror that is built from a watch equals the stores";
     // etcd's tenants, where there are any.
     AS_ETCD = "a response is what etcd would give at its revision";
     REAL_TIME = "a response's revision was the newest at some time during its call";

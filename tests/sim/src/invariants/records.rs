@@ -76,6 +76,13 @@ impl Records {
         self.transactions.get(&start_ts)?.commit_ts
     }
 
+    /// Returns the commit and start timestamps of all puts and deletes that a key has ever had.
+    pub fn changes_of(&self, key: &Key) -> Vec<(Ts, Ts)> {
+        let commits = self.keys.get(key).into_iter().flat_map(|of_key| &of_key.commits);
+        let changes = commits.filter(|(_, (_, kind))| kind.changes_data());
+        changes.map(|(ts, (start_ts, _))| (*ts, *start_ts)).collect()
+    }
+
     /// Records a new safe point.
     pub fn collected_to(&mut self, safe_point: Ts) {
         self.safe_point = safe_point;

@@ -1,5 +1,5 @@
-//! The scheduler's actions on regions: adding and removing peers, transferring leadership, and splitting. Each is
-//! retried until it has taken effect.
+//! The scheduler's actions on regions: adding and removing peers, transferring leadership, splitting and merging.
+//! Each is retried until it has taken effect.
 //!
 //! A replica joins as a learner and is promoted when it has caught up; a leader hands over before it is removed. The
 //! course does neither, but our stores require both.
@@ -14,7 +14,7 @@ use skerry_raftstore::peer::PeerStatus;
 
 use super::Lab;
 use super::inspect::SOON;
-use crate::scheduler::one;
+use crate::scheduler::{freeze, one};
 use crate::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use crate::trace::{MILLISECOND, SECOND};
 
@@ -98,6 +98,21 @@ impl Lab {
             if let Some(command) = command {
                 self.administer(region.id, command).await;
             }
+            self.pause(100 * MILLISECOND).await;
+        }
+    }
+
+    /// Merges the region that contains `source` into its neighbour, which contains `target`.
+    pub async fn must_merge(&self, source: &str, target: &str) {
+        let end = self.now() + SOON;
+        loop {
+            let source = self.region_of(source.as_bytes()).await;
+            let target = self.region_of(target.as_bytes()).await;
+            if source.id == target.id {
+                return;
+            }
+            assert!(self.now() < end, "{source} stays\n{}", self.describe_cluster());
+            self.administer(source.id, freeze((*target).clone())).await;
             self.pause(100 * MILLISECOND).await;
         }
     }

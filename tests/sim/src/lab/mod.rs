@@ -48,6 +48,8 @@ pub struct Setup {
     pub stores: usize,
     /// How many clients share keys; they begin with [`Lab::set_busy`].
     pub shared_clients: usize,
+    /// Whether stores serve [`Lab::client`] instead.
+    pub has_client: bool,
     /// Settings of replication.
     pub config: RaftConfig,
     /// A bug in every store.
@@ -68,7 +70,7 @@ impl Setup {
             snapshot_keep_ticks: 40,
             ..RaftConfig::default()
         };
-        Setup { stores, shared_clients: 0, config, planted: None }
+        Setup { stores, shared_clients: 0, has_client: false, config, planted: None }
     }
 
     /// The minimum election timeout.
@@ -103,6 +105,7 @@ fn run_seed(setup: &Setup, seed: u64, script: impl AsyncFn(Lab)) -> Summary {
         stores: setup.stores,
         clients: setup.shared_clients,
         dangerous: 0,
+        transactions: setup.has_client,
         tells: number_from_environment("LAB_TELLS").is_some(),
         planted: setup.planted,
         ..Settings::of_seed(seed)
@@ -153,6 +156,11 @@ impl Lab {
     /// A line of the trace.
     pub fn tell(&self, what: impl FnOnce() -> String) {
         self.world.borrow().tell(what);
+    }
+
+    /// Starts the shipped client. A script may call this once.
+    pub fn client(&self) -> skerry_client::Client {
+        self.world.borrow_mut().script_client()
     }
 
     /// Starts or stops the clients that share keys.

@@ -48,12 +48,17 @@ pub(super) struct Shared {
     pub(super) is_busy: Cell<bool>,
     /// Versions below it may be gone.
     pub(super) safe_point: Cell<Ts>,
+    /// The highest one that was asked for.
+    pub(super) wanted_safe_point: Cell<Ts>,
+    /// The last timestamp that a client or a store has got.
+    pub(super) newest_ts: Cell<Ts>,
     /// The backups so far. They outlive the client that makes them.
     pub(super) repository: OnceCell<Repository>,
     /// The outcome of the last attempt at a backup, and the corruption that the newest backup had then.
     pub(super) last_backup: RefCell<Option<(Status, Option<String>)>>,
     pub(super) deletions: RefCell<Model>,
     pub(super) raw_writes: RefCell<Vec<RawWrite>>,
+    pub(super) watches: RefCell<super::watches::Model>,
     /// The first violation that a client has seen.
     pub(super) wrong: RefCell<Option<String>>,
 }

@@ -1,4 +1,4 @@
-//! Range deletions beside [backups](super::backups), and the model against which restored moments are checked.
+//! Range deletions beside [backups](super::backups) and watches, and the model against which their copies are checked.
 //!
 //! Two clients write and delete keys that lie between those of the workloads. They send each request once: after
 //! a deletion, a store could not recognize a repeated one.
@@ -6,6 +6,7 @@
 //! **Invariant.** Outside its gaps, a moment has a key's newest commit, unless a deletion lies between the two.
 
 use bytes::Bytes;
+use skerry_base::time::splitmix64;
 use skerry_client::message::Response;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::gcpb::RangeDeletion;
@@ -50,30 +51,37 @@ struct Write {
 impl Model {
     /// Checks the invariant, once all outcomes are known.
     pub(super) fn check(&self, records: &Records) -> Result<(), Broken> {
-        for Read { key, at, found } in &self.restored {
-            let writes = self.writes.iter().filter(|write| *key == write.key);
-            let commits = writes.filter_map(|it| Some((records.commit_of(it.start_ts)?, it)));
-            let newest = commits.filter(|(ts, _)| ts <= at).max_by_key(|(ts, _)| *ts);
-            let is_true = match (newest, found) {
-                (None, _) => found.is_none(),
-                (Some((_, write)), Some(found)) => {
-                    *found == value(write.start_ts) && *at < write.gone_at
-                }
-                (Some((commit_ts, _)), None) => self.announced.iter().any(|it| {
-                    (commit_ts.get()..=at.get()).contains(&it.ts)
-                        && it.bounds().contains(&encode_bytes(key))
-                }),
-            };
-            hold(is_true, RESTORED_TRULY, || {
-                format!("{key:?} at {at} is {found:?}, after {newest:?}")
-            })?;
-        }
-        Ok(())
+        self.restored.iter().try_for_each(|read| self.check_read(read, records, RESTORED_TRULY))
+    }
+
+    pub(super) fn check_read(
+        &self,
+        read: &Read,
+        records: &Records,
+        invariant: &'static str,
+    ) -> Result<(), Broken> {
+        let Read { key, at, found } = read;
+        let writes = self.writes.iter().filter(|write| *key == write.key);
+        let commits = writes.filter_map(|it| Some((records.commit_of(it.start_ts)?, it)));
+        let newest = commits.filter(|(ts, _)| ts <= at).max_by_key(|(ts, _)| *ts);
+        let is_true = match (newest, found) {
+            (None, _) => found.is_none(),
+            (Some((_, write)), Some(found)) => {
+                *found == value(write.start_ts) && *at < write.gone_at
+            }
+            (Some((commit_ts, _)), None) => self.announced.iter().any(|it| {
+                (commit_ts.get()..=at.get()).contains(&it.ts)
+                    && it.bounds().contains(&encode_bytes(key))
+            }),
+        };
+        hold(is_true, invariant, || format!("{key:?} at {at} is {found:?}, after {newest:?}"))
     }
 }
 
-fn value(start_ts: Ts) -> Bytes {
-    start_ts.to_string().into()
+/// Some are long, and so are stored apart from their records.
+pub(super) fn value(start_ts: Ts) -> Bytes {
+    let width = if splitmix64(start_ts.get()).is_multiple_of(3) { 300 } else { 0 };
+    format!("{start_ts}{:width$}", "").into()
 }
 
 /// Sends a few writes and deletions.
@@ -88,6 +96,16 @@ pub(super) async fn write_and_delete(app: &mut App) {
         }
         app.pause(40 * MILLISECOND).await;
     }
+}
+
+/// Writes a key, and deletes its range so much later that a watch has a checkpoint in between.
+pub(super) async fn delete_much_later(app: &App, key: &'static str) {
+    let slot = Slot::new();
+    app.link.outbox.push(Effect::LookUp(encode_bytes(key.as_bytes()), slot.clone()));
+    let Some((region, Some(leader))) = slot.take().await else { return };
+    write(app, key, context_of(&region, leader)).await;
+    app.link.outbox.pause(6_000 * MILLISECOND).await;
+    delete(app, key, context_of(&region, leader), &region).await;
 }
 
 async fn write(app: &App, key: &'static str, context: Context) {

@@ -127,7 +127,9 @@ impl World {
             return Ok(());
         }
         if self.is_dangerous && self.rng.below(1_000) < RAISES {
-            let life = self.rng.between(LIFE_MIN, LIFE_MAX);
+            // Most watches should outlast a fault.
+            let times = if self.settings.watches && !self.rng.percent(10) { 6 } else { 1 };
+            let life = times * self.rng.between(LIFE_MIN, LIFE_MAX);
             self.raise_safe_point(life)?;
         }
         self.scheduler.tend_collection(self.now);
@@ -141,6 +143,7 @@ impl World {
         let reach = newest.physical_ms().saturating_sub(life / MILLISECOND);
         let wanted = if life == 0 { newest } else { Ts::compose(reach, 0) };
         self.scheduler.raise_txn_safe_point(wanted, self.now);
+        self.txns().shared.wanted_safe_point.update(|it| it.max(wanted));
         self.trace.tell(self.now, "driver", || format!("wants the safe point at {wanted}"));
         Ok(Some(wanted))
     }

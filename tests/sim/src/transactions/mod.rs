@@ -26,7 +26,7 @@
 //! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
 //! In a run with *backups*, the first client also backs up the cluster (`backups`), and the second deletes ranges
-//! (`deletions`). In a `hostile` run, the first client attacks the others.
+//! (`deletions`). In a `hostile` run, the first client attacks the others. In others, some clients follow `watches`.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -67,6 +67,7 @@ mod stale_reads;
 mod stores;
 mod transport;
 mod trouble;
+mod watches;
 mod workloads;
 
 use self::client::{App, Progress, Shared};
@@ -194,6 +195,7 @@ impl Transactions {
     /// Checks the clients' history for snapshot isolation, and the backups of deleted ranges.
     pub(super) fn check(&self) -> Result<Checked, Broken> {
         self.shared.deletions.borrow().check(&self.records)?;
+        watches::commits::check(&self.shared, &self.records)?;
         let mut history = self.shared.history.borrow().clone();
         for transaction in &mut history {
             let recorded = self.records.commit_of(transaction.start_ts);
@@ -333,13 +335,14 @@ impl World {
     fn timestamp(&mut self) -> Result<Option<Ts>, Broken> {
         let ts = self.scheduler.timestamp(self.now);
         self.scheduler.overseer.verdict()?;
+        self.txns().shared.newest_ts.update(|newest| ts.unwrap_or(newest));
         Ok(ts)
     }
 
     // ---- Clients ------------------------------------------------------------------------------------
 
     fn client_begins(&mut self, number: usize) -> Result<(), Broken> {
-        let crate::Settings { seed, backups, hostile, .. } = self.settings;
+        let crate::Settings { seed, backups, hostile, watches, .. } = self.settings;
         let txns = self.txns();
         let closes = number + 1 == txns.lives.len();
         let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
@@ -360,21 +363,44 @@ impl World {
         let main: Pin<Box<dyn Future<Output = ()>>> = match closes {
             true => Box::pin(workloads::close(app, profile)),
             false if hostile && number == 0 => Box::pin(hostile::live(app)),
+            false if watches && number < watches::CLIENTS => Box::pin(watches::live(app, profile)),
             false => Box::pin(workloads::live(app, profile, backups, hostile)),
         };
         life.going = Some(Box::pin(async move { transport.drive(main, link).await }));
         self.go_on(number)
     }
 
+    /// Starts the stores' work for transactions in a scripted world, and returns a client for the script.
+    pub(crate) fn script_client(&mut self) -> skerry_client::Client {
+        self.begin_transactions();
+        let txns = self.txns();
+        let (outbox, shared) = (txns.lives[0].outbox.clone(), txns.shared.clone());
+        let link = Rc::new(Link { outbox: outbox.clone(), shared, dialect: RefCell::default() });
+        let transport = Arc::new(SimTransport::default());
+        let client = skerry_client::Client::new(transport.clone(), None);
+        // The script's calls are taken up only when the transport is polled.
+        let main = Box::pin(async move {
+            loop {
+                outbox.pause(MILLISECOND).await;
+            }
+        });
+        txns.lives[0].going = Some(Box::pin(async move { transport.drive(main, link).await }));
+        self.answer_client(0, 0, Box::new(|| {}));
+        client
+    }
+
     /// Delivers to a client if it is still in the same life, or occasionally kills it instead.
     fn reach(&mut self, number: usize, life: u64, delivery: Delivery) -> Result<(), Broken> {
         let (is_dangerous, now) = (self.is_dangerous, self.now);
+        // A consumer gets far more deliveries than other clients.
+        let draws =
+            if self.settings.watches && number < watches::CONSUMERS { 20_000 } else { 1_000 };
         let txns = self.txns();
         let client = &mut txns.lives[number];
         if client.number != life || client.going.is_none() {
             return Ok(());
         }
-        if is_dangerous && txns.rng.below(1_000) < DEATHS {
+        if is_dangerous && txns.rng.below(draws) < DEATHS {
             client.going = None;
             let current = client.progress.current.get();
             txns.shared.dead.borrow_mut().insert(current);

@@ -8,8 +8,9 @@ use std::cell::RefCell;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::sync::{Mutex, MutexGuard};
-use std::task::Poll;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -25,7 +26,7 @@ use tokio::sync::oneshot;
 use super::client::Shared;
 use super::dialect::{self, Dialect};
 use super::mailbox::{Effect, Outbox, Slot};
-use super::server::Message;
+use super::server::{Message, Woken};
 use crate::trace::Moment;
 
 type Task = Pin<Box<dyn Future<Output = ()>>>;
@@ -51,14 +52,15 @@ impl SimTransport {
     /// Runs `main` and the transport's jobs, forever.
     pub(super) async fn drive(&self, main: Task, link: Rc<Link>) {
         let mut tasks = vec![main];
-        let poll_all = poll_fn(|context| {
+        let woken = Arc::new(Woken(AtomicBool::new(false)));
+        let waker = Waker::from(woken.clone());
+        let poll_all = poll_fn(|_| {
+            let context = &mut Context::from_waker(&waker);
             self.state().now = link.shared.time.get();
             loop {
-                let before = tasks.len();
                 tasks.retain_mut(|task| task.as_mut().poll(context).is_pending());
                 let jobs = std::mem::take(&mut self.state().jobs);
-                // Only a finished job can have unblocked another task.
-                if tasks.len() == before && jobs.is_empty() {
+                if !woken.0.swap(false, Ordering::Relaxed) && jobs.is_empty() {
                     return Poll::Pending;
                 }
                 tasks.extend(jobs.into_iter().map(|job| job(link.clone())));

@@ -4,6 +4,7 @@
 //! * *Jump*: the scheduler's clock jumps, so that locks expire early or late.
 //! * *Hang*: a leader's executor freezes while it holds views. Followers take over, and hand the leadership back before
 //!   it resumes. Writes computed from the old views must then be refused.
+//! * *Stall*, with watches and stale reads: a store's raft workers stop, and its rounds go on for deposed leaders.
 //! * *Ignorant heir*: while a prewrite is in flight, leadership moves to the store with the lowest `max_ts`. Its async
 //!   and one-phase commits must still be above every read that the former leader served.
 //!
@@ -15,6 +16,7 @@ use skerry_proto::raft_cmdpb::admin_request::Command;
 use skerry_proto::types::Ts;
 
 use super::{Transactions, TxnEvent};
+use crate::faults::Part;
 use crate::invariants::Broken;
 use crate::scheduler::Step;
 use crate::trace::{MILLISECOND, Moment, SECOND};
@@ -24,6 +26,7 @@ use crate::world::World;
 const CRASHES: u64 = 6;
 const HANGS: u64 = 25;
 const JUMPS: u64 = 4;
+const STALLS: u64 = 12;
 const INTERVAL: Moment = 100 * MILLISECOND;
 
 /// The first phase of a hang: the executor still accepts requests, but their views are held until the hang ends.
@@ -59,6 +62,13 @@ impl World {
         }
         if self.rng.below(1_000) < HANGS {
             self.hang();
+        }
+        if self.settings.watches && self.txns().profile.is_modern && self.rng.below(1_000) < STALLS
+        {
+            let (node, end) = (self.rng.index(self.nodes.len()), self.now + 4 * SECOND);
+            self.trace.count("fault: leaders deposed unawares");
+            self.troubled_at = self.troubled_at.max(end);
+            self.stall(node, Part::Workers, end);
         }
         Ok(())
     }
@@ -141,6 +151,9 @@ impl World {
             let clients = &txns.lives[..txns.lives.len() - 1];
             clients.iter().all(|life| life.progress.current.get() == Ts::ZERO)
         })?;
+        if self.settings.watches {
+            self.watches_must_pass_locks()?;
+        }
         let last = self.txns().lives.len() - 1;
         self.plan_txn_event(self.now, TxnEvent::Begin { client: last });
         let what = "all locks end, and everything can be read";
@@ -151,7 +164,11 @@ impl World {
         self.until(what, |txns| txns.lives[last].progress.closings.get() > 1)
     }
 
-    fn until(&mut self, what: &str, is_so: impl Fn(&Transactions) -> bool) -> Result<(), Broken> {
+    pub(super) fn until(
+        &mut self,
+        what: &str,
+        is_so: impl Fn(&Transactions) -> bool,
+    ) -> Result<(), Broken> {
         let end = self.now + END_MAX;
         while self.now < end {
             self.run_until(self.now + SECOND / 10)?;

@@ -1,0 +1,278 @@
+//! The applications that [watch](super). Each saves its mirror together with a token now and then, and goes back to
+//! both after a restart. So the checks see one stream, however often it was resumed.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+
+use bytes::Bytes;
+use futures_util::future::{Either, select};
+use skerry_client::message::Response;
+use skerry_client::{Change, Error, Event, Start, Watch, WatchOptions};
+use skerry_proto::backuppb::Space;
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::kvrpcpb::BatchGetRequest;
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::Ts;
+
+use super::{App, Mirror, Profile, deletions, locks, raw, send};
+use crate::trace::{MILLISECOND, SECOND};
+
+/// Per thousand events: those after which a consumer pauses for seconds, resumes, or begins another watch.
+const PAUSES: u64 = 8;
+const RESUMES: u64 = 12;
+const ENDS: u64 = 4;
+
+/// The outcome of a check, with the evidence if it has failed.
+pub(super) type Verdict = Result<(), String>;
+
+pub(super) fn require(condition: bool, evidence: impl FnOnce() -> String) -> Verdict {
+    condition.then_some(()).ok_or_else(evidence)
+}
+
+#[derive(Clone)]
+pub(super) struct Consumer {
+    pub(super) number: usize,
+    pub(super) options: WatchOptions,
+    pub(super) is_bulk: bool,
+    /// All keys of its range that a client may write.
+    pub(super) keys: Vec<Bytes>,
+    pub(super) mirror: Mirror,
+    /// The last one, or the start.
+    pub(super) checkpoint: Ts,
+    pub(super) awaits_snapshot: bool,
+    /// The transactional events that no checkpoint has passed yet.
+    pub(super) pending: Vec<Event>,
+    pub(super) seen: BTreeMap<Bytes, raw::Seen>,
+}
+
+pub(super) async fn live(mut app: App, profile: Profile) {
+    let shared = app.link.shared.clone();
+    loop {
+        let saved = shared.watches.borrow().saved.get(&app.number).cloned();
+        let mut consumer = match saved {
+            Some((token, it)) => Consumer { options: it.options.from(Start::Token(token)), ..it },
+            None => Consumer::random(&mut app, &profile).await,
+        };
+        let outcome = match consumer.open(&app).await {
+            Ok(watch) => consumer.follow(&mut app, watch).await,
+            Err(Error::Busy(_) | Error::Unknown(_)) => Ok(()),
+            Err(error) => Err(error),
+        };
+        app.link.trace(format!("its watch ends: {outcome:?}"));
+        let may_be_too_old =
+            !consumer.options.is_raw() && consumer.checkpoint < shared.wanted_safe_point.get();
+        match outcome {
+            Ok(()) => {}
+            Err(Error::TooOld(_)) if may_be_too_old => {
+                app.link.count("watch: too old");
+                shared.watches.borrow_mut().saved.remove(&app.number);
+            }
+            Err(error) => app.link.report_violation(format!("a watch fails: {error}")),
+        }
+        app.pause(SECOND).await;
+    }
+}
+
+impl Consumer {
+    async fn random(app: &mut App, profile: &Profile) -> Consumer {
+        let (now, rng) = (app.link.outbox.stamp().await, &mut app.rng);
+        let (is_raw, is_bulk) = (app.number == 0, rng.percent(25));
+        let others = deletions::KEYS.into_iter().chain(locks::KEYS).map(Bytes::from);
+        let mut keys = if is_raw { raw::keys() } else { others.chain(profile.keys()).collect() };
+        keys.sort();
+        let mut ends = [rng.index(keys.len()), rng.index(keys.len())];
+        ends.sort_unstable();
+        let [first, last] = ends.map(|index| &keys[index][..]);
+        // Regions are split at keys, and at their first letters.
+        let starts = [&[], &[], first, &first[..first.len().min(1)]];
+        let next = keys.get(ends[1] + 1).cloned().unwrap_or_default();
+        let ends = [vec![], vec![], next.to_vec(), [last, &[0]].concat()];
+        let mut options = WatchOptions::range(starts[rng.index(4)], &ends[rng.index(4)]);
+        keys.retain(|key| KeyBounds::new(&options.start, &options.end).contains(key));
+        options.buffer_bytes_max = [1, 400, 4_000, options.buffer_bytes_max][rng.index(4)];
+        let past = Ts::compose(now.physical_ms().saturating_sub(rng.below(4_000)), 0);
+        let (from, checkpoint) = match rng.below(3) {
+            0 => (Start::Now, now),
+            1 if !is_raw => (Start::After(past), past),
+            _ => (Start::Snapshot, now),
+        };
+        let options = match (is_raw, is_bulk) {
+            (false, false) => options,
+            (true, false) => options.raw(),
+            (false, true) => options.bulk(Space::Transactional),
+            (true, true) => options.bulk(Space::Raw),
+        };
+        Consumer {
+            number: app.number,
+            awaits_snapshot: from == Start::Snapshot,
+            options: options.from(from),
+            is_bulk,
+            keys,
+            mirror: Mirror::new(),
+            checkpoint,
+            pending: Vec::new(),
+            seen: BTreeMap::new(),
+        }
+    }
+
+    async fn open(&mut self, app: &App) -> skerry_client::Result<Watch> {
+        app.link.trace(format!("watches {:?} after {}", self.options, self.checkpoint));
+        let watch = app.client.watch(self.options.clone()).await?;
+        app.link.count(match self.options.from {
+            Start::Now => "watch: from now",
+            Start::Snapshot => "watch: from a snapshot",
+            Start::After(_) => "watch: from a timestamp",
+            Start::Token(_) if self.options.is_raw() => "watch: from a raw token",
+            Start::Token(_) if self.pending.is_empty() => "watch: from a checkpoint's token",
+            Start::Token(_) => "watch: from a commit's token",
+        });
+        if matches!(self.options.from, Start::Now | Start::Snapshot) {
+            self.checkpoint = self.checkpoint.max(watch.start_ts());
+            self.seen = raw::begin(&self.keys, &app.link.shared.watches.borrow().raw_writes);
+        }
+        Ok(watch)
+    }
+
+    /// Takes events until the consumer decides to stop.
+    async fn follow(&mut self, app: &mut App, mut watch: Watch) -> skerry_client::Result<()> {
+        let link = app.link.clone();
+        let model = &link.shared.watches;
+        loop {
+            if let Some(token) = watch.token().filter(|_| app.rng.percent(50)) {
+                let pending = if self.is_bulk { Vec::new() } else { self.pending.clone() };
+                let saved = (token, Consumer { pending, ..self.clone() });
+                model.borrow_mut().saved.insert(self.number, saved);
+            }
+            // A call of `next` that is given up must lose nothing.
+            let patience = if app.rng.percent(20) { 5 * MILLISECOND } else { 60 * SECOND };
+            let event = match select(pin!(watch.next()), pin!(app.pause(patience))).await {
+                Either::Left((event, _)) => event?,
+                Either::Right(_) => continue,
+            };
+            link.trace(format!("gets {}", describe(&event)));
+            link.count(self.name_of(&event));
+            // Not only checkpoints: a watch that keeps scanning has none while ranges are deleted ahead of it.
+            app.progress.ended.update(|ended| ended + 1);
+            if let Err(evidence) = self.take(app, &event).await {
+                let (number, event) = (self.number, describe(&event));
+                link.report_violation(format!("t{number} gets {event}, but {evidence}"));
+            }
+            // If its region has no commit after the saved token, the next watch neither scans it nor reads this entry.
+            if matches!(event, Event::DeleteRange { .. })
+                && !self.options.is_raw()
+                && !link.shared.is_busy.get()
+            {
+                return Ok(());
+            }
+            match app.rng.below(1_000) {
+                _ if !link.shared.is_dangerous.get() => {}
+                0..PAUSES => app.pause(5 * SECOND).await,
+                draw if draw < PAUSES + RESUMES => return Ok(()),
+                draw if draw < PAUSES + RESUMES + ENDS => {
+                    model.borrow_mut().saved.remove(&self.number);
+                    return Ok(());
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Checks an event, and applies it.
+    async fn take(&mut self, app: &mut App, event: &Event) -> Verdict {
+        let shared = app.link.shared.clone();
+        match self.options.is_raw() {
+            true => self.take_raw(event, &shared.watches.borrow().raw_writes)?,
+            false => self.take_transactional(event, &shared)?,
+        }
+        let Event::Checkpoint(ts) = *event else { return Ok(()) };
+        require(ts >= self.checkpoint, || format!("it had {}", self.checkpoint))?;
+        require(!self.awaits_snapshot || self.mirror.len() == self.keys.len(), || {
+            format!("its snapshot has only {:?}", self.mirror.keys())
+        })?;
+        (self.checkpoint, self.awaits_snapshot) = (ts, false);
+        shared.watches.borrow_mut().current.insert(self.number, self.clone());
+        // A read wakes its region.
+        let reads = shared.is_busy.get() && !self.options.is_raw() && app.rng.percent(10);
+        match app.rng.pick(&self.keys) {
+            Some(key) if reads => self.compare_with_read(app, key).await,
+            _ => Ok(()),
+        }
+    }
+
+    async fn compare_with_read(&self, app: &App, key: Bytes) -> Verdict {
+        let Some(mirrored) = self.mirror.get(&key) else { return Ok(()) };
+        let (boundary, version) = (encode_bytes(&key), self.checkpoint.get());
+        let get = BatchGetRequest { keys: vec![key.clone()], version, ..Default::default() };
+        let Some(Response::BatchGet(mut read)) = send(app, boundary.clone(), |_| get).await else {
+            return Ok(());
+        };
+        let has_failed = read.region_error.is_some()
+            || read.error.is_some()
+            || read.pairs.iter().any(|pair| pair.error.is_some());
+        // A range deletion also changes reads of the past.
+        let deletions = &app.link.shared.deletions.borrow().announced;
+        if has_failed
+            || deletions.iter().any(|it| it.ts > version && it.bounds().contains(&boundary))
+        {
+            return Ok(());
+        }
+        app.link.count("watch: mirror compared with a read");
+        let read = read.pairs.pop().map(|pair| pair.value);
+        require(read == *mirrored, || format!("{key:?} is read as {read:?}, not {mirrored:?}"))
+    }
+
+    /// Returns the new value of each key that an event sets.
+    pub(super) fn changes_of(&self, event: &Event) -> Result<Vec<(Bytes, Option<Bytes>)>, String> {
+        let watched = KeyBounds::new(&self.options.start, &self.options.end);
+        let (range, changes) = match event {
+            Event::Commit { changes, .. } => (watched, &changes[..]),
+            Event::Reload { start, end, pairs, .. } => (KeyBounds::new(start, end), &pairs[..]),
+            Event::DeleteRange { start, end, .. } => (KeyBounds::new(start, end), &[][..]),
+            Event::Checkpoint(_) => return Ok(Vec::new()),
+        };
+        let mut changes = Vec::from_iter(changes.iter().map(pair_of));
+        let is_inside =
+            changes.iter().all(|(key, _)| range.contains(key) && self.keys.contains(key));
+        require(is_inside && watched.encloses(&range), || format!("it watches {watched}"))?;
+        if !matches!(event, Event::Commit { .. }) {
+            let cleared = self.keys.iter().filter(|key| range.contains(key));
+            let pairs = Mirror::from_iter(cleared.map(|key| (key.clone(), None)).chain(changes));
+            changes = Vec::from_iter(pairs);
+        }
+        Ok(changes)
+    }
+
+    fn name_of(&self, event: &Event) -> &'static str {
+        match (event, self.options.is_raw()) {
+            (Event::Reload { .. }, _) if self.awaits_snapshot => "watch: page of a snapshot",
+            (Event::Commit { .. }, false) if self.is_bulk => "watch: commit in bulk",
+            (Event::Commit { .. }, false) => "watch: commit",
+            (Event::DeleteRange { .. }, false) => "watch: range deletion",
+            (Event::Reload { .. }, false) => "watch: reload",
+            (Event::Checkpoint(_), false) => "watch: checkpoint",
+            (Event::Commit { .. }, true) => "watch: raw changes",
+            (Event::DeleteRange { .. }, true) => "watch: raw range deletion",
+            (Event::Reload { .. }, true) => "watch: raw reload",
+            (Event::Checkpoint(_), true) => "watch: raw checkpoint",
+        }
+    }
+}
+
+fn pair_of(change: &Change) -> (Bytes, Option<Bytes>) {
+    (change.key.clone().into(), change.value.clone().map(Bytes::from))
+}
+
+/// `Debug` would show keys as lists of numbers.
+fn describe(event: &Event) -> String {
+    let list = |changes: &[Change]| Vec::from_iter(changes.iter().map(pair_of));
+    match event {
+        Event::Commit { ts, changes } => format!("a commit at {ts} of {:?}", list(changes)),
+        Event::DeleteRange { ts, start, end } => {
+            format!("a deletion at {ts} of {}", KeyBounds::new(start, end))
+        }
+        Event::Reload { ts, start, end, pairs } => {
+            format!("a reload at {ts} of {} with {:?}", KeyBounds::new(start, end), list(pairs))
+        }
+        Event::Checkpoint(ts) => format!("a checkpoint at {ts}"),
+    }
+}

@@ -1,0 +1,113 @@
+//! What a watch costs when regions change, in scripts. The seeds check only that its events are right.
+
+use std::time::Duration;
+
+use skerry_client::{Client, Event, Watch, WatchOptions};
+use skerry_sim::lab::{self, Lab, Setup};
+use skerry_sim::trace::SECOND;
+
+/// One on each side of the split key "m".
+const KEYS: [&str; 2] = ["a", "z"];
+
+/// A transactional and a raw watch of all keys.
+struct Watched {
+    client: Client,
+    watches: [Watch; 2],
+}
+
+impl Watched {
+    async fn write(&self, value: &str) {
+        for key in KEYS {
+            let written = self.client.transaction(async |txn| txn.put(key, value)).await;
+            written.expect("nothing fails");
+            self.client.put(key, value).await.expect("nothing fails");
+        }
+    }
+
+    /// Follows both watches to the present. Each must deliver `count` changes on the way.
+    async fn must_deliver(&mut self, count: usize) {
+        let now = self.client.transport().timestamp().await.expect("nothing fails");
+        for watch in &mut self.watches {
+            let mut delivered = 0;
+            loop {
+                match watch.next().await.expect("nothing fails") {
+                    Event::Commit { changes, .. } => delivered += changes.len(),
+                    Event::Checkpoint(ts) if ts >= now => break,
+                    Event::Checkpoint(_) => {}
+                    other => panic!("{other:?}"),
+                }
+            }
+            assert_eq!(delivered, count);
+        }
+    }
+}
+
+/// Runs a script between two rounds of writes. Neither watch may scan.
+fn without_scan(script: impl AsyncFn(&Lab, &mut Watched)) {
+    lab::run(&Setup { has_client: true, ..Setup::of(3) }, async |lab| {
+        let client = lab.client().with_deadline(Duration::from_secs(100));
+        lab.must_split("m").await;
+        let open = async |options| client.watch(options).await.expect("nothing fails");
+        let all = WatchOptions::prefix("");
+        let watches = [open(all.clone()).await, open(all.raw()).await];
+        let mut watched = Watched { client, watches };
+        watched.must_deliver(0).await;
+        watched.write("before").await;
+        watched.must_deliver(KEYS.len()).await;
+        script(&lab, &mut watched).await;
+        watched.write("after").await;
+        watched.must_deliver(KEYS.len()).await;
+        assert_eq!(watched.watches.each_ref().map(Watch::scans), [0, 0]);
+    });
+}
+
+#[test]
+fn a_leader_move_causes_no_scan() {
+    without_scan(async |lab, watched| {
+        for store in lab.stores() {
+            watched.write("unread at the move").await;
+            lab.must_transfer_leader(lab.region_of(b"a").await.id, store).await;
+            watched.must_deliver(KEYS.len()).await;
+        }
+    });
+}
+
+#[test]
+fn a_split_causes_no_scan() {
+    without_scan(async |lab, watched| {
+        for key in ["f", "t", "c", "w"] {
+            watched.write("unread at the split").await;
+            lab.must_split(key).await;
+            watched.write("in the parts").await;
+            watched.must_deliver(2 * KEYS.len()).await;
+        }
+    });
+}
+
+#[test]
+fn a_merge_of_idle_regions_causes_no_scan() {
+    for (source, target) in [("a", "z"), ("z", "a")] {
+        without_scan(async |lab, watched| {
+            lab.must_merge(source, target).await;
+            watched.must_deliver(0).await;
+        });
+    }
+}
+
+#[test]
+fn checkpoints_wake_no_region() {
+    without_scan(async |lab, watched| {
+        let sleeps = |region_id| {
+            lab.stores().all(|store| lab.status(store, region_id).is_some_and(|it| it.is_asleep))
+        };
+        // A heartbeat that was overtaken wakes a follower at once, so the first sleep may not last.
+        lab.pause(10 * SECOND).await;
+        lab.until("all sleep", 10 * SECOND, |lab| lab.regions().iter().all(|it| sleeps(it.id)))
+            .await;
+        let wakings = lab.count_of("waking");
+        for _ in 0..3 {
+            watched.must_deliver(0).await;
+        }
+        assert_eq!(lab.count_of("waking"), wakings);
+    });
+}
