@@ -166,7 +166,9 @@ impl Node {
         let store = store.unwrap_or_else(|error| panic!("{} does not start: {error}", self.id));
         self.scheduled = vec![false; store.actors()];
         self.stalled = vec![0; store.actors()];
-        let serves = |settings| Server::new(self.id, &store, self.clock.clone(), settings);
+        let serves = |settings| {
+            Server::new(self.id, &store, self.disk().engine(), self.clock.clone(), settings)
+        };
         self.server = self.transactional.as_ref().map(serves);
         self.store = Some(store);
         true

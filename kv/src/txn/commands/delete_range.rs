@@ -33,11 +33,9 @@ pub trait DeletionLog: Send + Sync {
     /// Returns the parts of `range` that may have been deleted after a timestamp, and the safe point.
     fn list<'a>(
         &'a self,
-        _range: KeyBounds<'a>,
-        _after: Ts,
-    ) -> BoxFuture<'a, crate::Result<(Vec<RangeDeletion>, Ts)>> {
-        Box::pin(std::future::pending())
-    }
+        range: KeyBounds<'a>,
+        after: Ts,
+    ) -> BoxFuture<'a, crate::Result<(Vec<RangeDeletion>, Ts)>>;
 }
 
 /// Ends the batch of a range deletion with its timestamp, for watches: it deletes a version of the first key from

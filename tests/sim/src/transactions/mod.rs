@@ -23,7 +23,7 @@
 //!    history.
 //!
 //! In every third seed clients also pipeline and share locks, and replicas are read without leaders (`stale_reads`).
-//! Not in all: rounds of resolved timestamps raise `max_ts`, which would hide a command that fails to.
+//! Not in all: `rounds` of resolved timestamps raise `max_ts`, which would hide a command that fails to.
 //!
 //! In a run with *backups*, the first client also backs up the cluster (`backups`), and the second deletes ranges
 //! (`deletions`). In a `hostile` run, the first client attacks the others. In others, some clients follow `watches`.
@@ -37,7 +37,6 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use skerry_base::random::Rng;
-use skerry_kv::txn::resolved::Round;
 use skerry_proto::gcpb::{RangeDeletion, ReportResponse};
 use skerry_proto::kvrpcpb;
 use skerry_proto::metapb::Peer;
@@ -62,6 +61,7 @@ pub(crate) mod hostile;
 mod mailbox;
 mod observe;
 mod raw_pairs;
+mod rounds;
 pub mod server;
 mod stale_reads;
 mod stores;
@@ -74,6 +74,7 @@ use self::client::{App, Progress, Shared};
 use self::deadlocks::DetectorEvent;
 use self::garbage::Question;
 use self::mailbox::{Delivery, Effect, Outbox, Rpc, Slot};
+use self::rounds::RoundEvent;
 use self::server::StampRequest;
 use self::transport::{Link, SimTransport};
 use self::workloads::Profile;
@@ -129,10 +130,8 @@ pub(super) enum TxnEvent {
     Ordered { node: usize, life: u64, order: Box<ReportResponse>, asked_at: Duration },
     /// A GC query about a transaction reaches a leader.
     Inquire { to: Box<kvrpcpb::Context>, question: Question },
-    /// A store begins a round of resolved timestamps.
-    Resolve { node: usize },
-    /// The round goes on.
-    CheckLeader { node: usize, life: u64, round: Round },
+    /// A step of a store's round of resolved timestamps.
+    Round { node: usize, life: u64, event: Box<RoundEvent> },
     /// A step of deadlock detection.
     DetectorEvent(DetectorEvent),
 }
@@ -237,9 +236,6 @@ impl World {
         self.plan_detector_event(SECOND, DetectorEvent::Look);
         for node in 0..self.nodes.len() {
             self.plan_txn_event(SECOND / 2, TxnEvent::Confer { node });
-            if self.txns().profile.is_modern {
-                self.plan_txn_event(SECOND, TxnEvent::Resolve { node });
-            }
         }
     }
 
@@ -294,32 +290,33 @@ impl World {
                 self.inquire(to, question);
                 Ok(())
             }
-            TxnEvent::Resolve { node } => self.begin_to_resolve(node),
-            TxnEvent::CheckLeader { node, life, round } => {
-                self.check_leader(node, life, round);
-                Ok(())
-            }
+            TxnEvent::Round { node, life, event } => self.round_goes_on(node, life, event),
             TxnEvent::DetectorEvent(talk) => self.talk(talk),
         }
     }
 
     fn stamp_store(&mut self, request: StampRequest) -> Result<(), Broken> {
-        match self.timestamp()? {
-            Some(ts) => {
-                if let Some(deletion) = request.deletion {
-                    let deletion = RangeDeletion { ts: ts.get(), ..deletion };
-                    self.trace.tell(self.now, "scheduler", || {
-                        format!("{} is deleted at {ts}", deletion.bounds())
-                    });
-                    self.txns().shared.deletions.borrow_mut().announced.push(deletion.clone());
-                    self.scheduler.record_range_deletion(deletion);
-                }
-                drop(request.reply.send(Ok(ts)));
+        let Some(ts) = self.timestamp()? else {
+            self.plan_txn_event(self.now + 20 * MILLISECOND, TxnEvent::StampStore(request));
+            return Ok(());
+        };
+        match request {
+            StampRequest::Plain(reply) => drop(reply.send(Ok(ts))),
+            StampRequest::Record(deletion, reply) => {
+                let deletion = RangeDeletion { ts: ts.get(), ..deletion };
+                self.trace.tell(self.now, "scheduler", || {
+                    format!("{} is deleted at {ts}", deletion.bounds())
+                });
+                self.txns().shared.deletions.borrow_mut().announced.push(deletion.clone());
+                self.scheduler.record_range_deletion(deletion);
+                drop(reply.send(Ok(ts)));
             }
-            None => {
-                let again = TxnEvent::StampStore(request);
-                self.plan_txn_event(self.now + 20 * MILLISECOND, again);
-                return Ok(());
+            StampRequest::List(after, reply) => {
+                let (listed, safe_point) =
+                    (self.scheduler.range_deletions(&after), self.scheduler.safe_point());
+                let recorded = listed.iter().filter(|it| it.ts > safe_point.get()).cloned();
+                self.txns().shared.watches.borrow_mut().listed.extend(recorded);
+                drop(reply.send(Ok((listed, safe_point))));
             }
         }
         (0..self.nodes.len()).for_each(|node| self.wake_executor(node));

@@ -8,9 +8,9 @@ use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 
-use super::hostile;
 use super::server::{Message, Observation};
 use super::transport::Link;
+use super::{hostile, watches};
 
 /// Returns what a store's response promises, whether or not it will reach its client.
 pub(super) fn promises(request: &Request, response: &mut Response) -> Vec<Observation> {
@@ -111,7 +111,7 @@ impl Link {
                     _ => {}
                 }
             }
-            _ => {}
+            _ => watches::rare_paths(request, response).for_each(|path| self.count(path)),
         }
     }
 

@@ -48,8 +48,9 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::empty_ranges::ViewRanges;
-use skerry_raftstore::engine::memory::MemoryEngine;
-use skerry_raftstore::engine::{ColumnFamily, Cursor, KeyRange, View, WriteBatch, cache_only};
+use skerry_raftstore::engine::{
+    ColumnFamily, Cursor, Engine, KeyRange, View, WriteBatch, cache_only,
+};
 use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::UnconfirmedView;
 use skerry_raftstore::store::Store;
@@ -58,9 +59,10 @@ use tokio::sync::oneshot;
 use super::deadlocks::{Deadlocks, Outgoing};
 use super::garbage::{Question, Questions};
 use super::mailbox::{Delivery, Slot};
+use super::rounds::Rounds;
 use super::{dialect, hostile, observe};
 use crate::Settings;
-use crate::trace::{MILLISECOND, Moment};
+use crate::trace::{MILLISECOND, Moment, SECOND};
 
 /// The number of write permits: enough that writes only occasionally wait.
 const WRITES_MAX: usize = 8;
@@ -112,10 +114,11 @@ impl Message {
         }
     }
 
-    /// How long it may wait for locks, in addition to the usual timeouts.
+    /// How long it may wait for locks or changes, in addition to the usual timeouts.
     pub(super) fn waits(&self) -> Moment {
         match self {
             Message::Plain(Request::Lock(request)) => request.wait_timeout as Moment * MILLISECOND,
+            Message::Plain(Request::WatchRegions(it)) if it.wanted_ts == 0 => SECOND,
             _ => 0,
         }
     }
@@ -138,6 +141,7 @@ pub struct Server {
     reads: Arc<ReadPool>,
     /// Its part in finding deadlocks over several stores.
     pub(super) deadlocks: Deadlocks,
+    pub(super) rounds: Rounds,
     /// The GC worker, the regions that this store leads, and whether a GC pass is running.
     part: Rc<GcWorker>,
     led: Arc<Mutex<Vec<Arc<Region>>>>,
@@ -210,7 +214,13 @@ pub(super) struct Polled {
 
 impl Server {
     /// The executor over a store that has just started.
-    pub fn new(id: StoreId, store: &Store, clock: Arc<dyn Clock>, settings: &Settings) -> Server {
+    pub fn new(
+        id: StoreId,
+        store: &Store,
+        engine: Arc<dyn Engine>,
+        clock: Arc<dyn Clock>,
+        settings: &Settings,
+    ) -> Server {
         let permits = Permits::new(WRITES_MAX, 1 << 20);
         let storage =
             ReplicatedStorage::new(id, store.handle().clone(), permits, DiskSpace::new(id));
@@ -246,7 +256,7 @@ impl Server {
             // No notification is needed: the store reports often.
             on_progress: Box::new(|| {}),
         });
-        let (service, sleeps) = service(id, raw, &store, gate.clone());
+        let (service, sleeps) = service(id, raw, &store, engine, gate.clone());
         Server {
             service,
             sleeps,
@@ -257,6 +267,7 @@ impl Server {
             questions,
             reads,
             deadlocks,
+            rounds: Rounds::default(),
             part: Rc::new(part),
             led,
             is_working: Rc::default(),
@@ -475,11 +486,12 @@ impl Server {
     }
 }
 
-/// Creates the store's gRPC handlers, on simulated time. Only those of transactions are called.
+/// Creates the store's gRPC handlers, on simulated time.
 fn service(
     id: StoreId,
     raw: RawStore,
     txn: &Arc<TxnStore>,
+    engine: Arc<dyn Engine>,
     storage: Arc<Gate>,
 ) -> (KvService, Sleeps) {
     let sleeps = Sleeps::default();
@@ -493,10 +505,7 @@ fn service(
         queue.lock().expect("no holder panics").push((span, sender));
         Box::pin(async { receiver.await.expect("timers die only with their store") })
     });
-    let context = StoreContext {
-        timer: Some(timer),
-        ..StoreContext::bare(id, Arc::new(MemoryEngine::new()), storage)
-    };
+    let context = StoreContext { timer: Some(timer), ..StoreContext::bare(id, engine, storage) };
     (KvService::new(Arc::new(raw), txn.clone(), context), sleeps)
 }
 
@@ -602,10 +611,12 @@ impl Storage for Gate {
     }
 }
 
-pub(crate) struct StampRequest {
-    pub(super) reply: Sender<Ts>,
-    /// A deletion to record under the timestamp.
-    pub(super) deletion: Option<RangeDeletion>,
+pub(crate) enum StampRequest {
+    Plain(Sender<Ts>),
+    /// Records a deletion under the timestamp.
+    Record(RangeDeletion, Sender<Ts>),
+    /// Asks instead for the deletions after this one, and for the safe point.
+    List(RangeDeletion, Sender<(Vec<RangeDeletion>, Ts)>),
 }
 
 /// Timestamps that the executor has asked the scheduler for.
@@ -619,12 +630,15 @@ impl Stamps {
         self.asked.lock().expect("no holder panics")
     }
 
-    fn ask(&self, deletion: Option<RangeDeletion>) -> BoxFuture<'static, Ts> {
+    fn ask<T: Send + Unpin + 'static>(
+        &self,
+        request: impl FnOnce(Sender<T>) -> StampRequest,
+    ) -> BoxFuture<'static, T> {
         let (reply, answer) = Answer::channel();
-        self.lock().push(StampRequest { reply, deletion });
+        self.lock().push(request(reply));
         Box::pin(async {
             match answer.await {
-                Ok(ts) => ts,
+                Ok(it) => it,
                 Err(_) => std::future::pending().await,
             }
         })
@@ -633,13 +647,22 @@ impl Stamps {
 
 impl DeletionLog for Stamps {
     fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_kv::Result<Ts>> {
-        self.ask(Some(RangeDeletion::new(range, 0))).map(Ok).boxed()
+        self.ask(|reply| StampRequest::Record(RangeDeletion::new(range, 0), reply)).map(Ok).boxed()
+    }
+
+    fn list<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        after: Ts,
+    ) -> BoxFuture<'a, skerry_kv::Result<(Vec<RangeDeletion>, Ts)>> {
+        let after = RangeDeletion::new(range, after.get());
+        self.ask(|reply| StampRequest::List(after, reply)).map(Ok).boxed()
     }
 }
 
 impl Timestamps for Stamps {
     fn newest(&self) -> BoxFuture<'_, Ts> {
-        self.ask(None)
+        self.ask(StampRequest::Plain)
     }
 
     fn passed(&self) -> Duration {

@@ -1,76 +1,20 @@
-//! Resolved timestamps in runs with transactions: production's rounds, with the world as their network.
-//!
-//! 1. Every store begins a round a few times a second. Its leader checks reach the other stores one by one, some late,
-//!    and none over a closed link.
-//! 2. Whenever a store's resolved timestamps may have advanced, every key is read at its replicas at exactly those
-//!    timestamps. [`Records`](crate::invariants::records::Records) checks these reads like any other: they miss no
-//!    commit, and no later commit falls below them.
+//! Stale reads. When a [round](super::rounds) may have advanced a store's resolved timestamps, every key is read at its
+//! replicas at exactly those timestamps. [`Records`](crate::invariants::records::Records) checks these reads like any
+//! other: they miss no commit, and no later commit falls below them.
 
 use skerry_kv::mvcc::{Key, ReadRules};
 use skerry_kv::storage::{ApiVersion, RequestContext};
 use skerry_kv::txn::Error;
 use skerry_kv::txn::commands::get::Get;
-use skerry_kv::txn::resolved::Round;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::region_key;
 
-use super::TxnEvent;
 use super::mailbox::Delivery;
 use super::server::{Observation, Server};
-use crate::invariants::Broken;
-use crate::trace::{MILLISECOND, SECOND};
 use crate::world::World;
 
 impl World {
-    /// A store begins a round, if it runs and gets a timestamp.
-    pub(super) fn begin_to_resolve(&mut self, node: usize) -> Result<(), Broken> {
-        if self.is_dangerous {
-            let again = self.now + self.rng.between(20 * MILLISECOND, 400 * MILLISECOND);
-            self.plan_txn_event(again, TxnEvent::Resolve { node });
-        }
-        let Some((now, server)) = self.timestamp()?.zip(self.awake_server(node)) else {
-            return Ok(());
-        };
-        let round = server.resolved().begin(now).expect("memory is read");
-        self.plan_check(node, self.nodes[node].life, round);
-        Ok(())
-    }
-
-    /// The next store of a round is asked, or the round ends.
-    pub(super) fn check_leader(&mut self, node: usize, life: u64, mut round: Round) {
-        let Some((store, request)) = round.questions.pop_first() else {
-            if let Some(server) = self.server_of(node, life) {
-                server.resolved().finish(round);
-                self.read_stale(node);
-            }
-            return;
-        };
-        if let Some(other) = self.node_of(store.get())
-            && self.network.is_open(node, other)
-            && let Some(server) = self.awake_server(other)
-        {
-            let response = server.resolved().check(&request);
-            if self.network.is_open(other, node)
-                && let Some(leader) = self.server_of(node, life)
-            {
-                leader.resolved().answered(&request, response);
-            }
-            self.read_stale(other);
-        }
-        self.plan_check(node, life, round);
-    }
-
-    fn plan_check(&mut self, node: usize, life: u64, round: Round) {
-        let longest = if self.rng.percent(3) { 2 * SECOND } else { MILLISECOND };
-        let at = self.now + self.rng.between(50, longest);
-        self.plan_txn_event(at, TxnEvent::CheckLeader { node, life, round });
-    }
-
-    fn awake_server(&self, node: usize) -> Option<&Server> {
-        self.nodes[node].server.as_ref().filter(|_| self.nodes[node].is_awake(self.now))
-    }
-
-    fn read_stale(&mut self, node: usize) {
+    pub(super) fn read_stale(&mut self, node: usize) {
         let (keys, store_id) = (self.txns().profile.keys(), self.nodes[node].id);
         let keys: Vec<Key> = keys.iter().map(|key| Key::of(key)).collect();
         let server = self.nodes[node].server.as_mut().expect("the caller has looked");

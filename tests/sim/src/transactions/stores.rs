@@ -40,8 +40,9 @@ impl World {
         Ok(())
     }
 
-    /// Schedules a poll if a task is runnable.
+    /// Schedules a poll if a task is runnable, and a round if one is due.
     pub(crate) fn wake_executor(&mut self, node: usize) {
+        self.plan_round_if_due(node);
         let (now, life) = (self.now, self.nodes[node].life);
         let Some(server) = &mut self.nodes[node].server else { return };
         if server.is_due || !server.has_woken() {

@@ -150,6 +150,14 @@ fn a_range_deletion_raises_max_ts_above_its_own_timestamp() {
         fn record<'a>(&'a self, _: KeyBounds<'a>) -> BoxFuture<'a, crate::Result<Ts>> {
             Box::pin(async { Ok(Ts::ZERO) })
         }
+
+        fn list<'a>(
+            &'a self,
+            _: KeyBounds<'a>,
+            _: Ts,
+        ) -> BoxFuture<'a, crate::Result<(Vec<skerry_proto::gcpb::RangeDeletion>, Ts)>> {
+            Box::pin(async { Ok(Default::default()) })
+        }
     }
     let world = World::new();
     let store = world.store_over(world.storage.clone()).with_deletion_log(Arc::new(Log));

@@ -97,6 +97,46 @@ async fn send<R: Into<Request>>(
     app.link.outbox.send(Message::Plain(request)).await.ok()
 }
 
+/// Names the rare paths that a call of a watch has taken.
+pub(super) fn rare_paths(
+    request: &Request,
+    response: &Response,
+) -> impl Iterator<Item = &'static str> {
+    let mut paths = Vec::new();
+    match (request, response) {
+        (Request::WatchLog(request), Response::WatchLog(response)) => {
+            for (read, batch) in request.reads.iter().zip(&response.batches) {
+                let from = read.cursor.as_ref().and_then(|it| it.position).unwrap_or_default();
+                let to = batch.cursors.first().and_then(|it| it.position);
+                paths.extend([
+                    ("watch: log gone", to.is_none()),
+                    ("watch: log ends within an entry", to.is_some_and(|it| it.offset > 0)),
+                    (
+                        "watch: log leads to another",
+                        to.is_some_and(|it| it.region_id != from.region_id),
+                    ),
+                    ("watch: log divides", batch.cursors.len() > 1),
+                    ("watch: commit written again", batch.changes.iter().any(|it| it.may_repeat)),
+                    (
+                        "watch: long value",
+                        batch.changes.iter().any(|it| it.ts > 0 && it.value.len() > 255),
+                    ),
+                ]);
+            }
+        }
+        (Request::WatchPage(request), Response::WatchPage(response)) => paths.extend([
+            ("watch: page ends within a key", response.resume_ts != 0),
+            (
+                "watch: scan with a full buffer",
+                request.after_ts.is_some() && request.ts != u64::MAX,
+            ),
+        ]),
+        (_, Response::WatchLocks(it)) => paths.push(("watch: old lock", !it.locks.is_empty())),
+        _ => {}
+    }
+    paths.into_iter().filter(|(_, is_taken)| *is_taken).map(|(name, _)| name)
+}
+
 impl World {
     /// Checks that checkpoints reach the present, although no other client resolves the last locks.
     pub(super) fn watches_must_pass_locks(&mut self) -> Result<(), Broken> {
