@@ -77,4 +77,12 @@ pub enum Planted {
     LaterGarbageOverlooked,
     /// A region that had no garbage is not searched again after a write.
     WriteAfterSearchOverlooked,
+    /// A follower goes on confirming a leader after it has voted in a later term.
+    NewTermOverlooked,
+    /// A difference lacks the regions that the store no longer leads.
+    RemovalForgotten,
+    /// After a scan, a watch goes on one entry too late.
+    EntryAfterPageSkipped,
+    /// A resolved timestamp passes a range deletion that is not applied yet.
+    ResolvedPastDeletion,
 }

@@ -105,4 +105,12 @@ pub enum Planted {
     TableWithBlobsDropped,
     /// The blobs of an ingested table count for no region.
     IngestedBlobsNotSized,
+    /// The last entry of a batch is published with the next batch, after its client was answered.
+    PublishedAfterAnswer,
+    /// A lock table lacks the locks from before its creation.
+    LockTableUnscanned,
+    /// A watch gets the writes of an entry that apply has refused.
+    RefusedEntryDelivered,
+    /// A merged region has only its target's newest commit.
+    NewestCommitLostInMerge,
 }

@@ -27,6 +27,7 @@
 //
 // | module | purpose |
 // | --- | --- |
+// | `planted` | the bugs that a test plants |
 // | `error`, `keys`, `regions` | the errors; the three forms of a key; the region cache |
 // | `status` | the status of a gRPC call as an error |
 // | `message` | the requests to stores, and their responses |
@@ -61,6 +62,8 @@ pub mod keys;
 pub mod locks;
 #[doc(hidden)]
 pub mod message;
+#[doc(hidden)]
+pub mod planted;
 mod raw;
 #[doc(hidden)]
 pub mod regions;

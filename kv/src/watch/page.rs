@@ -15,6 +15,7 @@ use crate::mvcc::cursor::SteppingCursor;
 use crate::mvcc::key::split_version;
 use crate::mvcc::reader::{long_value, seek_data_from};
 use crate::mvcc::{Key, RecordKind};
+use crate::planted::planted;
 use crate::raw::value;
 use crate::txn::Result;
 
@@ -33,7 +34,9 @@ pub(crate) fn read(
         _ => reader.raw_pairs(&range, keys, now_seconds)?,
     };
     let bounds = KeyBounds::new(bounds.start, next.as_deref().map_or(bounds.end, boundary));
-    let cursor = Cursor::new(bounds, Some(Position::new(region, replica.applied_index)));
+    let position = Position::new(region, replica.applied_index);
+    planted!(EntryAfterPageSkipped, let position = Position { index: position.index + 1, ..position });
+    let cursor = Cursor::new(bounds, Some(position));
     Ok(PageResponse { cursor: Some(cursor), ..reader.response })
 }
 

@@ -15,6 +15,7 @@ use super::applier::{Applier, EntryResult};
 use crate::engine::WriteBatch;
 use crate::message::Change;
 use crate::message::reply::Refusal;
+use crate::planted::planted;
 use crate::region::state::{gone, newest_commit, normal, put_region_state, region_state};
 use crate::shared::environment::Environment;
 use crate::{Result, region};
@@ -38,6 +39,7 @@ pub(super) fn step(
         (Kind::Absorb, Some(source)) => {
             check_frozen_here(source, applier, environment)?;
             let of_source = newest_commit(&*environment.engine, source.region_id())?;
+            planted!(NewestCommitLostInMerge, let of_source = Some(0));
             let newest = &mut applier.state.newest_commit;
             *newest = newest.zip(of_source).map(|(target, source)| target.max(source));
             put_region_state(batch, &gone(source));

@@ -228,7 +228,9 @@ impl ApplyWorker {
             self.environment.counters.latencies.apply.observe(took.as_secs_f64());
         }
         self.applied.values().for_each(|report| self.publish_tenant(report));
-        self.environment.replicas.publish(self.updates.drain(..));
+        let written = self.updates.len();
+        planted!(PublishedAfterAnswer, let written = written.saturating_sub(1));
+        self.environment.replicas.publish(self.updates.drain(..written));
         self.answers.send();
         effects.applied.extend(std::mem::take(&mut self.applied).into_values());
         Ok(())

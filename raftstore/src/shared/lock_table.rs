@@ -10,6 +10,7 @@ use bytes::Bytes;
 use skerry_proto::types::Ts;
 
 use crate::engine::{ColumnFamily, Operation};
+use crate::planted::planted;
 
 /// About 8,000 locks. A region with more is part of a large transaction, and has no table.
 pub const BYTES_MAX: usize = 1 << 20;
@@ -51,6 +52,7 @@ impl LockTable {
 
     /// Adds the locks of a view at `index`, which was taken after the table was created.
     pub(super) fn add_scan(&mut self, index: u64, scanned: Locks) {
+        planted!(LockTableUnscanned, let scanned = Locks::new());
         let applied = std::mem::take(&mut self.locks);
         (self.scanned_at, self.bytes) = (Some(index), 0);
         for (key, ts) in scanned.into_iter().map(|(key, ts)| (key, Some(ts))).chain(applied) {

@@ -126,6 +126,8 @@ pub struct Settings {
     pub planted_txn: Option<TxnPlanted>,
     /// A bug in the making of backups.
     pub planted_backup: Option<skerry_backup::planted::Planted>,
+    /// A bug in the client's watches.
+    pub planted_client: Option<skerry_client::planted::Planted>,
     /// A bug in etcd's API.
     pub planted_etcd: Option<skerry_etcd::planted::Planted>,
 }
@@ -140,6 +142,7 @@ impl Settings {
             plant(&skerry_scheduler::planted::SWITCH, self.planted_above),
             plant(&skerry_kv::planted::SWITCH, self.planted_txn),
             plant(&skerry_backup::planted::SWITCH, self.planted_backup),
+            plant(&skerry_client::planted::SWITCH, self.planted_client),
             plant(&skerry_etcd::planted::SWITCH, self.planted_etcd),
         )
     }
@@ -166,6 +169,7 @@ impl Settings {
             planted_above: None,
             planted_txn: None,
             planted_backup: None,
+            planted_client: None,
             planted_etcd: None,
         }
     }

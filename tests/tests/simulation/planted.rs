@@ -6,9 +6,11 @@
 use skerry_sim::Settings;
 use skerry_tests::text_from_environment;
 
-use self::Bug::{Backup, Etcd, Executor, Scheduler, Store};
+use self::Bug::{Backup, Client, Etcd, Executor, Scheduler, Store};
 use crate::kind::run;
-use crate::{BACKUP, ETCD, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY, TRANSACTIONAL};
+use crate::{
+    BACKUP, ETCD, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY, TRANSACTIONAL, WATCH,
+};
 
 /// Within this many seeds each bug must be found.
 const SEEDS_MAX: u64 = 200;
@@ -19,6 +21,7 @@ enum Bug {
     Scheduler(skerry_scheduler::planted::Planted),
     Executor(skerry_kv::planted::Planted),
     Backup(skerry_backup::planted::Planted),
+    Client(skerry_client::planted::Planted),
     Etcd(skerry_etcd::planted::Planted),
 }
 
@@ -35,6 +38,7 @@ impl Bug {
             Store(bug) => Settings { planted: Some(bug), ..settings },
             Scheduler(bug) => Settings { planted_above: Some(bug), ..settings },
             Backup(bug) => Settings { planted_backup: Some(bug), ..settings },
+            Client(bug) => Settings { planted_client: Some(bug), ..settings },
             Etcd(bug) => Settings { planted_etcd: Some(bug), ..settings },
             Executor(bug) => Settings { planted_txn: Some(bug), ..settings },
         }
@@ -151,6 +155,32 @@ fn bugs_planted_in_backups_are_found() {
     find_all(&[
         (Scheduler(RangeDeletionForgotten), BACKUP.settings, 2),
         (Backup(LostFileOverlooked), BACKUP.settings, 2),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_watches_are_found() {
+    use skerry_client::planted::Planted::*;
+    use skerry_kv::planted::Planted::*;
+    use skerry_raftstore::planted::Planted::*;
+    find_all(&[
+        (Store(PublishedAfterAnswer), WATCH.settings, 1),
+        (Store(LockTableUnscanned), WATCH.settings, 1),
+        (Store(RefusedEntryDelivered), WATCH.settings, 6),
+        (Store(NewestCommitLostInMerge), WATCH.settings, 1),
+        (Executor(NewTermOverlooked), WATCH.settings, 1),
+        (Executor(RemovalForgotten), WATCH.settings, 1),
+        (Executor(EntryAfterPageSkipped), WATCH.settings, 1),
+        (Executor(ResolvedPastDeletion), WATCH.settings, 1),
+        (Client(ScanEndsAtReadState), WATCH.settings, 1),
+        (Client(SkippedDeletionOverlooked), WATCH.settings, 1),
+        (Client(LossOfHistoryOverlooked), WATCH.settings, 1),
+        (Client(SafePointCheckedOnce), WATCH.settings, 1),
+        (Client(FrontierIgnoresGap), WATCH.settings, 1),
+        (Client(OldLocksNotPushed), WATCH.settings, 1),
+        (Client(LockDroppedOnAnswer), WATCH.settings, 1),
+        (Client(DroppedCommitsNotReread), WATCH.settings, 1),
     ]);
 }
 

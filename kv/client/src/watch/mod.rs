@@ -36,6 +36,7 @@ use self::subject::Subject;
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::planted::planted;
 
 mod event;
 mod named;
@@ -301,10 +302,9 @@ impl Watch {
         }
         if self.requests.is_free(Slot::Lookup) {
             // The spans without a leader take turns, since one may have none for long.
-            let is_lost =
-                |span: &Span| span.leader.as_ref().is_none_or(|(_, it)| it.ts_max.is_some());
-            let lost =
-                || self.spans.unsettled().filter(|(_, span)| is_lost(span)).map(|(start, _)| start);
+            let lost = || {
+                self.spans.unsettled().filter(|(_, span)| span.is_lost()).map(|(start, _)| start)
+            };
             let next = lost()
                 .find(|start| Some(*start) > self.last_lookup.as_ref())
                 .or_else(|| lost().next());
@@ -352,6 +352,7 @@ impl Watch {
                 None if state.ts_max.is_none() && self.requests.is_free(Slot::Scan(store)) => {
                     let (Cursor { start, end, .. }, resume_ts) = (cursor.clone(), span.resume_ts);
                     let (after_ts, ts) = (Some(after.get()), self.order.ceiling.get());
+                    planted!(ScanEndsAtReadState, let ts = ts.min(confirmed.get()));
                     self.requests.page(
                         Slot::Scan(store),
                         PageRequest { start, end, after_ts, ts, resume_ts, ..Default::default() },

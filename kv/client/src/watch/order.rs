@@ -21,6 +21,7 @@ use skerry_proto::watchpb::{self, Cursor, DeletionsResponse};
 use super::subject::Subject;
 use super::{Change, Event};
 use crate::error::{Error, Result};
+use crate::planted::planted;
 
 /// The memory of a waiting change, besides its key and value.
 const CHANGE_BYTES: usize = 128;
@@ -200,6 +201,7 @@ impl Order {
             return Ok(());
         };
         let delivered = self.delivered;
+        planted!(SafePointCheckedOnce if self.checkpoint > Ts::ZERO, let safe_point = 0);
         if safe_point > delivered.get() && !self.subject.options.is_raw() {
             return Err(Error::TooOld(format!(
                 "the changes after {delivered} are gone: garbage collection has reached {safe_point}; begin again \
@@ -210,6 +212,8 @@ impl Order {
             deletions.iter().filter(|it| it.ts > delivered.get() && !it.bounds().is_empty())
         {
             let is_lossy = scanned.iter().any(|it| it.bounds().overlaps(&listed.bounds()));
+            planted!(SkippedDeletionOverlooked if !is_lossy, continue);
+            planted!(LossOfHistoryOverlooked, let is_lossy = false);
             self.deletion(listed.ts.into(), listed.bounds()).is_lossy |= is_lossy;
         }
         self.verified = self.verified.max(ts);
@@ -250,6 +254,7 @@ impl Order {
                 if limit == self.ceiling {
                     (self.ceiling, self.verified) = (Ts::MAX, limit);
                     self.verifying.iter_mut().for_each(|(_, ts)| *ts = limit.min(*ts));
+                    planted!(DroppedCommitsNotReread, break);
                     rewound.push(self.subject.range.clone());
                 }
                 break;

@@ -23,7 +23,8 @@ use super::subject::Subject;
 use crate::call::Target;
 use crate::client::{Client, Options};
 use crate::error::{Error, Result};
-use crate::locks::TxnStatus;
+use crate::locks::{Resolution, TxnStatus};
+use crate::planted::planted;
 
 /// The pause after a failure, and between two lookups.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -185,16 +186,19 @@ impl Requests {
 
     /// Treats the locks in a range as a read at `ts` would: ends dead transactions, and pushes live ones above it.
     pub(super) fn locks(&mut self, store: StoreId, Cursor { start, end, .. }: Cursor, ts: Ts) {
+        planted!(OldLocksNotPushed, return);
         let (context, subject) = self.header();
         let request = LocksRequest { context, subject, start, end, ts: ts.get() };
+        let has_ended = |it: &Resolution| matches!(it.status, TxnStatus::Ended(_));
         self.start(Slot::Locks(store), move |client| async move {
             loop {
                 let mut found =
                     client.call(Target::At(&request.start), |_| request.clone()).await?.response;
                 check(&mut found.error)?;
                 let resolutions = client.resolve(&found.locks, ts).await?;
+planted!(LockDroppedOnAnswer if resolutions.iter().all(has_ended), let resolutions = Vec::new());
                 // The commits of those that have ended lie beyond this response's position, so look again.
-                if !resolutions.iter().any(|it| matches!(it.status, TxnStatus::Ended(_))) {
+                if !resolutions.iter().any(has_ended) {
                     let alive = resolutions.iter().filter(|it| it.status != TxnStatus::Pushed);
                     let ts = alive.map(|it| it.lock.lock_version).fold(found.ts, u64::min);
                     return Ok(Reply::Resolved(found.cursor.unwrap_or_default(), ts.into()));

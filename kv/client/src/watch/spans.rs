@@ -17,6 +17,8 @@ use skerry_proto::region::{KeyBounds, is_before_end};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::{Cursor, Position, RegionState, RegionsResponse};
 
+use crate::planted::planted;
+
 #[derive(Default)]
 pub(super) struct Spans {
     /// By start.
@@ -55,6 +57,11 @@ pub(super) struct Store {
 }
 
 impl Span {
+    /// Whether it has no leader that advances.
+    pub(super) fn is_lost(&self) -> bool {
+        self.leader.as_ref().is_none_or(|(_, state)| state.ts_max.is_some())
+    }
+
     /// Forgets what was read.
     pub(super) fn rewind(&mut self) {
         (self.position, self.resume_ts, self.resolved.0, self.awaited) = (None, 0, Ts::ZERO, None);
@@ -175,6 +182,7 @@ impl Spans {
                 store.settled += 1;
                 return false;
             }
+            planted!(FrontierIgnoresGap if lowest < Ts::MAX && span.is_lost(), return true);
             lowest = lowest.min(span.resolved.0);
             true
         });

@@ -9,6 +9,7 @@ use skerry_raftstore::engine::keys::region_key;
 
 use super::TxnStore;
 use crate::mvcc::Key;
+use crate::planted::planted;
 use crate::storage::{Permit, RequestContext};
 use crate::txn::Result;
 use crate::txn::commands::delete_range::{DeleteRange, DeletionLog, put_timestamp};
@@ -56,6 +57,7 @@ impl TxnStore {
         let [start, end] =
             [&range.start, &range.end].map(|key| region_key(key).unwrap_or_default());
         let hold = self.resolved.as_ref().map(|it| it.hold(KeyBounds::new(start, end)));
+        planted!(ResolvedPastDeletion, let hold = hold.and(None));
         let mut ts = Ts::ZERO;
         if let Some(log) = self.deletion_log.as_ref().filter(|_| !range.is_empty()) {
             ts = log.record(KeyBounds::new(start, end)).await?;

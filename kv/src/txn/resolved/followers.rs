@@ -122,6 +122,7 @@ impl Followers {
             progress.learn(epoch.version, ReadState { safe_ts, ..state }, index);
             // The epoch too: keys that were split off may have another leader while the term stays.
             let agrees = role.is_some_and(|role| (role.term, role.epoch) == (claim.term, epoch));
+            planted!(NewTermOverlooked, let agrees = role.is_some_and(|role| role.epoch == epoch));
             let follows = agrees && claim.follows_store && index >= state.applied_index;
             mark(&mut session.rejected, id, !agrees);
             mark(&mut session.settled, id, follows);

@@ -180,6 +180,7 @@ impl Leaders {
         if self.by_members.get_mut(&members).is_some_and(|ids| ids.remove(&id) && ids.is_empty()) {
             self.by_members.remove(&members);
         }
+        planted!(RemovalForgotten, return);
         self.removals.push_back((self.sequence, led.region().clone()));
         if self.removals.len() > REMOVALS_MAX {
             self.forgotten = self.removals.pop_front().expect("there are many").0;
