@@ -234,6 +234,12 @@ const BACKUP: Kind = Kind {
         "backup: range deleted",
         "backup: moment with a gap",
         "backup: lost file replaced",
+        "log: moment restored",
+        "log: standby checked",
+        "log: range erased",
+        "log: raw reload",
+        "log: deposed",
+        "log: begun anew",
         "healthy for long",
     ],
 };

@@ -154,6 +154,7 @@ fn bugs_planted_in_backups_are_found() {
     use skerry_scheduler::planted::Planted::*;
     find_all(&[
         (Scheduler(RangeDeletionForgotten), BACKUP.settings, 2),
+        (Backup(BarrierBeforeSegment), BACKUP.settings, 3),
         (Backup(LostFileOverlooked), BACKUP.settings, 2),
     ]);
 }

@@ -23,11 +23,10 @@ impl Scheduler {
         }
     }
 
-    /// Sets the barrier of backups, or removes it after 0 seconds. Returns whether all versions from `ts` on exist.
-    pub(crate) fn set_barrier(&mut self, ts: Ts, seconds: i64, now: Moment) -> bool {
+    /// Sets a barrier of backups, or removes it after 0 seconds. Returns whether all versions from `ts` on exist.
+    pub(crate) fn set_barrier(&mut self, name: &str, ts: Ts, seconds: i64, now: Moment) -> bool {
         let now = self.by_the_clock(now);
-        let decided =
-            self.cluster.update_service_safe_point(None, "backup", seconds, ts.get(), now);
+        let decided = self.cluster.update_service_safe_point(None, name, seconds, ts.get(), now);
         let Decision { answer, changes } = decided.expect("the cluster is bootstrapped");
         self.install(changes);
         answer.ts <= ts.get()

@@ -11,6 +11,7 @@
 //! Sometimes a file of the newest backup is lost. The next backup must be whole all the same.
 
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +19,8 @@ use futures_util::future::LocalBoxFuture;
 use skerry_backup::create::{Cluster, Created, Options, create};
 use skerry_backup::expire::expire;
 use skerry_backup::jobs::Workers;
-use skerry_backup::manifest::{About, is_raw};
+use skerry_backup::log::BARRIER;
+use skerry_backup::manifest::{About, Gap, is_raw};
 use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
 use skerry_proto::backuppb::Record;
 use skerry_proto::codec::encode_bytes;
@@ -29,7 +31,8 @@ use skerry_scheduler::health::backups::Status;
 use tokio::sync::oneshot;
 
 use super::client::App;
-use super::mailbox::{Effect, Outbox, Slot};
+use super::mailbox::{Effect, Slot};
+use super::transport::Link;
 use super::workloads::{BALANCE, Profile, amount};
 use super::{deletions, raw_pairs};
 use crate::checker::isolation::{Read, Transaction};
@@ -45,9 +48,18 @@ const LOSSES: u64 = 25;
 /// Few backups succeed under faults. So one that does is followed by others, up to this number and time.
 const SERIES_MAX: (usize, u64) = (4, 3 * SECOND);
 
-struct Simulated {
+pub(super) struct Simulated {
     client: skerry_client::Client,
-    outbox: Outbox,
+    link: Rc<Link>,
+    pub(super) repository: Repository,
+}
+
+impl Simulated {
+    pub(super) fn of(app: &App) -> Simulated {
+        let options = skerry_client::Options { timeout: TIMEOUT, ..app.client.options() };
+        let repository = app.link.shared.repository.get_or_init(Repository::in_memory).clone();
+        Simulated { client: app.client.with_options(options), link: app.link.clone(), repository }
+    }
 }
 
 impl Cluster for Simulated {
@@ -59,10 +71,24 @@ impl Cluster for Simulated {
         1
     }
 
-    fn set_barrier(&self, _: String, ts: u64, time: Duration) -> LocalBoxFuture<'_, Result<bool>> {
+    fn set_barrier(
+        &self,
+        name: String,
+        ts: u64,
+        time: Duration,
+    ) -> LocalBoxFuture<'_, Result<bool>> {
         let (slot, seconds) = (Slot::new(), time.as_secs().min(BARRIER_SECONDS_MAX) as i64);
-        self.outbox.push(Effect::Barrier(ts.into(), seconds, slot.clone()));
-        Box::pin(async move { slot.take().await.ok_or_else(away) })
+        Box::pin(async move {
+            if name == BARRIER {
+                let [last, _] = self.repository.search_log(|_| false).await?;
+                if last.is_some_and(|last| last.ts < ts) {
+                    self.link.report_violation(format!("the barrier at {ts} has passed the log"));
+                }
+            }
+            let name = if name == BARRIER { BARRIER } else { "backup" };
+            self.link.outbox.push(Effect::Barrier(name, ts.into(), seconds, slot.clone()));
+            slot.take().await.ok_or_else(away)
+        })
     }
 
     fn range_deletions<'a>(
@@ -71,7 +97,7 @@ impl Cluster for Simulated {
         ts: u64,
     ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>> {
         let (reply, answer) = oneshot::channel();
-        self.outbox.push(Effect::Deletions(RangeDeletion::new(range, ts), reply));
+        self.link.outbox.push(Effect::Deletions(RangeDeletion::new(range, ts), reply));
         Box::pin(async { answer.await.ok().flatten().ok_or_else(away) })
     }
 
@@ -98,10 +124,8 @@ pub(super) async fn back_up(app: &mut App, profile: &Profile) {
 
 /// Tries to make one backup, and checks it. Returns whether it was completed.
 async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
-    let options = skerry_client::Options { timeout: TIMEOUT, ..app.client.options() };
-    let cluster =
-        Simulated { client: app.client.with_options(options), outbox: app.link.outbox.clone() };
-    let repository = app.link.shared.repository.get_or_init(Repository::in_memory).clone();
+    let cluster = Simulated::of(app);
+    let repository = cluster.repository.clone();
     let next_within = Duration::from_secs(app.rng.below(BARRIER_SECONDS_MAX + 1));
     let checked = async {
         let options = Options { next_within, ..Options::default() };
@@ -122,20 +146,17 @@ async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
         let mut reads = Vec::new();
         for ts in moments(app, &repository, &manifest).await? {
             let moment = Moment::new(&repository, &manifest, ts)?;
-            reads.extend(check(app, profile, &moment, pairs_at(&moment).await?));
+            let (gaps, pairs) = (Vec::from_iter(moment.gaps().cloned()), pairs_at(&moment).await?);
+            reads.extend(check(app, profile, ts.into(), &gaps, &pairs));
+            app.link.count("backup: moment restored");
+            if ts == manifest.ts {
+                if let Some(gap) = gaps.first() {
+                    app.link.report_violation(format!("a backup has {gap:?} at its own timestamp"));
+                }
+                app.link.shared.log.borrow_mut().backup = Some((ts, pairs));
+            }
         }
-        // A timestamp of its own, which no transaction that writes can have.
-        let (start_ts, client, ended) = (app.link.outbox.stamp().await, app.number, u64::MAX);
-        let restore = Transaction {
-            client,
-            began: 0,
-            ended,
-            start_ts,
-            reads,
-            writes: vec![],
-            commit_ts: None,
-        };
-        app.link.shared.history.borrow_mut().push(restore);
+        add_to_history(app, reads).await;
         Ok::<_, Error>(manifest)
     };
     let checked = checked.await;
@@ -148,6 +169,15 @@ async fn back_up_once(app: &mut App, profile: &Profile) -> bool {
         Err(error) => app.link.report_violation(format!("a backup fails: {error}")),
     }
     checked.is_ok()
+}
+
+/// Returns their timestamp, which no transaction that writes can have.
+pub(super) async fn add_to_history(app: &App, reads: Vec<Read>) -> Ts {
+    let (start_ts, client, ended) = (app.link.outbox.stamp().await, app.number, u64::MAX);
+    let restore =
+        Transaction { client, began: 0, ended, start_ts, reads, writes: vec![], commit_ts: None };
+    app.link.shared.history.borrow_mut().push(restore);
+    start_ts
 }
 
 /// Checks the raw pairs at a backup's timestamp, and that just before it they are those of the previous backup.
@@ -244,20 +274,16 @@ async fn pairs_at(moment: &Moment<'_>) -> Result<BTreeMap<Bytes, Bytes>> {
 }
 
 /// Checks the sum of the bank. Returns what was found of the workloads' keys, but for those in gaps.
-fn check(
+pub(super) fn check(
     app: &App,
     profile: &Profile,
-    moment: &Moment<'_>,
-    pairs: BTreeMap<Bytes, Bytes>,
+    at: Ts,
+    gaps: &[Gap],
+    pairs: &BTreeMap<Bytes, Bytes>,
 ) -> Vec<Read> {
-    let at = Ts::from(moment.ts);
-    let is_known =
-        |key: &Bytes| moment.gaps().all(|gap| !gap.bounds().contains(&encode_bytes(key)));
-    if let Some(gap) = moment.gaps().next() {
+    let is_known = |key: &Bytes| gaps.iter().all(|gap| !gap.bounds().contains(&encode_bytes(key)));
+    if !gaps.is_empty() {
         app.link.count("backup: moment with a gap");
-        if moment.ts == moment.manifest.ts {
-            app.link.report_violation(format!("a backup has {gap:?} at its own timestamp"));
-        }
     }
     let balances = profile.accounts.iter().filter_map(|key| pairs.get(key));
     let balances: Vec<u64> = balances.map(|value| amount(value)).collect();
@@ -265,7 +291,6 @@ fn check(
     if is_open && balances.iter().sum::<u64>() != BALANCE * profile.accounts.len() as u64 {
         app.link.report_violation(format!("a backup has the balances {balances:?} at {at}"));
     }
-    app.link.count("backup: moment restored");
     let read = |key: Bytes| Read { found: pairs.get(&key).cloned(), key, at };
     let deleted = deletions::KEYS.into_iter().map(Bytes::from).filter(is_known);
     app.link.shared.deletions.borrow_mut().restored.extend(deleted.map(read));

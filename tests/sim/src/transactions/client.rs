@@ -56,6 +56,7 @@ pub(super) struct Shared {
     pub(super) repository: OnceCell<Repository>,
     /// The outcome of the last attempt at a backup, and the corruption that the newest backup had then.
     pub(super) last_backup: RefCell<Option<(Status, Option<String>)>>,
+    pub(super) log: RefCell<super::backup_log::Model>,
     pub(super) deletions: RefCell<Model>,
     pub(super) raw_writes: RefCell<Vec<RawWrite>>,
     pub(super) watches: RefCell<super::watches::Model>,

@@ -283,7 +283,8 @@ impl World {
         while self.now < end {
             if wanted.is_none() {
                 if self.settings.backups && !self.scheduler.is_away(self.now) {
-                    self.scheduler.set_barrier(Ts::ZERO, 0, self.now);
+                    self.scheduler.set_barrier("backup", Ts::ZERO, 0, self.now);
+                    self.scheduler.set_barrier(skerry_backup::log::BARRIER, Ts::ZERO, 0, self.now);
                 }
                 wanted = self.raise_safe_point(0)?;
             }

@@ -66,7 +66,7 @@ pub(super) enum Effect {
     /// Look up the region and leader of a key, encoded like a region boundary.
     LookUp(Vec<u8>, Slot<Option<(Region, Option<Peer>)>>),
     /// Keep versions from a timestamp on for some seconds. Yields whether they are kept, unless the scheduler is away.
-    Barrier(Ts, i64, Slot<Option<bool>>),
+    Barrier(&'static str, Ts, i64, Slot<Option<bool>>),
     /// List the deletions in a range and above a timestamp, unless the scheduler is away.
     /// A slot would not do: a backup polls its pieces only when they are woken.
     Deletions(RangeDeletion, oneshot::Sender<Option<Vec<RangeDeletion>>>),

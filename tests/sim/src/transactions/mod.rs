@@ -51,6 +51,7 @@ use super::trace::{MILLISECOND, Moment, SECOND};
 use super::world::World;
 use crate::checker::isolation::{Checked, check};
 
+mod backup_log;
 mod backups;
 mod client;
 mod deadlocks;
@@ -343,6 +344,8 @@ impl World {
         let txns = self.txns();
         let closes = number + 1 == txns.lives.len();
         let (shared, profile) = (txns.shared.clone(), txns.profile.clone());
+        // Not in all seeds: watches raise `max_ts`, which hides other bugs.
+        shared.log.borrow_mut().is_on = matches!(seed % 4, 0 | 3);
         let life = &mut txns.lives[number];
         life.number += 1;
         life.outbox = Outbox::default();
@@ -450,9 +453,10 @@ impl World {
                 };
                 self.answer_client(client, life, Box::new(move || slot.fill(found)));
             }
-            Effect::Barrier(ts, seconds, slot) => {
+            Effect::Barrier(name, ts, seconds, slot) => {
                 let is_there = !self.scheduler.is_away(self.now);
-                let stands = is_there.then(|| self.scheduler.set_barrier(ts, seconds, self.now));
+                let stands =
+                    is_there.then(|| self.scheduler.set_barrier(name, ts, seconds, self.now));
                 self.answer_client(client, life, Box::new(move || slot.fill(stands)));
             }
             Effect::Deletions(after, reply) => {

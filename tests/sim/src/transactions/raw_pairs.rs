@@ -57,19 +57,30 @@ pub(super) async fn write(app: &mut App) {
 
 /// Returns the raw ones among a moment's pairs.
 pub(super) fn among(mut pairs: BTreeMap<Bytes, Bytes>) -> BTreeMap<Bytes, Bytes> {
-    pairs.retain(|key, _| KEYS.iter().any(|it| encode_bytes(it.as_bytes()) == *key));
+    pairs.retain(|key, _| has(key));
     pairs
+}
+
+pub(super) fn has(key: &[u8]) -> bool {
+    KEYS.iter().any(|it| encode_bytes(it.as_bytes()) == key)
 }
 
 /// Checks the invariant for the raw pairs of a backup that `began` then.
 pub(super) fn check(app: &App, began: u64, pairs: &BTreeMap<Bytes, Bytes>) {
     let writes = app.link.shared.raw_writes.borrow();
-    let write_of = |value: &Bytes| {
-        &writes[String::from_utf8_lossy(value).parse::<usize>().expect("it is a place")]
-    };
-    let earliest = pairs.values().map(|value| write_of(value).began).fold(began, u64::max);
+    let earliest = pairs.values().map(|value| writes[place_of(value)].began).fold(began, u64::max);
+    check_acknowledged(app, earliest, pairs);
+}
+
+fn place_of(value: &Bytes) -> usize {
+    String::from_utf8_lossy(value).parse().expect("it is a place")
+}
+
+/// Checks that the pairs lack no write that was acknowledged before `earliest`.
+pub(super) fn check_acknowledged(app: &App, earliest: u64, pairs: &BTreeMap<Bytes, Bytes>) {
+    let writes = app.link.shared.raw_writes.borrow();
     let is_missing = |write: &RawWrite| {
-        pairs.get(&write.key).is_none_or(|found| write_of(found).acknowledged < write.began)
+        pairs.get(&write.key).is_none_or(|found| writes[place_of(found)].acknowledged < write.began)
     };
     if let Some(place) =
         writes.iter().position(|write| write.acknowledged < earliest && is_missing(write))

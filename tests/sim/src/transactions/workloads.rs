@@ -47,6 +47,8 @@ const NATIVE: u64 = 25;
 
 /// The percentage of its transactions before which the client that makes backups makes one.
 const BACKUPS: u64 = 30;
+/// The same for a second client that records the log.
+const SECOND_RECORDER: u64 = 10;
 
 /// The lock wait timeout of knots. Long enough that only deadlock detection breaks a cycle within a second.
 const LONG_WAIT_MS: (u64, u64) = (2_000, 3_900);
@@ -139,10 +141,14 @@ pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool, has_
     loop {
         app.link.outbox.pause(app.rng.between(MILLISECOND, profile.pause_max)).await;
         if has_backups && app.link.shared.is_busy.get() {
+            let has_log = app.link.shared.log.borrow().is_on;
             match app.number {
                 0 if app.rng.percent(BACKUPS) => super::backups::back_up(&mut app, &profile).await,
                 1 if app.link.shared.is_dangerous.get() => {
                     super::deletions::write_and_delete(&mut app).await
+                }
+                2 | 3 if has_log && (app.number == 2 || app.rng.percent(SECOND_RECORDER)) => {
+                    super::backup_log::record_for_a_while(&mut app, &profile).await
                 }
                 2.. => super::raw_pairs::write(&mut app).await,
                 _ => {}
