@@ -59,14 +59,7 @@ pub(super) enum Command {
     /// Write the keys of a backup, or of a moment between two, to this cluster
     Restore(Box<restore::Arguments>),
     /// Apply the rest of the log to this standby, and open it to clients; stop the other cluster first
-    Promote {
-        /// The key of the backups; default: the file that `restore --follow` has named
-        #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
-        key_file: Option<PathBuf>,
-        /// Do without the rest of the log, if that cannot be read
-        #[arg(long)]
-        as_is: bool,
-    },
+    Promote(standby::Promotion),
     /// List the backups, and the moments that each can restore
     List(Place),
     /// Show what one backup holds
@@ -145,9 +138,7 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
             make(&cluster().await?, place, rate, options, is_json).await
         }
         Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
-        Command::Promote { key_file, as_is } => {
-            standby::promote(cluster().await?, key_file, as_is, is_json).await
-        }
+        Command::Promote(promotion) => standby::promote(cluster().await?, promotion, is_json).await,
         Command::List(place) => list(&place.open()?).await,
         Command::Describe { place, number } => Ok(described(&place.open()?.find(number).await?)),
         Command::Verify { place, number } => check(&place.open()?, number, is_json).await,

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
 use prost::Message as _;
-use skerry_proto::etcdpb::{Lease, Load};
+use skerry_proto::etcdpb::{ChangesRequest, Lease, Load};
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::*;
 use skerry_raftstore::engine::KeyRange;
@@ -329,6 +329,56 @@ fn the_chunks_of_a_stream_are_small_and_add_up_to_the_range() {
         }
         assert!(merged == whole, "limit {limit}");
     }
+}
+
+#[test]
+fn a_backup_gets_whole_revisions_of_its_own_history_or_needs_an_export() {
+    let fixture = Fixture::filled(10);
+    fixture.execute(Request::DeleteRange(delete_everything())).unwrap();
+    let after = |revision, fingerprint, bytes_max| {
+        let request = ChangesRequest { tenant_id: TENANT.0, revision, fingerprint };
+        let response = fixture.reader().changes_after(&request, bytes_max, |_| 7).unwrap();
+        response.load.map(|load| (load.changes.len(), response.revision))
+    };
+    assert_eq!([after(10, 7, 9_000), after(10, 0, 800)], [Some((11, 12)), Some((1, 11))]);
+    assert_eq!([after(11, 7, 800), after(10, 8, 9_000), after(13, 0, 9_000)], [None; 3]);
+    fixture.execute(Request::Compact(CompactionRequest { revision: 11, physical: true })).unwrap();
+    assert_eq!([after(9, 0, 9_000), after(10, 7, 9_000)], [None, Some((11, 12))]);
+}
+
+#[test]
+fn replayed_changes_leave_no_history_and_a_repeated_load_undoes_nothing() {
+    let fixture = Fixture::new();
+    fixture.world().record.needs_load = true;
+    let load = |load| fixture.execute(Request::Load(load)).map(|_| fixture.reader().state.bytes);
+    let change = |key: &'static str, mod_revision, version, lease| {
+        let kv = KeyValue {
+            key: key.into(),
+            create_revision: 2,
+            mod_revision,
+            version,
+            lease,
+            value: "".into(),
+        };
+        let leases = vec![Lease { id: 7, ttl_s: 90, remaining_s: 90 }];
+        load(Load { leases, changes: vec![kv], ..Load::default() })
+    };
+    assert_eq!(change("x", 9, 1, 7), Ok(201));
+    assert_eq!(load(Load { clear: true, ..Load::default() }), Ok(0));
+    let changes = [("a", 2, 1, 7), ("b", 3, 1, 7), ("a", 4, 0, 0), ("a", 2, 1, 7), ("b", 5, 2, 0)];
+    assert_eq!(
+        changes.map(|it| change(it.0, it.1, it.2, it.3).unwrap()),
+        [201, 302, 201, 201, 101]
+    );
+    assert_eq!(change("c", 6, 1, 8), Err(Error::LEASE_NOT_FOUND));
+    assert_eq!(change("c", 6, 0, 7), Err(Error::INVALID_LOAD));
+    assert_eq!(
+        load(Load { clear: true, revision: 10, ..Load::default() }),
+        Err(Error::INVALID_LOAD)
+    );
+    load(Load { revision: 10, ..Load::default() }).unwrap();
+    assert_eq!(load(Load { clear: true, ..Load::default() }), Err(Error::INVALID_LOAD));
+    assert_eq!(fixture.range(everything()).count, 1);
 }
 
 #[test]

@@ -140,6 +140,38 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     assert_eq!(contents(&inside(to, 1).await).await, " | r=1");
 }
 
+/// With TLS, and with a standby whose clock is an hour behind the other's.
+#[test]
+fn a_half_restored_standby_opens_only_with_its_repository() {
+    let ground = Ground::new();
+    let Some(clock) = skerry_tests::wrong_clock::WrongClock::new(&ground) else { return };
+    clock.set_ahead(1);
+    let [certs, folder] = ["certs", "backups"].map(|name| place(&ground, name));
+    Launch::of("cert").with("--dir", &certs).argument("create").run_to_end().assert_clean();
+    let launch =
+        |name| ground.playground().with("--certs", &certs).with("--data-dir", ground.path(name));
+    let [(source, from), (_standby, to)] =
+        [clock.given_to(launch("source")), launch("standby")].map(started);
+    let admin = |words: &str| format!("--certs {certs} {words}");
+    let now = |at| json(at, &admin("tso"))["ts"].as_u64();
+    run(from, &admin("txn put a 1"));
+    let written_ts = now(from);
+    run(from, &admin(&format!("backup every 1h {folder} --log")));
+    until("a backup is made", || {
+        run(from, &admin("backup status")).contains("taken").then_some(())
+    });
+    // The follower ends when it misses the backup's files.
+    let rename = |old, new| std::fs::rename(ground.path(old), ground.path(new)).unwrap();
+    rename("backups/data", "away");
+    ctl(to, &admin(&format!("backup restore {folder} --follow"))).assert_failed(&["is missing"]);
+    source.kill();
+    ctl(to, &admin("backup promote --as-is")).assert_failed(&["half a transaction"]);
+    rename("away", "backups/data");
+    run(to, &admin("backup promote"));
+    assert_eq!(run(to, &admin("txn get a")).trim(), "1");
+    assert!(now(to) > written_ts);
+}
+
 #[test]
 fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
     let (ground, mut members) = (Ground::new(), Members::default());

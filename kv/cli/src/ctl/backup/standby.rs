@@ -7,7 +7,8 @@
 //!    repeats at most one step, and a promotion never has to undo anything.
 //! 4. `promote` takes over, replays the rest, raises the timestamps, opens the tenants, and deletes the record.
 //!
-//! **Invariant.** A cluster is opened only at a checkpoint, and no earlier writer changes it afterwards. Checked by
+//! **Invariant.** Unless forced, a cluster is opened only at a checkpoint. No earlier writer changes it afterwards.
+//! Checked by `a_half_restored_standby_opens_only_with_its_repository` and
 //! `a_standby_follows_through_kills_and_is_promoted`.
 //!
 //! What it does not do: it has no link to the other cluster, and so cannot stop it.
@@ -15,6 +16,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::Args;
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -47,6 +49,19 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(15);
 const STORE_PAUSE: Duration = Duration::from_millis(100);
 /// Keeps the record within the scheduler's limit.
 const UNREAD_MAX: usize = 200;
+
+#[derive(Debug, Args)]
+pub(crate) struct Promotion {
+    /// The key of the backups; default: the file that `restore --follow` has named
+    #[arg(long, value_name = "FILE", env = "SKERRY_BACKUP_KEY_FILE")]
+    key_file: Option<PathBuf>,
+    /// Do without the rest of the log, if that cannot be read
+    #[arg(long)]
+    as_is: bool,
+    /// Even if the standby was interrupted amid its writes, and may have half a transaction
+    #[arg(long, requires = "as_is")]
+    force: bool,
+}
 
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 enum Stage {
@@ -134,11 +149,9 @@ pub(super) async fn follow(
     Ok(passed_through("another command has taken over the standby".into()))
 }
 
-/// With `as_is`, it does not read the repository.
 pub(super) async fn promote(
     cluster: Connected,
-    key_file: Option<PathBuf>,
-    as_is: bool,
+    Promotion { key_file, as_is, force }: Promotion,
     is_json: bool,
 ) -> Result<Answer> {
     let choose = |found: Option<_>| found.ok_or_else(|| Error("this cluster is no standby".into()));
@@ -156,8 +169,8 @@ pub(super) async fn promote(
     }
     let Progress { stage, position, clock_lead_ms, revision, unread, .. } =
         writer.record.progress.clone();
-    if ![Stage::AtCheckpoint, Stage::Opening].contains(&stage) {
-        let reason = "the standby may have half a transaction, and needs its repository to finish";
+    if !force && ![Stage::AtCheckpoint, Stage::Opening].contains(&stage) {
+        let reason = "the standby may have half a transaction, and needs its repository to finish; or add --force";
         return Err(Error(reason.to_string()));
     }
     writer.save(Stage::Opening).await?;
@@ -170,7 +183,10 @@ pub(super) async fn promote(
     }
     cluster.scheduler.etcd_delete(STANDBY_KEY).await?;
     writer.wait_for_stores(0).await?;
-    let mut text = format!("promoted, with all changes up to {}\n", time_of(writer.record.log.ts));
+    let mut text = match writer.record.log.ts {
+        0 => "promoted, with only a part of its backup\n".to_string(),
+        ts => format!("promoted, with all changes up to {}\n", time_of(ts)),
+    };
     text.extend(
         unread
             .iter()
