@@ -140,6 +140,25 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     assert_eq!(contents(&inside(to, 1).await).await, " | r=1");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_killed_replay_resumes_to_its_own_moment() {
+    let ground = Ground::new();
+    let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
+    let (folder, client) = (place(&ground, "backups"), connect(from).await);
+    run(from, &format!("backup every 1h {folder} --log"));
+    reach(from, "log", 0);
+    fill_raw(&client, 4_000).await;
+    reach(from, "log", now(from));
+    let (restore, expected) = (format!("backup restore {folder}"), raw_pairs(&client).await);
+    let slow = command(to, &format!("{restore} --rate 1")).start_until("");
+    until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
+    slow.kill();
+    run(from, "raw put later 1");
+    reach(from, "log", now(from));
+    run(to, &format!("{restore} --resume"));
+    assert!(raw_pairs(&connect(to).await).await == expected);
+}
+
 /// With TLS, and with a standby whose clock is an hour behind the other's.
 #[test]
 fn a_half_restored_standby_opens_only_with_its_repository() {
