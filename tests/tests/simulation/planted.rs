@@ -29,8 +29,10 @@ type Seeds = fn(u64) -> Settings;
 
 const RAFT_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(RAFT.settings)(seed) };
 const GOVERNED_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(GOVERNED.settings)(seed) };
-const TRANSACTIONAL_WITH_MERGES: Seeds =
-    |seed| Settings { merges: true, ..(TRANSACTIONAL.settings)(seed) };
+/// Every third seed has them. More transactions give them more commits to miss.
+const WITH_STALE_READS: Seeds = |seed| Settings { clients: 16, ..(WATCH.settings)(3 * seed) };
+const STALE_READS_WITH_MERGES: Seeds =
+    |seed| Settings { merges: true, ..(TRANSACTIONAL.settings)(3 * seed) };
 
 impl Bug {
     fn planted_in(self, settings: Settings) -> Settings {
@@ -170,7 +172,7 @@ fn bugs_planted_in_watches_are_found() {
         (Store(LockTableUnscanned), WATCH.settings, 1),
         (Store(RefusedEntryDelivered), WATCH.settings, 6),
         (Store(NewestCommitLostInMerge), WATCH.settings, 1),
-        (Executor(NewTermOverlooked), WATCH.settings, 1),
+        (Executor(NewTermOverlooked), WITH_STALE_READS, 18),
         (Executor(RemovalForgotten), WATCH.settings, 1),
         (Executor(EntryAfterPageSkipped), WATCH.settings, 1),
         (Executor(ResolvedPastDeletion), WATCH.settings, 1),
@@ -224,13 +226,13 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(WriteAfterSearchOverlooked), TRANSACTIONAL.settings, 1),
         (Executor(GenerationIgnored), TRANSACTIONAL.settings, 3),
         (Executor(SharersForgotten), TRANSACTIONAL.settings, 3),
-        (Executor(ResolvedPastLocks), TRANSACTIONAL.settings, 3),
-        (Executor(ResolvedUnconfirmed), TRANSACTIONAL.settings, 33),
+        (Executor(ResolvedPastLocks), WATCH.settings, 1),
+        (Executor(ResolvedUnconfirmed), WITH_STALE_READS, 1),
         (Executor(ResolvedUnapplied), TRANSACTIONAL.settings, 3),
         (Executor(ExportIgnoresLocks), BACKUP.settings, 18),
         (Executor(NewerVersionSkipped), BACKUP.settings, 2),
         (Executor(CutTakesLateView), BACKUP.settings, 5),
-        (Executor(ResolvedAcrossMerge), TRANSACTIONAL_WITH_MERGES, 6),
+        (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 1),
         (Executor(FaultyLockStays), HOSTILE.settings, 2),
         (Executor(OutcomeBelieved), HOSTILE.settings, 3),
         (Executor(ReadAheadAllowed), HOSTILE.settings, 1),
