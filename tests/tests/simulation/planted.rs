@@ -55,7 +55,11 @@ fn find_all(bugs: &[(Bug, Seeds, u64)]) {
     for &(bug, settings, known) in bugs.iter().filter(|row| format!("{:?}", row.0).contains(&named))
     {
         let mut seeds = std::iter::once(known).chain((1..=SEEDS_MAX).filter(|seed| *seed != known));
-        match seeds.find_map(|seed| Some((seed, run(bug.planted_in(settings(seed))).err()?))) {
+        let found = seeds.find_map(|seed| Some((seed, run(bug.planted_in(settings(seed))).err()?)));
+        if let Some(failure) = found.as_ref().and_then(|(seed, _)| run(settings(*seed)).err()) {
+            panic!("the seed fails without {bug:?} too: {failure}");
+        }
+        match found {
             Some((seed, what)) if seed == known => println!("{bug:?}: {what}"),
             Some((seed, what)) => println!("{bug:?}: now seed {seed}, no longer {known}: {what}"),
             None => missed.push(bug),
@@ -182,7 +186,7 @@ fn bugs_planted_in_watches_are_found() {
         (Client(SafePointCheckedOnce), WATCH.settings, 1),
         (Client(FrontierIgnoresGap), WATCH.settings, 1),
         (Client(OldLocksNotPushed), WATCH.settings, 1),
-        (Client(LockDroppedOnAnswer), WATCH.settings, 1),
+        (Client(LockDroppedOnAnswer), WATCH.settings, 8),
         (Client(DroppedCommitsNotReread), WATCH.settings, 1),
     ]);
 }
@@ -232,7 +236,7 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(ExportIgnoresLocks), BACKUP.settings, 18),
         (Executor(NewerVersionSkipped), BACKUP.settings, 2),
         (Executor(CutTakesLateView), BACKUP.settings, 5),
-        (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 1),
+        (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 5),
         (Executor(FaultyLockStays), HOSTILE.settings, 2),
         (Executor(OutcomeBelieved), HOSTILE.settings, 3),
         (Executor(ReadAheadAllowed), HOSTILE.settings, 1),
