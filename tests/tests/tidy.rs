@@ -36,7 +36,7 @@ impl Source {
         ["tests/", "benches/"].iter().any(|folder| self.path.starts_with(folder))
             || self.path.contains("/tests/")
             || self.path.ends_with("tests.rs")
-            || self.path.ends_with("fixtures.rs")
+            || self.path.contains("/fixtures")
     }
 
     /// Returns the text before the inline unit tests. A `mod tests;` has its body elsewhere, and code may follow it.
@@ -352,8 +352,9 @@ fn every_planted_bug_is_looked_for() {
         .concat();
     let mut broken = Vec::new();
     for file in rust_files().iter().filter(|file| !file.is_test()) {
-        for (line, text) in file.statements() {
-            let site = text.trim_start().strip_prefix("planted!(");
+        for ((line, text), (_, next)) in file.statements().zip(file.statements().skip(1)) {
+            let text = [text.trim(), next.trim()].join(" ");
+            let site = text.strip_prefix("planted!(").map(str::trim_start);
             let bug = site.and_then(|rest| rest.split([' ', ',']).next());
             if bug.is_some_and(|bug| !table.contains(&format!("({bug}),"))) {
                 broken.push(format!("{}:{line}", file.path));
