@@ -15,9 +15,9 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, overload, http, etcd, fuzz, decoders, projects, audit]
+        part: [planted, seeds, drills, alerts, placement, chaos, network, soak, overload, http, etcd, fuzz, decoders, projects, audit, everything]
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
       - uses: ./.github/actions/prepare
@@ -35,6 +35,15 @@ jobs:
           go-version-file: tests/clients/etcd/go.mod
           cache-dependency-path: tests/clients/etcd/go.sum
       # .ci/setup installs Kubernetes with it.
-      - if: matrix.part == 'etcd'
+      - if: matrix.part == 'etcd' || matrix.part == 'everything'
         uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
-      - run: .ci/run nightly PART=${{ matrix.part }}
+      - if: matrix.part != 'everything'
+        run: .ci/run nightly PART=${{ matrix.part }}
+      # FUSE and loop devices need the real root.
+      - if: matrix.part == 'everything'
+        run: sudo -E env "PATH=$PATH" .ci/run nightly PART=everything
+      - if: always() && matrix.part == 'everything'
+        uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
+        with:
+          name: everything
+          path: ~/.cache/skerry/target-*/everything/[0-9]*

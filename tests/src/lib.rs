@@ -22,6 +22,7 @@
 //! | the demo draws and cleans up after itself | a process test in a terminal | `tests/processes/demo.rs` |
 //! | the page shows what `ctl` says | a process test in a [`browser`] | `tests/processes/page.rs` |
 //! | a cluster survives parts that stay down, hang or fill up | a drill | `tests/drills.rs` |
+//! | features work together, under all faults | a load or a fault | `tests/everything/main.rs` |
 //! | an alert fires, and the dashboard's queries find data | a drill under [`prometheus`] | `tests/drills/alerts.rs` |
 //! | the scheduler places replicas of real stores | a process test | `tests/placement.rs` |
 //! | documented commands work | nothing: they are found automatically | `tests/processes/typed.rs` |

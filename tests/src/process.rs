@@ -49,8 +49,7 @@ const BLOCKS_MAX: usize = 20;
 /// Runs `skerry ctl` with these space-separated arguments against the scheduler at `address`.
 #[track_caller]
 pub fn ctl(address: SocketAddr, words: &str) -> Ended {
-    let launch = Launch::of("ctl").with("--scheduler-addr", address.to_string());
-    words.split(' ').fold(launch, |launch, word| launch.argument(word)).run_to_end()
+    Launch::of("ctl").with("--scheduler-addr", address.to_string()).words(words).run_to_end()
 }
 
 /// Returns the path of the binary under test, in the target directory.
@@ -185,7 +184,7 @@ impl Ground {
     /// A scheduler and one store in one process, with their data in `data`.
     pub fn playground(&self) -> Launch {
         let ports = Addresses::free();
-        Launch::of("playground")
+        self.launch("playground")
             .with("--stores", "1")
             .with("--scheduler-addr", ports.scheduler.to_string())
             .with("--store-addr", ports.store.to_string())
@@ -215,7 +214,8 @@ impl Ground {
             .at(ports)
     }
 
-    fn launch(&self, verb: &str) -> Launch {
+    /// [`Launch::of`] with its program.
+    pub fn launch(&self, verb: &str) -> Launch {
         Launch { program: self.program.clone(), ..Launch::of(verb) }
     }
 
@@ -291,6 +291,11 @@ impl Launch {
         self
     }
 
+    /// Appends space-separated arguments.
+    pub fn words(self, words: &str) -> Launch {
+        words.split(' ').fold(self, Launch::argument)
+    }
+
     /// Sets a flag: its former value is replaced, so a test says only what differs.
     pub fn with(mut self, flag: &str, value: impl Into<OsString>) -> Launch {
         if let Some(place) = self.arguments.iter().position(|word| word == flag) {
@@ -300,18 +305,23 @@ impl Launch {
         self.argument(flag).argument(value)
     }
 
-    /// Sets environment variables for the child process only.
+    /// Sets environment variables for the child process only. Preloaded libraries add up.
     pub fn environment<N, V>(mut self, variables: impl IntoIterator<Item = (N, V)>) -> Launch
     where
         N: Into<OsString>,
         V: Into<OsString>,
     {
-        let variables = variables.into_iter().map(|(name, value)| (name.into(), value.into()));
-        self.environment.extend(variables);
+        for (name, value) in variables {
+            let (name, value) = (name.into(), value.into());
+            match self.environment.iter_mut().find(|it| it.0 == name && name == "LD_PRELOAD") {
+                Some((_, libraries)) => libraries.extend([OsString::from(":"), value]),
+                None => self.environment.push((name, value)),
+            }
+        }
         self
     }
 
-    /// Runs another release.
+    /// Runs another release, or another program.
     pub fn program(self, path: &Path) -> Launch {
         Launch { program: Some(path.to_path_buf()), ..self }
     }

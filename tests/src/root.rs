@@ -3,7 +3,7 @@
 use std::process::Command;
 
 /// `ip netns` keeps its files in `/run`, and a new network namespace begins with its loopback down.
-const PREPARE: &str = r#"mount -t tmpfs run /run && ip link set lo up && exec "$@""#;
+pub const PREPARE: &str = r#"mount -t tmpfs run /run && ip link set lo up && exec "$@""#;
 
 /// Returns true if the calling test is root, and goes on. Otherwise the test has run as the root of a user namespace,
 /// or has been reported as skipped, and must return.

@@ -1,4 +1,4 @@
-//! Disks of a few megabytes, to be filled: file systems in memory, which only root may mount.
+//! Small disks, to be filled: file systems in memory or in a file, which only root may mount.
 
 use std::fs::File;
 use std::io::Write;
@@ -8,7 +8,7 @@ use std::process::Command;
 /// Written at a time by [`SmallDisk::fill`].
 const PIECE: usize = 64 << 10;
 
-/// A mounted tmpfs, unmounted when dropped.
+/// A mounted file system, unmounted when dropped.
 pub struct SmallDisk {
     path: PathBuf,
 }
@@ -24,6 +24,15 @@ impl SmallDisk {
             .output();
         let mounted = mounted.is_ok_and(|output| output.status.success());
         mounted.then_some(SmallDisk { path })
+    }
+
+    /// Like [`SmallDisk::mount`], with ext4 in a sparse file beside `path`. It cannot be resized.
+    pub fn in_file(path: PathBuf, size: &str) -> Option<SmallDisk> {
+        // With direct I/O, the page cache does not hold the file as well.
+        let script = r#"mkdir "$0" && truncate -s "$1" "$0.ext4" && mkfs.ext4 -q -m 0 "$0.ext4" &&
+            mount -o loop,discard,noatime "$0.ext4" "$0" && losetup --direct-io=on "$(findmnt -no SOURCE "$0")""#;
+        let status = Command::new("sh").args(["-c", script]).arg(&path).arg(size).status();
+        status.is_ok_and(|status| status.success()).then_some(SmallDisk { path })
     }
 
     pub fn path(&self) -> &Path {

@@ -25,13 +25,14 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use skerry_base::time::cores;
 use skerry_tests::wait::Stopwatch;
-use skerry_tests::{SKIPPED, text_from_environment};
+use skerry_tests::{SKIPPED, number_from_environment, text_from_environment};
 
 /// The programs whose tests start processes.
-const WAITING: [&str; 7] = ["drills", "chaos", "placement", "soak", "fuzz", "processes", "smoke"];
+const WAITING: [&str; 8] =
+    ["everything", "drills", "chaos", "placement", "soak", "fuzz", "processes", "smoke"];
 /// How many of their tests run at once, for each core.
 const WAITING_PER_CORE: usize = 2;
-/// Ends a job that hangs.
+/// Ends a job that hangs. `DRILL_MINUTES` is added.
 const TIME_MAX: Duration = Duration::from_secs(40 * 60);
 
 #[derive(Parser)]
@@ -146,7 +147,9 @@ impl Job {
             command.env("CARGO_MANIFEST_DIR", &self.folder);
         }
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
-        let (status, mut output) = (wait_at_most(command.spawn()?, TIME_MAX)?, Vec::new());
+        let time = TIME_MAX
+            + Duration::from_secs(60 * number_from_environment("DRILL_MINUTES").unwrap_or(0));
+        let (status, mut output) = (wait_at_most(command.spawn()?, time)?, Vec::new());
         file.rewind().and_then(|()| file.read_to_end(&mut output))?;
         Ok((status.success(), format!("{}{status}\n", String::from_utf8_lossy(&output))))
     }

@@ -31,5 +31,5 @@ pub use patient::PatientClient;
 pub use placed::{Placed, Placement, cut, get};
 pub use settled::SettledClient;
 pub use steady::Steady;
-pub use watched_bank::WatchedBank;
+pub use watched_bank::{Mirror, WatchedBank};
 pub use writers::{Outcome, WriteLoad, Writers, value_of};

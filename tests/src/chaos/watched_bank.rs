@@ -33,7 +33,7 @@ pub struct WatchedBank {
 }
 
 #[derive(Default)]
-struct Mirror {
+pub struct Mirror {
     pairs: BTreeMap<String, i64>,
     ts: u64,
     commits: u64,
@@ -85,7 +85,8 @@ impl WatchedBank {
                     }
                 }
             });
-        let mirror = spawn("mirror", move || Mirror::follow(scheduler, seed));
+        let ctl = Launch::of("ctl").with("--scheduler-addr", scheduler.to_string());
+        let mirror = spawn("mirror", move || Mirror::follow(ctl, seed, LIFE_MAX, drop));
         WatchedBank { client, tellers: tellers.into_iter().collect(), mirror }
     }
 
@@ -101,13 +102,20 @@ impl WatchedBank {
             )
             .map(|()| pairs)
         });
-        let stored = closing.await.expect("a commit").into_iter();
+        let stored = closing.await.expect("a commit");
         until_async("the mirror has the last commit", async || {
             self.mirror.is_finished().then_some(())
         })
         .await;
-        let Mirror { pairs, commits, checkpoints, kills, .. } =
-            self.mirror.join().expect("the mirror is right");
+        self.mirror.join().expect("the mirror is right").compare(stored)
+    }
+}
+
+impl Mirror {
+    /// Compares the mirror with the pairs of the closed bank, and returns a summary.
+    pub fn compare(self, stored: Vec<(Vec<u8>, Vec<u8>)>) -> String {
+        let (Mirror { pairs, commits, checkpoints, kills, .. }, stored) =
+            (self, stored.into_iter());
         assert_eq!(
             pairs,
             stored.map(|(key, value)| (key.escape_ascii().to_string(), number(&value))).collect()
@@ -118,16 +126,11 @@ impl WatchedBank {
         assert!(commits > 1 && checkpoints > 0 && kills > 1, "only {summary}");
         summary
     }
-}
 
-impl Mirror {
-    fn follow(scheduler: SocketAddr, seed: u64) -> Mirror {
+    /// Returns once the bank is closed. A consumer prints up to `life_max` lines; `reached` gets each new timestamp.
+    pub fn follow(ctl: Launch, seed: u64, life_max: u64, reached: impl Fn(u64)) -> Mirror {
         let (mut mirror, mut rng) = (Mirror::default(), Rng::for_purpose(seed, "mirror"));
-        let launch = ["watch", "the-bank/", "--prefix", "--json"]
-            .into_iter()
-            .fold(Launch::of("ctl"), Launch::argument);
-        let mut launch =
-            launch.with("--scheduler-addr", scheduler.to_string()).with("--from", "snapshot");
+        let mut launch = ctl.words("watch the-bank/ --prefix --json --from snapshot");
         while !mirror.pairs.contains_key(CLOSED) {
             let (mut consumer, mut pending) = (launch.spawn(), Vec::new());
             // It cannot begin while the scheduler is down. Once it has begun, it must not end.
@@ -135,12 +138,16 @@ impl Mirror {
                 crate::wait::let_pass(PAUSE);
                 continue;
             }
-            for _ in 0..rng.between(1, LIFE_MAX.min(10 * (mirror.kills + 1))) {
+            for _ in 0..rng.between(1, life_max.min(life_max / 12 * (mirror.kills + 1))) {
                 let event: Value = serde_json::from_str(&consumer.next_line()).expect("JSON");
                 pending.push(event.clone());
                 if let Some(token) = event["token"].as_str() {
                     launch = launch.with("--from", token);
+                    let before = mirror.ts;
                     pending.drain(..).for_each(|event| mirror.apply(&event));
+                    if mirror.ts > before {
+                        reached(mirror.ts);
+                    }
                 }
                 if mirror.pairs.contains_key(CLOSED) {
                     break;

@@ -15,10 +15,15 @@ pub struct WrongClock {
 impl WrongClock {
     /// Returns a clock that is still right. Prints the reason and returns `None` if unsupported here.
     pub fn new(ground: &Ground) -> Option<WrongClock> {
+        WrongClock::named(ground, "clock")
+    }
+
+    /// The same for one of several clocks.
+    pub fn named(ground: &Ground, name: &str) -> Option<WrongClock> {
         let library = preload::compiled("wrong-clock", include_str!("shim.c"));
         let library =
             library.inspect_err(|reason| crate::not_tested("wrong clocks", reason)).ok()?;
-        Some(WrongClock { library, offset: ground.file("clock", &"\0".repeat(8)) })
+        Some(WrongClock { library, offset: ground.file(name, &"\0".repeat(8)) })
     }
 
     pub fn given_to(&self, launch: Launch) -> Launch {

@@ -17,7 +17,7 @@ use skerry_tests::text_from_environment;
 use skerry_tests::wait::until_async;
 use tonic::transport::Channel;
 
-use crate::generator::Wave;
+use crate::generator::{Wave, route};
 use crate::http;
 use crate::keys::{KEYSPACE, Keys, SECRET};
 
@@ -149,39 +149,19 @@ impl Cluster {
     }
 
     async fn route(&self, mode: KeyMode, key: &[u8]) -> Context {
-        let route = until_async("the region has a leader", async || {
-            let found = self.scheduler.region(&self.keys.boundary(mode, key)).await.ok()?;
-            found.region.zip(found.leader.filter(|leader| leader.store_id != 0))
-        });
-        let (region, leader) = route.await;
-        Context {
-            region_id: region.id,
-            region_epoch: region.region_epoch,
-            peer: Some(leader),
-            api_version: self.keys.api_version().into(),
-            ..Default::default()
-        }
+        until_async("the region has a leader", async || {
+            route(&self.scheduler, self.keys, mode, key).await
+        })
+        .await
     }
 
     pub(crate) async fn wave(&mut self, number: u64, foreign_ts: u64) -> Wave {
         assert!(self.process.is_running(), "the cluster has ended before wave {number}");
-        let mut timestamps = [0; 6];
-        for ts in &mut timestamps {
-            *ts = self.timestamp().await;
-        }
-        Wave {
-            number,
-            keys: self.keys,
-            header: self.scheduler.header().unwrap_or_default(),
-            raw: self.route(Raw, &self.keys.of_wave(Raw, number)).await,
-            transactional: self
-                .route(Transactional, &self.keys.of_wave(Transactional, number))
-                .await,
-            stores: self.stores.keys().copied().collect(),
-            timestamps,
-            foreign_ts,
-            revision: 0,
-        }
+        let stores = || self.stores.keys().copied().collect();
+        until_async("the wave has its routes", async || {
+            Wave::new(&self.scheduler, self.keys, stores(), number, foreign_ts).await
+        })
+        .await
     }
 
     async fn put(&self, key: Bytes) {

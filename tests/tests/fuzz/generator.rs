@@ -8,6 +8,7 @@ use prost::encoding::{bytes, fixed32, fixed64, uint64};
 use prost_types::FieldDescriptorProto as Field;
 use prost_types::field_descriptor_proto::{Label, Type};
 use skerry_base::random::Rng;
+use skerry_client::grpc::SchedulerClient;
 use skerry_proto::backuppb::Space;
 use skerry_proto::codec::{KeyMode, encode_bytes};
 use skerry_proto::kvrpcpb::{Context, Op};
@@ -35,6 +36,51 @@ pub(crate) struct Wave {
     pub(crate) foreign_ts: u64,
     /// Of the fuzzer's etcd tenant.
     pub(crate) revision: u64,
+}
+
+impl Wave {
+    /// Returns `None` while a scheduler or a leader is missing.
+    pub(crate) async fn new(
+        scheduler: &SchedulerClient,
+        keys: Keys,
+        stores: Vec<u64>,
+        number: u64,
+        foreign_ts: u64,
+    ) -> Option<Wave> {
+        let mut timestamps = [0; 6];
+        for ts in &mut timestamps {
+            *ts = scheduler.timestamp().await.ok()?.get();
+        }
+        let route = async |mode| route(scheduler, keys, mode, &keys.of_wave(mode, number)).await;
+        Some(Wave {
+            number,
+            keys,
+            header: scheduler.header().unwrap_or_default(),
+            raw: route(KeyMode::Raw).await?,
+            transactional: route(KeyMode::Transactional).await?,
+            stores,
+            timestamps,
+            foreign_ts,
+            revision: 0,
+        })
+    }
+}
+
+pub(crate) async fn route(
+    scheduler: &SchedulerClient,
+    keys: Keys,
+    mode: KeyMode,
+    key: &[u8],
+) -> Option<Context> {
+    let found = scheduler.region(&keys.boundary(mode, key)).await.ok()?;
+    let (region, leader) = found.region.zip(found.leader.filter(|leader| leader.store_id != 0))?;
+    Some(Context {
+        region_id: region.id,
+        region_epoch: region.region_epoch,
+        peer: Some(leader),
+        api_version: keys.api_version().into(),
+        ..Default::default()
+    })
 }
 
 pub(crate) struct Generator<'a> {

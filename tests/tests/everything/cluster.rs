@@ -1,0 +1,294 @@
+//! Six machines, each with a network namespace, a disk and a clock. Five run a node, and one is spare.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Write as _;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use serde_json::Value;
+use skerry_client::Dialer;
+use skerry_client::blocking::{Client, block_on};
+use skerry_client::grpc::SchedulerClient;
+use skerry_tests::http::Http;
+use skerry_tests::network::Network;
+use skerry_tests::process::{Ended, Ground, Launch, Process};
+use skerry_tests::slow_disk::SlowDisk;
+use skerry_tests::small_disk::SmallDisk;
+use skerry_tests::text_from_environment;
+use skerry_tests::wrong_clock::WrongClock;
+
+use crate::SETTINGS;
+use crate::record::{record, within};
+
+pub(crate) const NODES: usize = 5;
+/// The smallest budget of a store.
+pub(crate) const BUDGET_MIB: u64 = 512;
+/// For any step that moves a node's data.
+pub(crate) const REPAIR_SECONDS: f64 = 300.0;
+pub(crate) const MET_CORRUPTION: &str = "has met corrupted data";
+/// Sizes and intervals are small, so that regions are many, and logs and garbage reach their limits within minutes.
+/// Timeouts are the defaults.
+const CONFIGURATION: &str = r#"
+security.limited-clients = [{ name = "hostile", start = "m", end = "n" }]
+raftstore = { split-size = "24MiB", region-size-max = "36MiB", log-gc-size-max = "18MiB" }
+raft-engine = { purge-threshold = "64MiB", target-file-size = "8MiB" }
+rocksdb.wal-total-size-max = "64MiB"
+scheduler = { gc-life-time-ms = 90000, gc-interval-ms = 30000, max-merge-region-size = 8 }
+"#;
+
+pub(crate) struct Machine {
+    pub(crate) name: String,
+    pub(crate) host: IpAddr,
+    pub(crate) disk: SmallDisk,
+    pub(crate) syncs: SlowDisk,
+    pub(crate) clock: WrongClock,
+    namespace: String,
+}
+
+impl Machine {
+    pub(crate) fn directory(&self) -> PathBuf {
+        self.disk.path().join("node")
+    }
+
+    pub(crate) fn scheduler(&self) -> SocketAddr {
+        (self.host, 2379).into()
+    }
+
+    pub(crate) fn store(&self) -> String {
+        format!("{}:20160", self.host)
+    }
+}
+
+pub(crate) struct Cluster {
+    pub(crate) ground: Ground,
+    pub(crate) network: Network,
+    pub(crate) machines: Vec<Machine>,
+    /// The machine that the operator asks. Faults keep away from it.
+    pub(crate) contact: AtomicUsize,
+    /// The nodes and the other programs that must keep running, by name.
+    processes: Mutex<BTreeMap<String, Process>>,
+    admin: Dialer,
+}
+
+impl Cluster {
+    pub(crate) fn new() -> Cluster {
+        let (mut ground, network) = (Ground::new(), Network::new().expect("it is root"));
+        ground.program = text_from_environment("SKERRY_PROGRAM").map(PathBuf::from);
+        let disk_size = format!("{}M", 2_048 + 3 * SETTINGS.data_mib);
+        let machines = Vec::from_iter((1..=NODES + 1).map(|number| {
+            let (name, (namespace, host)) =
+                (format!("node-{number}"), network.join().expect("it is root"));
+            Machine {
+                disk: SmallDisk::in_file(ground.path(&name), &disk_size).expect("a loop device"),
+                syncs: SlowDisk::new(ground.path(&format!("{name}.syncs"))).expect("a compiler"),
+                clock: WrongClock::named(&ground, &format!("{name}.clock")).expect("a compiler"),
+                name,
+                host,
+                namespace,
+            }
+        }));
+        let (contact, processes, admin) = Default::default();
+        let cluster = Cluster { ground, network, machines, contact, processes, admin };
+        cluster
+            .cert(&format!("create {}", cluster.list(|it| it.host.to_string()).replace(',', " ")));
+        cluster.cert("issue hostile");
+        Cluster { admin: cluster.dialer("admin"), ..cluster }
+    }
+
+    pub(crate) fn found(&self) {
+        let founders = Vec::from_iter(self.machines[..NODES].iter().map(|it| it.host.to_string()));
+        for machine in &self.machines[..NODES] {
+            self.keep(
+                &machine.name,
+                self.launch(machine).with("--join", founders.join(",")).spawn(),
+            );
+        }
+        self.until_repaired();
+    }
+
+    pub(crate) fn path(&self, name: &str) -> String {
+        self.ground.path(name).display().to_string()
+    }
+
+    /// Returns a text for each machine, separated by commas.
+    pub(crate) fn list(&self, text: impl Fn(&Machine) -> String) -> String {
+        Vec::from_iter(self.machines.iter().map(text)).join(",")
+    }
+
+    pub(crate) fn schedulers(&self) -> String {
+        self.list(|it| it.scheduler().to_string())
+    }
+
+    pub(crate) fn configuration(&self) -> PathBuf {
+        let path = self.ground.path("node.toml");
+        if !path.exists() {
+            self.ground.file(
+                "node.toml",
+                &format!("storage.memory-usage-limit = '{BUDGET_MIB}MiB'{CONFIGURATION}"),
+            );
+        }
+        path
+    }
+
+    pub(crate) fn launch(&self, machine: &Machine) -> Launch {
+        let launch = self
+            .ground
+            .launch("node")
+            .inside(machine.namespace.clone())
+            .with("--join", self.schedulers())
+            .with("--name", &machine.name)
+            .with("--config", self.configuration())
+            .with("--certs", self.path(&format!("certs/nodes/{}", machine.host)))
+            .with("--data-dir", machine.directory());
+        machine.clock.given_to(launch).environment(machine.syncs.environment())
+    }
+
+    pub(crate) fn start(&self, machine: &Machine) {
+        self.keep(&machine.name, self.launch(machine).spawn());
+    }
+
+    pub(crate) fn processes(&self) -> MutexGuard<'_, BTreeMap<String, Process>> {
+        self.processes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn keep(&self, name: &str, process: Process) {
+        self.processes().insert(name.into(), process);
+    }
+
+    pub(crate) fn take(&self, name: &str) -> Process {
+        self.processes().remove(name).unwrap_or_else(|| panic!("{name} does not run"))
+    }
+
+    pub(crate) fn kill(&self, name: &str) {
+        save_log(name, &self.take(name).stderr());
+    }
+
+    pub(crate) fn stop(&self, name: &str) {
+        let ended = self.take(name).stop();
+        save_log(name, &ended.stderr);
+        if !ended.status.success() {
+            record().judge("processes", false, format!("{name} has stopped with {}", ended.status));
+        }
+    }
+
+    /// Returns how often the log of a node's present process has these words.
+    pub(crate) fn has_said(&self, machine: &Machine, words: &str) -> usize {
+        self.processes().get(&machine.name).map_or(0, |it| it.stderr().matches(words).count())
+    }
+
+    /// Also judges the text.
+    pub(crate) fn save_logs(&self) {
+        self.processes().iter().for_each(|(name, process)| save_log(name, &process.stderr()));
+    }
+
+    /// Returns the numbers of the machines that run a node.
+    pub(crate) fn running(&self) -> Vec<usize> {
+        (0..=NODES).filter(|it| self.processes().contains_key(&self.machines[*it].name)).collect()
+    }
+
+    pub(crate) fn cert(&self, words: &str) {
+        finish(&self.ground.launch("cert").words(words).with("--dir", self.path("certs")));
+    }
+
+    pub(crate) fn dialer(&self, holder: &str) -> Dialer {
+        let file = |name: &str, ending| self.path(&format!("certs/{name}.{ending}"));
+        Dialer::with_files(file("ca", "crt"), file(holder, "crt"), file(holder, "key"))
+            .expect("its files")
+    }
+
+    pub(crate) fn client(&self) -> Client {
+        Client::connect_with(&self.schedulers(), self.dialer("client")).expect("the cluster serves")
+    }
+
+    pub(crate) fn scheduler_client(&self, holder: &str) -> SchedulerClient {
+        let all = Vec::from_iter(self.schedulers().split(',').map(String::from));
+        block_on(SchedulerClient::connect_with(&all, self.dialer(holder)))
+            .expect("the cluster serves")
+    }
+
+    fn contact(&self) -> SocketAddr {
+        self.machines[self.contact.load(Relaxed)].scheduler()
+    }
+
+    pub(crate) fn ctl_at(&self, schedulers: impl ToString) -> Launch {
+        self.ground
+            .launch("ctl")
+            .with("--certs", self.path("certs"))
+            .with("--scheduler-addr", schedulers.to_string())
+    }
+
+    pub(crate) fn ctl(&self, words: &str) -> Launch {
+        self.ctl_at(self.contact()).words(words)
+    }
+
+    /// Returns the list that `ctl` prints, or none if it fails.
+    pub(crate) fn ask(&self, words: &str) -> Vec<Value> {
+        serde_json::from_str(&self.ctl(words).argument("--json").run_to_end().stdout)
+            .unwrap_or_default()
+    }
+
+    /// Returns a page of the scheduler's API, or null unless it comes within a second.
+    pub(crate) fn get(&self, path: &str) -> Value {
+        let get = async {
+            let mut http = Http::open(&self.admin, self.contact()).await.ok()?;
+            let response = http.ask(&format!("GET /pd/api/v1{path}"), b"").await.ok()?;
+            (response.status == 200).then(|| response.json())
+        };
+        let page = block_on(async { tokio::time::timeout(Duration::from_secs(1), get).await });
+        page.ok().flatten().unwrap_or_default()
+    }
+
+    /// Waits until the cluster is healthy, consists of the running nodes, and may lose any of them.
+    pub(crate) fn until_repaired(&self) {
+        let is_repaired = within(REPAIR_SECONDS, || {
+            let running = self.running();
+            let has_stores = |stores: Vec<Value>| {
+                let states = stores.iter().map(|it| &it["state"]).filter(|it| *it != "Tombstone");
+                states.eq(vec!["Up"; running.len()])
+            };
+            running.iter().all(|it| self.has_said(&self.machines[*it], "store serves") > 0)
+                && self.get("/verdict")["healthy"] == true
+                && has_stores(self.ask("store list"))
+                && self.ask("scheduler members").len() == running.len()
+                && self.ctl("ready --replicas 3").run_to_end().status.success()
+        });
+        let printed = |words| {
+            let Ended { stdout, stderr, .. } = self.ctl(words).run_to_end();
+            (stdout + &stderr).lines().next().unwrap_or_default().to_string()
+        };
+        assert!(
+            is_repaired,
+            "no repair: {}",
+            ["health", "ready --replicas 3"].map(printed).join("; ")
+        );
+    }
+}
+
+/// Runs a command that must succeed, and may take long.
+#[track_caller]
+pub(crate) fn finish(launch: &Launch) -> Ended {
+    let mut process = launch.spawn();
+    within(REPAIR_SECONDS, || !process.is_running());
+    let ended = process.end();
+    assert!(ended.status.success(), "{ended:?} of {launch:?}");
+    ended
+}
+
+pub(crate) fn save_log(name: &str, text: &str) {
+    let path = SETTINGS.folder.join(format!("{name}.log"));
+    let file = File::options().create(true).append(true).open(path);
+    file.and_then(|mut file| file.write_all(text.as_bytes())).expect("the folder is ours");
+    // A store heals a replica that has diverged, and so would hide the bug.
+    for line in text.lines().filter(|line| line.contains(MET_CORRUPTION)) {
+        if !record().flipped.iter().any(|(node, file)| node == name && line.contains(file)) {
+            record().judge("replicas", false, format!("{name}: {line}"));
+        }
+    }
+    if let Some(line) = text.lines().find(|line| line.contains("panicked at")) {
+        record().judge("processes", false, format!("{name}: {line}"));
+    }
+}

@@ -1,0 +1,448 @@
+//! The faults, and what `health` must say about each. One hits one node, and the next waits for the repair.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt as _;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
+use rustix::process::Signal;
+use skerry_base::random::Rng;
+use skerry_client::blocking::block_on;
+use skerry_proto::codec::encode_bytes;
+use skerry_tests::text_from_environment;
+use skerry_tests::wait::{poll, until};
+
+use crate::SETTINGS;
+use crate::cluster::{Cluster, MET_CORRUPTION, Machine, NODES, REPAIR_SECONDS, finish, save_log};
+use crate::monitor::files;
+use crate::record::{Episode, now, record, sleep, within};
+use crate::verdicts::PAUSE_SECONDS_MAX;
+
+/// This machine's process lives through all faults, since a restart would hide a leak.
+pub(crate) const LONG_LIVED: usize = 0;
+/// Added to the times of `docs/operate/faults.md`: for an election of schedulers, and for a poll that it holds up.
+const GRACE_SECONDS: f64 = 3.0;
+const CALM_SECONDS: f64 = 8.0;
+
+/// A name, whether it ends its victim's process, and its steps.
+type Fault = (&'static str, bool, fn(&mut Scene));
+
+pub(crate) const FAULTS: [Fault; 12] = [
+    ("kill", true, kill),
+    ("pause", false, pause),
+    ("partition", false, partition),
+    ("cut-link", false, cut_link),
+    ("slow-disk", false, slow_disk),
+    ("full-disk", false, full_disk),
+    ("flipped-bits", true, flip_bits),
+    ("wrong-clock", false, wrong_clock),
+    ("wipe", true, wipe),
+    ("add-and-drain", true, add_and_drain),
+    ("certificates", false, replace_certificates),
+    ("rolling-restart", true, restart_in_turn),
+];
+
+pub(crate) struct Scene {
+    cluster: &'static Cluster,
+    rng: Rng,
+    victim: usize,
+    machine: &'static Machine,
+    store_id: u64,
+    /// The machine of the leading scheduler.
+    leader: usize,
+    began: f64,
+    /// Titles that do not count as naming this fault.
+    outdated: Vec<String>,
+    episode: Episode,
+}
+
+/// Goes through all faults again and again, each time in another order.
+pub(crate) fn inflict_until(cluster: &'static Cluster, end: f64) {
+    let (mut rng, mut due) = (Rng::for_purpose(SETTINGS.seed, "faults"), Vec::new());
+    let chosen = text_from_environment("DRILL_FAULTS");
+    while now() < end {
+        if due.is_empty() {
+            due.extend(
+                FAULTS.iter().filter(|it| chosen.as_ref().is_none_or(|all| all.contains(it.0))),
+            );
+            rng.shuffle(&mut due);
+        }
+        let &(name, ends_process, inflict) = due.pop().expect("DRILL_FAULTS names a fault");
+        sleep(CALM_SECONDS);
+        let mut scene = Scene::new(cluster, name, ends_process, Rng::new(rng.draw()));
+        println!("{:6.0} s  {}", now(), scene.episode.title);
+        inflict(&mut scene);
+        cluster.until_repaired();
+        until_served();
+    }
+    record().judge(
+        "repair",
+        true,
+        "after each fault the cluster became healthy, with all replicas",
+    );
+}
+
+/// Waits until each load has had a success. The verdict on pauses judges one that has none.
+fn until_served() {
+    let since = now() + 1.0;
+    within(PAUSE_SECONDS_MAX + 1.0, || {
+        record().loads.values().all(|load| load.done.last().is_some_and(|it| it.0 > since))
+    });
+}
+
+impl Scene {
+    fn new(cluster: &'static Cluster, name: &str, ends_process: bool, mut rng: Rng) -> Scene {
+        let mut nodes = cluster.running();
+        rng.shuffle(&mut nodes);
+        let leader = until("a scheduler leads", || {
+            let url = cluster.get("/leader")["client_urls"][0].to_string();
+            cluster.machines.iter().position(|it| url.contains(&it.scheduler().to_string()))
+        });
+        // The leading scheduler also makes the backups, and so is hit more often.
+        let mut candidates = rng.percent(25).then_some(leader).into_iter().chain(nodes.clone());
+        let victim = candidates.find(|it| !ends_process || *it != LONG_LIVED).expect("five run");
+        let contact = if ends_process {
+            Some(LONG_LIVED)
+        } else {
+            nodes.into_iter().find(|it| *it != victim)
+        };
+        cluster.contact.store(contact.expect("five run"), Relaxed);
+        let machine = &cluster.machines[victim];
+        let store_id = until("the store is listed", || {
+            let mut stores = cluster.ask("store list").into_iter();
+            stores.find(|it| it["address"] == machine.store() && it["state"] == "Up")?["id"]
+                .as_u64()
+        });
+        let role = if victim == leader { ", the leading scheduler" } else { "" };
+        let (title, began) = (format!("{name}: {}{role}", machine.name), now());
+        let episode = Episode { title, span: began..began, named: Vec::new() };
+        Scene {
+            cluster,
+            rng,
+            victim,
+            machine,
+            store_id,
+            leader,
+            began,
+            outdated: Vec::new(),
+            episode,
+        }
+    }
+
+    /// Waits for a finding with all these words, which the documents promise after `seconds`.
+    fn must_be_named(&mut self, seconds: f64, words: &[&str]) {
+        let first = || {
+            let record = record();
+            let fitting = record.findings.iter().filter(|it| {
+                !self.outdated.contains(it.0) && words.iter().all(|word| it.0.contains(word))
+            });
+            let times = fitting.filter_map(|(title, at)| {
+                Some((at.iter().find(|at| **at > self.began)? - self.began, title.clone()))
+            });
+            times.min_by(|one, other| one.0.total_cmp(&other.0))
+        };
+        // Longer than is accepted, to learn how late it comes.
+        within(seconds + 20.0, || first().is_some());
+        let (took, title) = first().unwrap_or((f64::INFINITY, words.join("…")));
+        let text = format!("“{title}” after {took:.1} s (documented: {seconds} s)");
+        println!("{:10}{text}", "");
+        if took > seconds + GRACE_SECONDS {
+            record().judge("health", false, format!("{}: {text}", self.episode.title));
+        }
+        self.episode.named.push(text);
+    }
+
+    fn store_must_be_named(&mut self, seconds: f64, state: &str) {
+        self.must_be_named(seconds, &[&format!("Store {} ", self.store_id), state]);
+    }
+
+    fn must_be_missed(&mut self, store_seconds: f64) {
+        self.must_be_named(2.0, &[&format!("{} is not responding", self.machine.scheduler())]);
+        self.store_must_be_named(store_seconds, "is not responding");
+    }
+
+    /// Lets the fault last for a while, and at least until all loads are served in spite of it.
+    fn hold(&mut self) {
+        sleep(self.began + self.rng.between(5, 25) as f64 - now());
+        until_served();
+    }
+
+    fn erase(&self) {
+        fs::remove_dir_all(self.machine.directory()).expect("its node does not run");
+    }
+}
+
+impl Drop for Scene {
+    /// So the report also has a fault that was never repaired.
+    fn drop(&mut self) {
+        self.episode.span.end = now();
+        record().episodes.push(self.episode.clone());
+    }
+}
+
+fn kill(scene: &mut Scene) {
+    scene.cluster.kill(&scene.machine.name);
+    scene.must_be_missed(0.0);
+    scene.hold();
+    scene.cluster.start(scene.machine);
+}
+
+fn wipe(scene: &mut Scene) {
+    scene.cluster.kill(&scene.machine.name);
+    scene.erase();
+    scene.must_be_missed(0.0);
+    scene.cluster.start(scene.machine);
+}
+
+fn pause(scene: &mut Scene) {
+    scene.cluster.processes()[&scene.machine.name].signal(Signal::STOP);
+    scene.must_be_missed(10.0);
+    scene.hold();
+    scene.cluster.processes()[&scene.machine.name].signal(Signal::CONT);
+}
+
+/// Drops what the victim sends to other nodes, or what they send to it. Clients still reach it.
+fn partition(scene: &mut Scene) {
+    let (victim, is_mute) = (scene.victim, scene.rng.percent(50));
+    for other in (0..=NODES).filter(|it| *it != victim) {
+        let (from, to) = if is_mute { (victim, other) } else { (other, victim) };
+        scene.cluster.network.cut(from, to);
+    }
+    scene.must_be_missed(10.0);
+    scene.hold();
+    scene.cluster.network.repair();
+}
+
+/// Drops only what one node sends to that of the leading scheduler.
+fn cut_link(scene: &mut Scene) {
+    let Scene { cluster, victim, leader, .. } = *scene;
+    let contact = cluster.contact.swap(leader, Relaxed);
+    let follower = if victim == leader { contact } else { victim };
+    scene.episode.title = format!(
+        "cut-link: {} to {}",
+        cluster.machines[follower].name, cluster.machines[leader].name
+    );
+    cluster.network.cut(follower, leader);
+    scene.must_be_named(
+        2.0,
+        &[&format!("{} is not responding", cluster.machines[follower].scheduler())],
+    );
+    scene.hold();
+    cluster.network.repair();
+}
+
+fn slow_disk(scene: &mut Scene) {
+    scene.machine.syncs.takes(Duration::from_millis(scene.rng.between(600, 1_500)));
+    scene.store_must_be_named(10.0, "is slow");
+    scene.hold();
+    scene.machine.syncs.takes(Duration::ZERO);
+}
+
+/// Writes are refused meanwhile in all regions of that store, so it does not wait for the loads.
+fn full_disk(scene: &mut Scene) {
+    const LEFT: u64 = 256 << 20;
+    let path = scene.machine.disk.path().join("filler");
+    let filler = File::create(&path).expect("the disk has space");
+    let space = statvfs(&path).expect("it is mounted");
+    fallocate(filler, FallocateFlags::empty(), 0, space.f_bavail * space.f_frsize - LEFT)
+        .expect("that much is free");
+    scene.store_must_be_named(4.0, "has a full disk");
+    sleep(scene.rng.between(3, 12) as f64);
+    fs::remove_file(path).expect("it was created");
+}
+
+/// Flips bits until the store meets one: a block may be cached, or hold only deleted data.
+fn flip_bits(scene: &mut Scene) {
+    let Scene { cluster, machine, .. } = *scene;
+    // The warnings of earlier corruptions stay for a day.
+    let is_shown = |times: &Vec<f64>| times.last() > Some(&(scene.began - CALM_SECONDS));
+    scene.outdated =
+        record().findings.iter().filter(|it| is_shown(it.1)).map(|it| it.0.clone()).collect();
+    let before = cluster.has_said(machine, MET_CORRUPTION);
+    scrub(cluster, &[scene.victim], || {
+        let is_met = (0..30).any(|_| {
+            flip_a_bit(machine, &mut scene.rng);
+            poll(Duration::from_secs(8), || {
+                sleep(0.2);
+                (cluster.has_said(machine, MET_CORRUPTION) > before).then_some(())
+            })
+            .is_some()
+        });
+        assert!(is_met, "no flipped bit is found");
+        // The documents count from the first read.
+        scene.began = now();
+        scene.must_be_named(0.0, &[&format!("{} has given up", machine.store())]);
+    });
+}
+
+fn flip_a_bit(machine: &Machine, rng: &mut Rng) -> Option<()> {
+    let mut tables = files(&machine.directory().join("store/data"));
+    tables.retain(|(path, size)| *size > 1 << 20 && path.extension().is_some_and(|it| it == "sst"));
+    let (path, size) = rng.pick(&tables)?;
+    let file = File::options().read(true).write(true).open(&path).ok()?;
+    let (place, mut byte) = (rng.below(size), [0]);
+    record().flipped.push((machine.name.clone(), path.file_name()?.display().to_string()));
+    file.read_exact_at(&mut byte, place).ok()?;
+    file.write_all_at(&[byte[0] ^ (1 << rng.below(8))], place).ok()
+}
+
+/// Runs the background check of these nodes, until each has ended one without a finding after `meanwhile`.
+fn scrub(cluster: &Cluster, nodes: &[usize], meanwhile: impl FnOnce()) {
+    let machines = || nodes.iter().map(|it| &cluster.machines[*it]);
+    let configure =
+        |machine: &Machine, words| cluster.ctl(words).with("--store", machine.store()).run_to_end();
+    let begin = |machine| configure(machine, "config set scrub-interval-seconds 2");
+    machines().for_each(|it| drop(begin(it)));
+    meanwhile();
+    let passes = |machine| cluster.has_said(machine, "has found no corruption");
+    for (machine, before) in Vec::from_iter(machines().map(|it| (it, passes(it)))) {
+        // A store that has given up everything comes back under a new id, without the setting.
+        let has_ended = (0..30).any(|_| {
+            begin(machine);
+            within(REPAIR_SECONDS / 30.0, || passes(machine) > before)
+        });
+        assert!(has_ended, "{} ends no background check without a finding", machine.name);
+        configure(machine, "config unset scrub-interval-seconds");
+    }
+}
+
+pub(crate) fn compare_replicas(cluster: &Cluster) {
+    scrub(cluster, &cluster.running(), || ());
+    record().judge(
+        "replicas",
+        true,
+        "each store has compared its data with other replicas; only flipped bits were ever found",
+    );
+}
+
+/// The clock stays within the validity of the certificates.
+fn wrong_clock(scene: &mut Scene) {
+    let hours = if scene.rng.percent(50) { -1 } else { scene.rng.between(1, 2_000) as i64 };
+    scene.machine.clock.set_ahead(hours);
+    scene.must_be_named(3.0, &["The clock of store", &scene.machine.store()]);
+    scene.hold();
+    scene.machine.clock.set_ahead(0);
+}
+
+/// The spare machine joins, and the victim becomes the spare.
+fn add_and_drain(scene: &mut Scene) {
+    let Scene { cluster, machine, .. } = *scene;
+    let spare = (0..=NODES).find(|it| !cluster.running().contains(it)).expect("five of six run");
+    cluster.start(&cluster.machines[spare]);
+    cluster.until_repaired();
+    // A node exits when its store or its scheduler is removed.
+    let process = cluster.take(&machine.name);
+    finish(&cluster.ctl(&format!("store offline {}", scene.store_id)));
+    save_log(&machine.name, &process.stop().stderr);
+    let member = until("the member is listed", || {
+        let mut members = cluster.ask("scheduler members").into_iter();
+        members.find(|it| it["client_urls"].to_string().contains(&machine.scheduler().to_string()))
+    });
+    finish(
+        &cluster.ctl("scheduler members remove").argument(member["name"].as_str().expect("text")),
+    );
+    scene.erase();
+}
+
+/// Renews all certificates, and then revokes the victim's old one, which closes its connections.
+fn replace_certificates(scene: &mut Scene) {
+    let cluster = scene.cluster;
+    let of =
+        |machine: &Machine, file| cluster.path(&format!("certs/nodes/{}/{file}", machine.host));
+    fs::copy(of(scene.machine, "node.crt"), cluster.path("old.crt")).expect("it is there");
+    let days = 400 + 2 * record().episodes.len() as u64;
+    cluster.cert(&format!("create --days {days}"));
+    let are_in_use = within(20.0, || {
+        let left = cluster.get("/verdict")["certificate_days_left"].take();
+        let renewed = left
+            .as_object()
+            .into_iter()
+            .flatten()
+            .filter(|it| it.1.as_u64().is_some_and(|it| it.abs_diff(days) <= 1));
+        renewed.count() == 2 * NODES
+    });
+    assert!(are_in_use, "the new certificates are not in use: {}", cluster.get("/verdict"));
+    cluster.cert(&format!("revoke {}", cluster.path("old.crt")));
+    for machine in &cluster.machines {
+        fs::copy(cluster.path("certs/revoked.crl"), of(machine, "revoked.crl"))
+            .expect("it is there");
+    }
+    scene.hold();
+}
+
+/// Begins with the victim.
+fn restart_in_turn(scene: &mut Scene) {
+    let Scene { cluster, victim, .. } = *scene;
+    let others = cluster.running().into_iter().filter(|it| ![victim, LONG_LIVED].contains(it));
+    for machine in [victim].into_iter().chain(others).map(|it| &cluster.machines[it]) {
+        cluster.stop(&machine.name);
+        cluster.start(machine);
+        cluster.until_repaired();
+    }
+}
+
+pub(crate) fn kill_all(cluster: &Cluster) {
+    println!("{:6.0} s  all nodes are killed, and everything is read back", now());
+    let machines = Vec::from_iter(cluster.running().into_iter().map(|it| &cluster.machines[it]));
+    machines.iter().for_each(|it| cluster.processes()[&it.name].signal(Signal::STOP));
+    machines.iter().for_each(|it| cluster.kill(&it.name));
+    machines.iter().for_each(|it| cluster.start(it));
+    cluster.until_repaired();
+    until_served();
+}
+
+/// Splits regions amid the keys of the loads, and merges them again, whatever fault there is. Any request may fail.
+pub(crate) fn split_and_merge(cluster: &Cluster, end: f64) {
+    const CUTS_MAX: usize = 8;
+    let mut rng = Rng::for_purpose(SETTINGS.seed, "regions");
+    let scheduler = cluster.scheduler_client("client");
+    let (mut cuts, mut splits) = (BTreeSet::<Vec<u8>>::new(), 0);
+    while now() < end {
+        sleep(5.0);
+        let Ok(regions) = block_on(scheduler.regions(b"", 10_000)) else { continue };
+        let regions = Vec::from_iter(regions.into_iter().filter_map(|it| it.region));
+        record().measure("regions", "cluster", regions.len() as f64);
+        cuts.retain(|cut| !regions.iter().any(|it| it.start_key < *cut && it.end_key > *cut));
+        if cuts.len() < CUTS_MAX {
+            let key = encode_bytes(&busy_key(&mut rng));
+            let is_new = regions.iter().all(|it| it.start_key != key);
+            if is_new
+                && block_on(scheduler.split_regions(vec![key.clone().into()]))
+                    .is_ok_and(|done| done)
+            {
+                cuts.insert(key);
+                splits += 1;
+            }
+        } else if let Some(pair) = rng.pick(&Vec::from_iter(
+            regions.windows(2).filter(|it| cuts.contains(&it[0].end_key[..])),
+        )) {
+            let source = rng.index(2);
+            cluster
+                .ctl(&format!(
+                    "operator add merge-region {} {}",
+                    pair[source].id,
+                    pair[1 - source].id
+                ))
+                .run_to_end();
+        }
+    }
+    let merges = splits - cuts.len();
+    record().judge(
+        "regions",
+        merges > 0,
+        format!("{splits} splits and {merges} merges amid the loads' keys"),
+    );
+}
+
+fn busy_key(rng: &mut Rng) -> Vec<u8> {
+    match rng.below(5) {
+        0 => format!("the-bank/account/{:02}", rng.below(90)).into(),
+        1 => format!("append/{:02}", rng.below(16)).into(),
+        2 => format!("bulk/{:06}/4", rng.below(SETTINGS.data_mib / 2)).into(),
+        3 => crate::registers::key(rng).into(),
+        // JuiceFS's inodes, by their lowest byte.
+        _ => [b"files\xfdA", &[rng.draw() as u8][..]].concat(),
+    }
+}

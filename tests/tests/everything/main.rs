@@ -1,0 +1,142 @@
+//! One cluster with everything on: all loads at once, under all faults (`docs/internals/everything.md`).
+//!
+//! 1. The test runs itself again as the first process of new namespaces. However it ends, the kernel then removes all
+//!    its processes, mounts and networks.
+//! 2. It starts the `cluster`, the `loads` with their data, and the `standby`.
+//! 3. The `faults` follow each other until the time is over, while the `monitor` measures. All goes into the `record`.
+//! 4. All nodes are killed at once. The loads read everything back, and replicas and the standby are compared.
+//! 5. The `verdicts` and the `report` are made from the record, also if a step has failed.
+//!
+//! What it does not do: a seed repeats the choices, but not their timing. So a finding needs a test of its own.
+#![cfg(target_os = "linux")]
+
+mod cluster;
+mod faults;
+#[path = "../fuzz/generator.rs"]
+mod generator;
+mod hostile;
+#[allow(dead_code)] // The fuzzer also has keyspaces.
+#[path = "../fuzz/keys.rs"]
+mod keys;
+mod loads;
+mod monitor;
+mod record;
+mod registers;
+mod report;
+#[path = "../fuzz/schema.rs"]
+mod schema;
+mod standby;
+mod verdicts;
+#[path = "../fuzz/wire.rs"]
+mod wire;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::sync::LazyLock;
+
+use skerry_base::time::{SystemClock, now_seconds};
+use skerry_tests::process::{install_lock, target_directory};
+use skerry_tests::{not_tested, number_from_environment, root};
+
+use crate::cluster::Cluster;
+use crate::loads::Loads;
+use crate::record::{attempt, background, now, record};
+use crate::standby::Standby;
+
+struct Settings {
+    seed: u64,
+    minutes: u64,
+    data_mib: u64,
+    /// For the report and the logs.
+    folder: PathBuf,
+}
+
+static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
+    let seed = number_from_environment("DRILL_SEED").unwrap_or(now_seconds(&SystemClock));
+    Settings {
+        seed,
+        minutes: number_from_environment("DRILL_MINUTES").unwrap_or(30),
+        // Three fifths of it are more than a machine's memory.
+        data_mib: number_from_environment("DRILL_DATA_MIB").unwrap_or(1_200),
+        folder: target_directory().join(format!("everything/{seed}")),
+    }
+});
+
+#[test]
+fn one_cluster_bears_all_loads_under_all_faults() {
+    if std::process::id() != 1 {
+        return run_in_namespaces();
+    }
+    let Settings { seed, minutes, folder, .. } = &*SETTINGS;
+    println!("drill: DRILL_SEED={seed} DRILL_MINUTES={minutes}");
+    renew(folder);
+    // Never dropped: its threads and processes end with the namespaces.
+    let cluster = Box::leak(Box::new(Cluster::new()));
+    attempt("the drill", || drill(cluster));
+    cluster.save_logs();
+    let mut record = record();
+    verdicts::add(&mut record);
+    fs::write(folder.join("report.html"), report::page(&record)).unwrap();
+    for (name, verdict) in &record.verdicts {
+        println!("drill: {}: {name}: {}", verdict.word(), verdict.reasons.join("; "));
+    }
+    println!("drill: the report is {}/report.html", folder.display());
+    assert!(record.is_good(), "a verdict is bad");
+}
+
+fn drill(cluster: &'static Cluster) {
+    cluster.found();
+    background("monitor", || monitor::measure(cluster));
+    background("health", || monitor::follow_health(cluster));
+    let loads = Loads::start(cluster);
+    let standby = Standby::start(cluster);
+    cluster.until_repaired();
+
+    let end = now() + 60.0 * SETTINGS.minutes as f64;
+    record().span = now()..end;
+    let reshaping = background("regions", move || faults::split_and_merge(cluster, end));
+    let has_ended = attempt("repair", || faults::inflict_until(cluster, end)).is_some();
+    record().span.end = now();
+    assert!(has_ended, "it was given up");
+    reshaping.join().expect("its panics are caught");
+
+    faults::kill_all(cluster);
+    loads.stop(cluster);
+    attempt("replicas", || faults::compare_replicas(cluster));
+    attempt("standby", || standby.promote_and_compare(cluster));
+}
+
+fn renew(folder: &Path) {
+    let _if_any = fs::remove_dir_all(folder);
+    fs::create_dir_all(folder).expect("the target directory is ours");
+}
+
+fn run_in_namespaces() {
+    if let Some(device) =
+        ["/dev/fuse", "/dev/loop-control"].iter().find(|it| fs::File::open(it).is_err())
+    {
+        return not_tested("everything at once", &format!("it needs root, and {device}"));
+    }
+    let tools = ["juicefs", "kube-apiserver", "mkfs.ext4", "openssl", "ip"];
+    if let Some(tool) = tools.iter().find(|it| Command::new(it).arg("--version").output().is_err())
+    {
+        return not_tested("everything at once", &format!("{tool} is not installed"));
+    }
+    let _alone = install_lock("everything");
+    if let Err(reason) = skerry_tests::go::build(Path::new("./loads"), &loads::program()) {
+        return not_tested("everything at once", &reason);
+    }
+    // Always the same place, so that the gigabytes of an interrupted run go with the next.
+    let data = target_directory().join("everything/data");
+    renew(&data);
+    let status = Command::new("setpriv")
+        .args("--pdeathsig KILL unshare --pid --kill-child --mount-proc --net sh -c".split(' '))
+        .args([root::PREPARE, "sh"])
+        .arg(std::env::current_exe().expect("a running test knows its own path"))
+        .args(["one_cluster_bears", "--nocapture"])
+        .env("TMPDIR", &data)
+        .status();
+    renew(&data);
+    assert!(status.expect("util-linux is installed").success());
+}

@@ -1,0 +1,147 @@
+//! Measures the processes and their disks, and follows what `health` says.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Advice, fadvise};
+use skerry_base::time::{Clock as _, SystemClock};
+use skerry_proto::types::Ts;
+
+use crate::SETTINGS;
+use crate::cluster::{Cluster, save_log};
+use crate::record::{now, record, sleep};
+
+pub(crate) const MEMORY: &str = "memory, MiB";
+pub(crate) const OPEN_FILES: &str = "open files";
+pub(crate) const DISK: &str = "disk per live byte";
+pub(crate) const CORES: &str = "cores";
+/// The curve of a figure that is not about one node.
+pub(crate) const ALL: &str = "all";
+const INTERVAL_SECONDS: f64 = 3.0;
+
+/// Returns all files below a directory, with their sizes.
+pub(crate) fn files(directory: &Path) -> Vec<(PathBuf, u64)> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    Vec::from_iter(entries.flat_map(|entry| match entry.metadata() {
+        Ok(it) if it.is_file() => vec![(entry.path(), it.len())],
+        _ => files(&entry.path()),
+    }))
+}
+
+pub(crate) fn age_seconds(ts: u64) -> f64 {
+    SystemClock.wall_ms().saturating_sub(Ts::from(ts).physical_ms()) as f64 / 1e3
+}
+
+/// Returns the numbers that follow `mark` in a file of `/proc`.
+fn numbers(path: impl AsRef<Path>, mark: &str) -> Vec<f64> {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let rest = text.rsplit_once(mark).unwrap_or_default().1;
+    rest.split_whitespace().filter_map(|it| it.parse().ok()).collect()
+}
+
+/// Returns the processor seconds of the drill's processes, also the ended ones, and the idle ones of the machine.
+fn core_seconds() -> [f64; 2] {
+    let entries = fs::read_dir("/proc").expect("it is mounted").flatten();
+    let processes = entries.filter(|it| it.file_name().to_string_lossy().parse::<u32>().is_ok());
+    let own =
+        processes.flat_map(|it| numbers(it.path().join("stat"), ")").into_iter().skip(10).take(4));
+    let machine = numbers("/proc/stat", "cpu ");
+    [own.sum(), machine[3] + machine[4]].map(|ticks| ticks / 100.0)
+}
+
+pub(crate) fn measure(cluster: &Cluster) {
+    loop {
+        let (began, before) = (now(), core_seconds());
+        sleep(INTERVAL_SECONDS);
+        notice_exits(cluster);
+        measure_nodes(cluster);
+        if let Some(ts) = cluster.get("/gc/status")["gc_safe_point"].as_u64().filter(|it| *it > 0) {
+            record().measure("lag, s", "GC safe point", age_seconds(ts));
+        }
+        for ((of, before), after) in
+            ["the drill", "idle"].into_iter().zip(before).zip(core_seconds())
+        {
+            record().measure(CORES, of, (after - before).max(0.0) / (now() - began));
+        }
+    }
+}
+
+fn notice_exits(cluster: &Cluster) {
+    let exited = || {
+        let mut all = cluster.processes();
+        let name =
+            all.iter_mut().find_map(|(name, it)| (!it.is_running()).then(|| name.clone()))?;
+        all.remove_entry(&name)
+    };
+    while let Some((name, process)) = exited() {
+        let ended = process.end();
+        save_log(&name, &ended.stderr);
+        let last = ended.stderr.lines().last().unwrap_or_default();
+        record().judge(
+            "processes",
+            false,
+            format!("{name} has ended with {}: {last}", ended.status),
+        );
+        // As a supervisor would, so that the rest of the run still shows something.
+        cluster.machines.iter().filter(|it| it.name == name).for_each(|it| cluster.start(it));
+    }
+}
+
+fn measure_nodes(cluster: &Cluster) {
+    let (mut total_mib, mut snapshots_mib) = (0.0, 0.0);
+    for machine in &cluster.machines {
+        let mut files = files(&machine.directory());
+        files.retain(|(path, _)| !path.ends_with("reserve"));
+        // The page cache of this machine would hold all data, which that of a small one cannot.
+        let tables = files.iter().filter(|it| it.0.extension().is_some_and(|it| it == "sst"));
+        for table in tables.flat_map(|it| File::open(&it.0)) {
+            fadvise(table, 0, None, Advice::DontNeed).expect("it is a file");
+        }
+        let disk_mib = (files.iter().map(|it| it.1).sum::<u64>() >> 20) as f64;
+        total_mib += disk_mib;
+        let snapshots = files.iter().filter(|it| it.0.iter().any(|it| it == "snapshots"));
+        snapshots_mib += (snapshots.map(|it| it.1).sum::<u64>() >> 20) as f64;
+        let Some(id) = cluster.processes().get(&machine.name).map(|it| it.id()) else { continue };
+        let Some(&kib) = numbers(format!("/proc/{id}/status"), "VmRSS:").first() else { continue };
+        let open = fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().count();
+        for (figure, value) in
+            [(MEMORY, kib / 1024.0), (OPEN_FILES, open as f64), ("disk, MiB", disk_mib)]
+        {
+            record().measure(figure, &machine.name, value);
+        }
+    }
+    for (of, mib) in [(ALL, total_mib), ("snapshots", snapshots_mib)] {
+        record().measure(DISK, of, mib / (3 * SETTINGS.data_mib) as f64);
+    }
+}
+
+pub(crate) fn follow_health(cluster: &Cluster) {
+    let mut last = Vec::new();
+    loop {
+        sleep(0.3);
+        let verdict = cluster.get("/verdict");
+        let Some(findings) = verdict["findings"].as_array() else { continue };
+        let mut titles = Vec::new();
+        for finding in findings {
+            let title = &mut finding["title"].as_str().expect("text").to_string();
+            // Stores that have followed each other at one address may have equal findings.
+            while titles.contains(title) {
+                title.push_str(", again");
+            }
+            titles.push(title.clone());
+            if !last.contains(title) {
+                save_log("health", &format!("{:.1} s: {title}. {}\n", now(), finding["advice"]));
+            }
+            let mut record = record();
+            record.findings.entry(title.clone()).or_default().push(now());
+            match ["check", "level"].map(|it| finding[it].as_str().expect("text")) {
+                ["alarms" | "corruption", "fault"] => record.judge("replicas", false, &*title),
+                ["backups", _] => {
+                    record.judge("backups", false, format!("{title}. {}", finding["advice"]))
+                }
+                _ => {}
+            }
+        }
+        last = titles;
+    }
+}

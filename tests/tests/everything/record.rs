@@ -1,0 +1,160 @@
+//! All that the threads of the drill observe. Times are seconds since its start.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use skerry_base::time::spawn;
+use skerry_tests::wait::{Stopwatch, let_pass};
+
+/// Of a bad verdict.
+const REASONS_MAX: usize = 8;
+
+/// Times and values.
+pub(crate) type Curve = Vec<(f64, f64)>;
+
+#[derive(Default)]
+pub(crate) struct Record {
+    /// The time of the faults.
+    pub(crate) span: Range<f64>,
+    pub(crate) loads: BTreeMap<String, Operations>,
+    /// By figure, and then by what was measured.
+    pub(crate) figures: BTreeMap<&'static str, BTreeMap<String, Curve>>,
+    /// Each title that `health` has had, and when.
+    pub(crate) findings: BTreeMap<String, Vec<f64>>,
+    pub(crate) episodes: Vec<Episode>,
+    pub(crate) verdicts: BTreeMap<String, Verdict>,
+    /// The tables in which the drill has flipped a bit: the names of the node and of the file.
+    pub(crate) flipped: Vec<(String, String)>,
+    pub(crate) are_loads_over: bool,
+}
+
+#[derive(Default)]
+pub(crate) struct Operations {
+    /// When each has ended, and its milliseconds.
+    pub(crate) done: Curve,
+    pub(crate) failed: Vec<f64>,
+}
+
+/// One fault, up to its repair.
+#[derive(Clone)]
+pub(crate) struct Episode {
+    pub(crate) title: String,
+    pub(crate) span: Range<f64>,
+    /// What `health` has said, and when.
+    pub(crate) named: Vec<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct Verdict {
+    /// `None` if this run cannot show it.
+    pub(crate) holds: Option<bool>,
+    pub(crate) reasons: Vec<String>,
+}
+
+impl Verdict {
+    pub(crate) fn word(&self) -> &'static str {
+        self.holds.map_or("unjudged", |holds| if holds { "good" } else { "BAD" })
+    }
+}
+
+impl Operations {
+    /// Returns the longest time in `span` without a success.
+    pub(crate) fn pause(&self, span: &Range<f64>) -> f64 {
+        let ends = self.done.iter().map(|it| it.0).filter(|at| span.contains(at));
+        let ends = ends.chain([span.end]);
+        ends.fold((span.start, 0.0), |(last, most), at| (at, f64::max(most, at - last))).1
+    }
+}
+
+impl Record {
+    /// A bad verdict stays bad.
+    pub(crate) fn judge(&mut self, name: &str, holds: bool, reason: impl Into<String>) {
+        let (verdict, reason) = (self.verdicts.entry(name.into()).or_default(), reason.into());
+        if verdict.holds != Some(false) {
+            *verdict = Verdict { holds: Some(holds), reasons: Vec::new() };
+        } else if holds || verdict.reasons.len() == REASONS_MAX || verdict.reasons.contains(&reason)
+        {
+            return;
+        }
+        if !holds {
+            println!("{:6.0} s  BAD: {name}: {reason}", now());
+        }
+        verdict.reasons.push(reason);
+    }
+
+    pub(crate) fn is_good(&self) -> bool {
+        self.verdicts.values().all(|it| it.holds != Some(false))
+    }
+
+    pub(crate) fn count(&mut self, load: &str, is_done: bool, seconds: f64) {
+        let operations = self.loads.entry(load.into()).or_default();
+        match is_done {
+            true => operations.done.push((now(), seconds * 1e3)),
+            false => operations.failed.push(now()),
+        }
+    }
+
+    pub(crate) fn measure(&mut self, figure: &'static str, of: &str, value: f64) {
+        self.figures.entry(figure).or_default().entry(of.into()).or_default().push((now(), value));
+    }
+}
+
+pub(crate) fn record() -> MutexGuard<'static, Record> {
+    static RECORD: LazyLock<Mutex<Record>> = LazyLock::new(Mutex::default);
+    RECORD.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn now() -> f64 {
+    static CLOCK: LazyLock<Stopwatch> = LazyLock::new(Stopwatch::start);
+    CLOCK.elapsed().as_secs_f64()
+}
+
+pub(crate) fn sleep(seconds: f64) {
+    let_pass(Duration::from_secs_f64(seconds.max(0.0)));
+}
+
+/// Polls for at most `seconds`, and seldom: many probes start a process.
+pub(crate) fn within(seconds: f64, mut holds: impl FnMut() -> bool) -> bool {
+    let began = now();
+    while !holds() {
+        if now() - began > seconds {
+            return false;
+        }
+        sleep(f64::min(0.1 + (now() - began) / 4.0, 1.0));
+    }
+    true
+}
+
+/// Turns a panic into a bad verdict, so that there is a report.
+pub(crate) fn attempt<T>(verdict: &str, step: impl FnOnce() -> T) -> Option<T> {
+    let outcome = catch_unwind(AssertUnwindSafe(step));
+    if let Err(panic) = &outcome {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or(panic.downcast_ref().copied()).unwrap_or("a panic");
+        record().judge(verdict, false, format!("{text:.600}"));
+    }
+    outcome.ok()
+}
+
+pub(crate) fn background(
+    verdict: &'static str,
+    step: impl FnOnce() + Send + 'static,
+) -> JoinHandle<Option<()>> {
+    spawn(verdict, move || attempt(verdict, step))
+}
+
+/// Returns a quantile of the values in `span`, if there are any.
+pub(crate) fn quantile(curve: &Curve, span: &Range<f64>, part: f64) -> Option<f64> {
+    let mut values = Vec::from_iter(during(curve, span).iter().map(|it| it.1));
+    values.sort_by(f64::total_cmp);
+    Some(values[(values.len().checked_sub(1)? as f64 * part).round() as usize])
+}
+
+pub(crate) fn during<'a>(curve: &'a Curve, span: &Range<f64>) -> &'a [(f64, f64)] {
+    let place = |time| curve.partition_point(|it| it.0 < time);
+    &curve[place(span.start)..place(span.end)]
+}

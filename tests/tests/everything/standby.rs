@@ -1,0 +1,116 @@
+//! The continuous backup, and a second cluster that follows it. In the end the two must have the same data.
+
+use std::net::SocketAddr;
+
+use serde_json::Value;
+use skerry_client::blocking::Client;
+use skerry_client::{Result, Scan};
+use skerry_tests::etcd::{Etcd, everything};
+
+use crate::cluster::{Cluster, REPAIR_SECONDS, finish, save_log};
+use crate::faults::LONG_LIVED;
+use crate::loads::{TENANT, juicefs};
+use crate::monitor::age_seconds;
+use crate::record::{background, now, record, sleep, within};
+
+#[derive(Clone, Copy)]
+pub(crate) struct Standby {
+    scheduler: SocketAddr,
+    etcd: SocketAddr,
+}
+
+impl Standby {
+    /// Returns once it has caught up.
+    pub(crate) fn start(cluster: &'static Cluster) -> Standby {
+        println!("{:6.0} s  the first backup is made, and restored at the standby", now());
+        let folder = cluster.path("backups");
+        finish(&cluster.ctl(&format!("backup every 2m {folder} --keep 6m --log")));
+        let launch = cluster
+            .ground
+            .playground()
+            .with("--certs", cluster.path("certs"))
+            .with("--config", cluster.configuration());
+        let process = launch.start();
+        let standby =
+            Standby { scheduler: process.addresses().scheduler, etcd: process.etcd_address() };
+        cluster.keep("standby", process);
+        let status = || cluster.ctl("backup status").run_to_end().stdout;
+        assert!(within(REPAIR_SECONDS, || status().contains("taken")), "{}", status());
+        let follow =
+            cluster.ctl_at(standby.scheduler).words(&format!("backup restore {folder} --follow"));
+        cluster.keep("follower", follow.spawn());
+        standby.catch_up(cluster);
+        background("standby", move || {
+            while !record().are_loads_over {
+                standby.lag(cluster).inspect(|lag| record().measure("lag, s", "standby", *lag));
+                sleep(3.0);
+            }
+        });
+        standby
+    }
+
+    fn lag(self, cluster: &Cluster) -> Option<f64> {
+        let status = cluster.ctl_at(self.scheduler).words("--json backup status").run_to_end();
+        serde_json::from_str::<Value>(&status.stdout).ok()?["standby"]["ts"]
+            .as_u64()
+            .map(age_seconds)
+    }
+
+    /// Waits as `docs/operate/standby.md` says for a planned move.
+    fn catch_up(self, cluster: &Cluster) {
+        let goal = now() + 5.0;
+        let has_reached = || self.lag(cluster).is_some_and(|lag| now() - lag > goal);
+        assert!(
+            within(REPAIR_SECONDS, has_reached),
+            "the standby is {:?} s behind",
+            self.lag(cluster)
+        );
+    }
+
+    pub(crate) fn promote_and_compare(self, cluster: &Cluster) {
+        println!("{:6.0} s  the standby is promoted and compared", now());
+        self.catch_up(cluster);
+        finish(&cluster.ctl("backup stop"));
+        let (follower, address) = (cluster.take("follower"), self.scheduler.to_string());
+        finish(&cluster.ctl_at(&address).words("backup promote"));
+        save_log("follower", &follower.end().stderr);
+
+        let promoted =
+            Client::connect_with(&address, cluster.dialer("client")).expect("it is open");
+        let (clients, mut count) = ([cluster.client(), promoted], 0);
+        // The hostile client's keys expire by themselves.
+        for scan in [Scan::range("", "m"), Scan::range("n", "z")] {
+            count += compare(clients.each_ref().map(|it| it.iter(&scan)));
+            let txns = clients.each_ref().map(|it| it.begin().expect("it serves"));
+            count += compare(txns.each_ref().map(|it| it.iter(&scan)));
+        }
+        let objects =
+            compare([(cluster.machines[LONG_LIVED].host, 20200).into(), self.etcd].map(|at| {
+                let all = Etcd::with(at, cluster.dialer(TENANT))
+                    .range(everything())
+                    .expect("the tenant serves");
+                let lasting = all.kvs.into_iter().filter(|it| it.lease == 0);
+                lasting.map(|it| Ok((it.key.to_vec(), (it.value, it.mod_revision))))
+            }));
+        for words in ["fsck URL", "fsck URL --path / --recursive"] {
+            let log = finish(&juicefs(cluster, &address, words)).stderr;
+            assert!(!log.contains("<ERROR>"), "{log}");
+        }
+        finish(&cluster.ctl(&format!("backup verify {}", cluster.path("backups"))));
+        let reason = format!(
+            "it has the same {count} pairs and {objects} keys of the tenant; juicefs fsck and backup verify pass"
+        );
+        record().judge("standby", count > 0 && objects > 0, reason);
+    }
+}
+
+/// Returns the number of pairs.
+fn compare<V: PartialEq>(mut both: [impl Iterator<Item = Result<(Vec<u8>, V)>>; 2]) -> usize {
+    let equal_pairs = std::iter::from_fn(|| {
+        let [one, other] = both.each_mut().map(|it| it.next().transpose().expect("it serves"));
+        let keys = [&one, &other].map(|it| it.as_ref().map(|it| it.0.escape_ascii().to_string()));
+        assert!(one == other, "the cluster and its standby differ at {keys:?}");
+        one
+    });
+    equal_pairs.count()
+}
