@@ -70,7 +70,6 @@ pub(crate) fn inflict_until(cluster: &'static Cluster, end: f64) {
             rng.shuffle(&mut due);
         }
         let &(name, ends_process, inflict) = due.pop().expect("DRILL_FAULTS names a fault");
-        sleep(CALM_SECONDS);
         let mut scene = Scene::new(cluster, name, ends_process, Rng::new(rng.draw()));
         println!("{:6.0} s  {}", now(), scene.episode.title);
         inflict(&mut scene);
@@ -96,13 +95,19 @@ impl Scene {
     fn new(cluster: &'static Cluster, name: &str, ends_process: bool, mut rng: Rng) -> Scene {
         let mut nodes = cluster.running();
         rng.shuffle(&mut nodes);
+        let victim =
+            *nodes.iter().find(|it| !ends_process || **it != LONG_LIVED).expect("five run");
+        // The leading scheduler also makes the backups. Left alone, it would end up on the node that is never killed.
+        if rng.percent(35) {
+            finish(
+                &cluster.ctl("scheduler members transfer").argument(&cluster.machines[victim].name),
+            );
+        }
+        sleep(CALM_SECONDS);
         let leader = until("a scheduler leads", || {
             let url = cluster.get("/leader")["client_urls"][0].to_string();
             cluster.machines.iter().position(|it| url.contains(&it.scheduler().to_string()))
         });
-        // The leading scheduler also makes the backups, and so is hit more often.
-        let mut candidates = rng.percent(25).then_some(leader).into_iter().chain(nodes.clone());
-        let victim = candidates.find(|it| !ends_process || *it != LONG_LIVED).expect("five run");
         let contact = if ends_process {
             Some(LONG_LIVED)
         } else {
@@ -332,17 +337,11 @@ fn add_and_drain(scene: &mut Scene) {
     let spare = (0..=NODES).find(|it| !cluster.running().contains(it)).expect("five of six run");
     cluster.start(&cluster.machines[spare]);
     cluster.until_repaired();
-    // A node exits when its store or its scheduler is removed.
+    // The node may exit once its store is removed.
     let process = cluster.take(&machine.name);
     finish(&cluster.ctl(&format!("store offline {}", scene.store_id)));
     save_log(&machine.name, &process.stop().stderr);
-    let member = until("the member is listed", || {
-        let mut members = cluster.ask("scheduler members").into_iter();
-        members.find(|it| it["client_urls"].to_string().contains(&machine.scheduler().to_string()))
-    });
-    finish(
-        &cluster.ctl("scheduler members remove").argument(member["name"].as_str().expect("text")),
-    );
+    finish(&cluster.ctl("scheduler members remove").argument(&machine.name));
     scene.erase();
 }
 
