@@ -102,8 +102,9 @@ impl Peer {
         if recent.back().map_or(*expired, |(index, _)| *index) < index {
             recent.push_back((index, now));
         }
-        while let Some((index, _)) = recent.pop_front_if(|(_, seen)| *seen + RETENTION <= now) {
+        while let Some(&(index, _)) = recent.front().filter(|(_, seen)| *seen + RETENTION <= now) {
             *expired = index;
+            recent.pop_front();
         }
     }
 
