@@ -32,8 +32,13 @@ impl Peer {
         let Some(tenant) = tenant else { return };
         let leader = self.leader().filter(|_| self.has_recent_leader()).map(|it| it.store());
         let term = Term::new(self.raft_group.raft.term);
+        // From then on raft votes for a successor, which is a tick before `leader` is withdrawn.
+        let has_timed_out =
+            self.raft_group.raft.election_elapsed >= self.environment.config.election_ticks;
         let leaders_lost = self.published.as_ref().map_or(0, |(_, former)| {
-            let is_lost = former.leader.is_some() && leader.is_none() && former.term == term;
+            let is_lost = former.leader.is_some()
+                && (leader.is_none() || has_timed_out)
+                && former.term == term;
             former.leaders_lost + u64::from(is_lost)
         });
         let replica = TenantReplica {

@@ -39,7 +39,7 @@ pub struct TenantReplica {
     /// `None` also if it has been silent for an election timeout.
     pub leader: Option<StoreId>,
     pub term: Term,
-    /// How often a leader has fallen silent, or lost its majority. A transfer does not count.
+    /// Rises when a leader falls silent, or loses its majority, but not for a transfer.
     pub leaders_lost: u64,
     pub is_installing: bool,
 }

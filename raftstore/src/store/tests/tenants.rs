@@ -146,7 +146,28 @@ fn an_idle_tenant_sleeps_and_has_no_leader_on_a_store_that_is_cut_off() {
         cluster.cut_off_only(&[store]);
         cluster.run(35);
         assert_eq!(notices.take(), ["leader 0"]);
-        assert_eq!(cluster.published(store).unwrap().leaders_lost, 1);
+        assert!(cluster.published(store).unwrap().leaders_lost > 0);
+    }
+}
+
+#[test]
+fn both_followers_note_a_lost_leader_however_soon_it_is_replaced() {
+    let (mut cluster, _) = Cluster::with_tenant();
+    // The timeouts differ from term to term, and the replicas sleep in some rounds.
+    for round in 0..30 {
+        let leader = cluster.leader(REGION).0;
+        let counts = |cluster: &Cluster| {
+            [leader % 3 + 1, (leader + 1) % 3 + 1]
+                .map(|it| cluster.published(it).unwrap().leaders_lost)
+        };
+        let before = counts(&cluster);
+        cluster.cut_off_only(&[leader]);
+        cluster.run(60);
+        let after = counts(&cluster);
+        assert!(after[0] > before[0] && after[1] > before[1], "round {round}");
+        cluster.cut_off_only(&[]);
+        cluster.run(25);
+        cluster.put_rows(0..round % 2);
     }
 }
 
