@@ -73,6 +73,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("use std::net::TcpListener; ...", Left(CONTAINER)),
     ("import socket ...", Left(CONTAINER)),
     ("--release", Left("a flag of cargo")),
+    ("--max-request-bytes", Left("a flag of etcd")),
     ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
     ("pip install tikv- ...", Left("tests/src/python.rs installs these packages")),
     ("etcdctl --endpoints 127.0.0.1:20200 ...", Left("tests/clients/etcd/lock_test.go types it")),
