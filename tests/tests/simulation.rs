@@ -283,8 +283,6 @@ const WATCH: Kind = Kind {
         "watch: log ends within an entry",
         "watch: log leads to another",
         "watch: log divides",
-        "watch: position found by timestamp",
-        "watch: log read to an earlier read state",
         "watch: commit written again",
         "watch: long value",
         "watch: page ends within a key",

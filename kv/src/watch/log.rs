@@ -22,47 +22,31 @@ use crate::mvcc::Key;
 use crate::mvcc::RecordRef;
 use crate::mvcc::key::split_version;
 use crate::txn::commands::delete_range::deletion_in;
-use crate::txn::resolved::ResolvedTs;
 use crate::txn::{Error, Result};
 
 /// How many entries before a commit are searched for its value, if a range deletion has removed that.
 const SEARCHED_ENTRIES_MAX: u64 = 256;
 
 pub(crate) fn read(
-    resolved: &ResolvedTs,
+    replicas: &dyn StoredReplicas,
     engine: &dyn Engine,
     keys: &Keys,
     request: &LogRequest,
 ) -> Result<LogResponse> {
-    let (replicas, after, values) =
-        (&**resolved.replicas(), request.after_ts.into(), BTreeMap::new());
-    let mut reader = Reader {
-        resolved,
-        replicas,
-        engine,
-        keys,
-        after,
-        values,
-        size: Size::new(request.bytes_max),
-    };
+    let (after, values) = (request.after_ts.into(), BTreeMap::new());
+    let mut reader =
+        Reader { replicas, engine, keys, after, values, size: Size::new(request.bytes_max) };
     let mut batches = Vec::new();
     for read in &request.reads {
         if reader.size.is_full() {
             break;
         }
-        let batch = reader.batch(read)?;
-        reader.size.sent += batch
-            .cursors
-            .iter()
-            .map(|it| ITEM_BYTES + it.start.len() + it.end.len())
-            .sum::<usize>();
-        batches.push(batch);
+        batches.push(reader.batch(read)?);
     }
     Ok(LogResponse { batches, ..Default::default() })
 }
 
 struct Reader<'a> {
-    resolved: &'a ResolvedTs,
     replicas: &'a dyn StoredReplicas,
     engine: &'a dyn Engine,
     keys: &'a Keys,
@@ -75,26 +59,17 @@ struct Reader<'a> {
 impl Reader<'_> {
     fn batch(&mut self, read: &Read) -> Result<Batch> {
         let cursor = read.cursor.as_ref();
-        let range = cursor.and_then(|it| it.bounds().clamp(&self.keys.bounds()));
-        let range =
-            range.ok_or_else(|| Error::Invalid("the range lies outside the watch".to_string()))?;
-        let (region_id, resolved) = (RegionId::new(read.region_id), read.resolved_ts.map(Ts::from));
-        let Some(mut position) = cursor.and_then(|it| it.position) else {
-            let position =
-                resolved.and_then(|ts| self.resolved.position_before(region_id, range, ts));
-            return Ok(Batch { cursors: vec![Cursor::new(range, position)], ..Batch::default() });
-        };
-        let step = resolved.and_then(|ts| self.resolved.step_after(&position, ts));
+        let (range, mut position) = cursor
+            .and_then(|it| it.bounds().clamp(&self.keys.bounds()).zip(it.position))
+            .ok_or_else(|| {
+                Error::Invalid("a read needs a position and keys of its watch".to_string())
+            })?;
         // A pipelined transaction can replace a value, and another read may begin after that entry.
         self.values.clear();
         let (mut changes, end) = (Vec::new(), self.end_of(position));
         let written = end.as_ref().map(|end| end.written[self.keys.space as usize]);
         let mut is_lost = end.is_none();
         while !is_lost && Some(position.index) < written && !self.size.is_full() {
-            if let Some((_, ts)) = step.filter(|(index, _)| *index <= position.index) {
-                let cursors = vec![Cursor::new(range, Some(position))];
-                return Ok(Batch { changes, cursors, resolved_ts: Some(ts.get()) });
-            }
             is_lost = !self.entry(&mut position, range, &mut changes)?;
         }
         let cursors = match end.filter(|_| Some(position.index) >= written) {
@@ -105,12 +80,15 @@ impl Reader<'_> {
             }
             None => {
                 // If the leader has moved, the new one may have the entries.
-                let role = self.replicas.table().get(region_id).and_then(|it| it.1);
+                let role =
+                    self.replicas.table().get(RegionId::new(read.region_id)).and_then(|it| it.1);
                 let is_lost = is_lost && role.is_some_and(|role| role.leads);
                 vec![Cursor::new(range, (!is_lost).then_some(position))]
             }
         };
-        Ok(Batch { changes, cursors, resolved_ts: None })
+        self.size.sent +=
+            cursors.iter().map(|it| ITEM_BYTES + it.start.len() + it.end.len()).sum::<usize>();
+        Ok(Batch { changes, cursors })
     }
 
     /// Returns how far a position's version can be read, and where its keys then go on.

@@ -2,10 +2,8 @@
 
 use std::sync::Arc;
 
-use skerry_proto::metapb::Peer;
-use skerry_proto::types::{RegionId, StoreId};
+use skerry_proto::types::RegionId;
 use skerry_proto::watchpb::log_request::Read;
-use skerry_proto::watchpb::log_response::Batch;
 use skerry_proto::watchpb::{Cursor, LocksRequest, LogRequest, PageRequest, Position};
 use skerry_raftstore::store::stored::{StoredReplica, StoredReplicas};
 
@@ -13,24 +11,21 @@ use super::*;
 use crate::fixtures::replicas::FakeReplicas;
 use crate::mvcc::{Changes, Lock, LockKind, WriteRecord};
 use crate::txn::commands::delete_range::put_timestamp;
-use crate::txn::resolved::ResolvedTs;
-use crate::txn::{Concurrency, range_of};
+use crate::txn::range_of;
 
 const BEGINNING: Position = Position { version: 0, index: 10, offset: 0, region_id: 9 };
 
 /// A leader of all keys, of which `b..d` are watched.
-struct Store(Arc<FakeReplicas>, Keys, Arc<ResolvedTs>);
+struct Store(Arc<FakeReplicas>, Keys);
 
 impl Store {
     fn new() -> Store {
         let subject = Subject { space: 0, start_key: "b".into(), end_key: "d".into() };
         let keys = Keys::new(subject, TxnKeys { version: ApiVersion::V1, key_bytes_max: 100 });
-        let replicas = FakeReplicas::new(
-            &Region { id: 9, peers: vec![Peer::default()], ..Region::default() },
-            true,
-        );
-        let resolved = ResolvedTs::new(StoreId::new(0), replicas.clone(), Concurrency::new());
-        Store(replicas, keys.expect("they are short"), resolved)
+        Store(
+            FakeReplicas::new(&Region { id: 9, ..Region::default() }, true),
+            keys.expect("they are short"),
+        )
     }
 
     fn apply(&self, keys: &str, change: impl Fn(&mut Changes, &Key)) {
@@ -52,19 +47,12 @@ impl Store {
         self.apply(keys, |changes, key| changes.put_lock(key, &lock));
     }
 
-    fn batch(&self, position: Option<Position>, resolved_ts: Option<u64>, bytes_max: u64) -> Batch {
-        let read =
-            Read { cursor: Some(Cursor::new(KeyBounds::ALL, position)), region_id: 9, resolved_ts };
-        let request = LogRequest { reads: vec![read], bytes_max, ..Default::default() };
-        log::read(&self.2, &self.0.engine, &self.1, &request)
-            .expect("it is valid")
-            .batches
-            .remove(0)
-    }
-
     fn log(&self, position: Position, bytes_max: u64) -> (String, Option<Position>) {
-        let batch = self.batch(Some(position), None, bytes_max);
-        (shown(&batch.changes), batch.cursors[0].position)
+        let reads =
+            vec![Read { cursor: Some(Cursor::new(KeyBounds::ALL, Some(position))), region_id: 9 }];
+        let request = LogRequest { reads, bytes_max, ..Default::default() };
+        let response = log::read(&*self.0, &self.0.engine, &self.1, &request).expect("it is valid");
+        (shown(&response.batches[0].changes), response.batches[0].cursors[0].position)
     }
 
     fn replica(&self) -> StoredReplica {
@@ -167,19 +155,4 @@ fn every_transaction_is_listed_or_holds_the_timestamp_back() {
     assert_eq!(listed.last(), Some(&(ts - 1)));
     let lock = Lock::new(LockKind::Put, "b".into(), 7.into(), 0);
     assert_eq!(store.locks(&[(Key::of(b"b"), lock.into())]).1, 7);
-}
-
-#[test]
-fn a_watch_that_lags_reads_from_one_read_state_to_the_next() {
-    let (store, at) = (Store::new(), |second: u64| Ts::compose(1_000 * second, 0).get());
-    for second in 1..=3 {
-        store.commit("b", at(second) - 5);
-        store.2.finish(store.2.begin(at(second).into()).unwrap());
-    }
-    let (mut position, mut resolved) = (Some(BEGINNING), Some(0));
-    for expected in [Some(at(1)), Some(at(2)), None] {
-        let batch = store.batch(position, resolved, u64::MAX);
-        (position, resolved) = (batch.cursors[0].position, batch.resolved_ts);
-        assert_eq!((batch.changes.len(), resolved), (1, expected));
-    }
 }

@@ -25,7 +25,6 @@ use prost::Message as _;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::log_request::Read;
-use skerry_proto::watchpb::log_response::Batch;
 use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, Token};
 
 pub use self::event::{Change, Event, Start, WatchOptions};
@@ -318,7 +317,6 @@ impl Watch {
     /// Steps 2 and 3.
     fn read_spans(&mut self) {
         let mut behind: BTreeMap<StoreId, Vec<(Ts, Read)>> = BTreeMap::new();
-        let is_half_full = self.order.bytes > self.subject.options.buffer_bytes_max / 2;
         let unsettled =
             self.spans.unsettled().map(|(start, span)| (start.clone(), self.confirmed_ts(span)));
         for (start, confirmed) in Vec::from_iter(unsettled) {
@@ -336,20 +334,20 @@ impl Watch {
                 span.locks_checked = confirmed;
                 self.requests.locks(store, cursor.clone(), confirmed);
             }
-            let resolved_ts = (!self.subject.options.is_raw()).then_some(after.get());
-            let needs_log =
-                span.position.map_or(resolved_ts.is_some() && !span.needs_scan, |it| it < end);
+            let is_unchanged = !self.subject.options.is_raw()
+                && state.newest_commit.is_some_and(|ts| ts <= after.get())
+                && end >= span.resolved.1;
             match span.position {
                 _ if span.is_reading => {}
-                None if state.newest_commit.is_some_and(|ts| Some(ts) <= resolved_ts) => {
+                Some(position) if position < end && self.requests.is_free(Slot::Log(store)) => {
+                    behind
+                        .entry(store)
+                        .or_default()
+                        .push((after, Read { cursor: Some(cursor), region_id: end.region_id }));
+                }
+                None if is_unchanged => {
                     (span.position, span.resume_ts) = (Some(end), 0);
                     self.order.doubt(None);
-                }
-                // The rest of the memory is for the spans that hold the frontier back.
-                _ if is_half_full && after > self.order.delivered => {}
-                _ if needs_log => {
-                    let read = Read { cursor: Some(cursor), region_id: end.region_id, resolved_ts };
-                    behind.entry(store).or_default().push((after, read));
                 }
                 None if state.ts_max.is_none() && self.requests.is_free(Slot::Scan(store)) => {
                     let (Cursor { start, end, .. }, resume_ts) = (cursor.clone(), span.resume_ts);
@@ -364,7 +362,6 @@ impl Watch {
                 _ => {}
             }
         }
-        behind.retain(|store, _| self.requests.is_free(Slot::Log(*store)));
         behind.into_iter().for_each(|(store, reads)| self.read_logs(store, reads));
     }
 
@@ -424,10 +421,10 @@ impl Watch {
             }
             (_, Ok(Reply::Log(_) | Reply::Page(_))) if !is_wanted => {}
             (_, Ok(Reply::Log(response))) => {
-                ranges
-                    .iter()
-                    .zip(response.batches)
-                    .for_each(|(from, batch)| self.logged(from, batch));
+                for batch in response.batches {
+                    batch.changes.into_iter().for_each(|change| self.order.add(change));
+                    batch.cursors.iter().for_each(|cursor| self.move_to(cursor));
+                }
             }
             (_, Ok(Reply::Page(page))) => self.scanned(page),
             (_, Ok(Reply::Resolved(cursor, ts))) => {
@@ -454,34 +451,15 @@ impl Watch {
         Ok(())
     }
 
-    fn move_to(&mut self, cursor: &Cursor, resolved: Option<Ts>) {
-        self.spans.update(cursor.bounds(), |span| {
-            (span.position, span.resume_ts, span.needs_scan) = (cursor.position, 0, true);
-            span.awaited = resolved.zip(cursor.position).or(span.awaited);
-        });
-    }
-
-    fn logged(&mut self, from: &Cursor, batch: Batch) {
-        if from.position.is_none() {
-            // The new position may lie after a range deletion.
-            self.order.doubt(None);
-        }
-        let is_rereading =
-            self.spans.get_mut(&from.start).is_some_and(|it| from.position < Some(it.resolved.1));
-        for mut change in batch.changes {
-            change.may_repeat |= is_rereading;
-            self.order.add(change);
-        }
-        batch
-            .cursors
-            .iter()
-            .for_each(|cursor| self.move_to(cursor, batch.resolved_ts.map(Ts::from)));
+    fn move_to(&mut self, cursor: &Cursor) {
+        self.spans
+            .update(cursor.bounds(), |span| (span.position, span.resume_ts) = (cursor.position, 0));
     }
 
     fn scanned(&mut self, PageResponse { changes, cursor, resume_ts, .. }: PageResponse) {
         let mut cursor = cursor.unwrap_or_default();
         self.scans += 1;
-        self.move_to(&cursor, None);
+        self.move_to(&cursor);
         if self.subject.options.is_raw() {
             return self.order.push_reload(Ts::ZERO, cursor.bounds(), changes);
         }

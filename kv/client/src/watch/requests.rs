@@ -155,9 +155,11 @@ impl Requests {
         let request = LogRequest { context, subject, reads, after_ts: after.get(), bytes_max };
         self.start(Slot::Log(store), move |client| async move {
             let mut response = client.call_store(store, request).await?;
-            if response.batches.first().is_none_or(|it| {
-                it.cursors.is_empty() || it.cursors == first.as_slice() && it.resolved_ts.is_none()
-            }) {
+            if response
+                .batches
+                .first()
+                .is_none_or(|it| it.cursors.is_empty() || it.cursors == first.as_slice())
+            {
                 client.transport().sleep(STALLED_PAUSE).await;
             }
             check(&mut response.error).map(|()| Reply::Log(response))
@@ -194,7 +196,7 @@ impl Requests {
                     client.call(Target::At(&request.start), |_| request.clone()).await?.response;
                 check(&mut found.error)?;
                 let resolutions = client.resolve(&found.locks, ts).await?;
-                planted!(LockDroppedOnAnswer if resolutions.iter().all(has_ended), let resolutions = Vec::new());
+planted!(LockDroppedOnAnswer if resolutions.iter().all(has_ended), let resolutions = Vec::new());
                 // The commits of those that have ended lie beyond this response's position, so look again.
                 if !resolutions.iter().any(has_ended) {
                     let alive = resolutions.iter().filter(|it| it.status != TxnStatus::Pushed);

@@ -30,9 +30,8 @@ pub(super) struct Spans {
 #[derive(Clone, Default)]
 pub(super) struct Span {
     pub(super) end: Bytes,
+    /// `None` if it must be scanned.
     pub(super) position: Option<Position>,
-    /// Without a position: whether the leader has none for it either.
-    pub(super) needs_scan: bool,
     /// Its scan has delivered the versions of the first key up to here.
     pub(super) resume_ts: u64,
     /// All changes up to this timestamp were received, and lie in the log up to this position.
@@ -65,7 +64,6 @@ impl Span {
 
     /// Forgets what was read.
     pub(super) fn rewind(&mut self) {
-        self.needs_scan = false;
         (self.position, self.resume_ts, self.resolved.0, self.awaited) = (None, 0, Ts::ZERO, None);
     }
 

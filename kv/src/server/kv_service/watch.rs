@@ -85,7 +85,7 @@ pub(super) async fn log(service: &KvService, request: Request<LogRequest>) -> Re
     let read = async {
         let ((keys, resolved), engine) =
             (admit(service, &call, &request.subject)?, service.home.engine.clone());
-        let read = move || watch::log::read(&resolved, &*engine, &keys, &request);
+        let read = move || watch::log::read(&**resolved.replicas(), &*engine, &keys, &request);
         service.home.txn.on_read_pool(read).await
     };
     reply!(LogResponse, call.read(read).await)

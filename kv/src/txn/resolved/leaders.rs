@@ -31,7 +31,6 @@ use skerry_raftstore::shared::lock_table::Locks;
 use skerry_raftstore::shared::replica_table::Leader;
 
 use super::Hold;
-use super::history::{History, State};
 use crate::planted::planted;
 
 /// The former leaders that are remembered. A request from before them gets all regions.
@@ -69,7 +68,6 @@ struct Led {
     confirmed: Option<(Arc<Leader>, Limits)>,
     sequence: u64,
     scan_after_ms: u64,
-    history: History,
 }
 
 /// What holds a region back, besides its stored locks.
@@ -165,13 +163,7 @@ impl Leaders {
                 led.latest = latest;
                 continue;
             }
-            let led = Led {
-                latest,
-                confirmed: None,
-                sequence: self.sequence,
-                scan_after_ms: 0,
-                history: History::default(),
-            };
+            let led = Led { latest, confirmed: None, sequence: self.sequence, scan_after_ms: 0 };
             self.by_start.insert(led.region().start_key.clone(), id);
             self.by_members.entry(led.members()).or_default().insert(id);
             self.by_sequence.insert((led.sequence, id));
@@ -193,10 +185,6 @@ impl Leaders {
         if self.removals.len() > REMOVALS_MAX {
             self.forgotten = self.removals.pop_front().expect("there are many").0;
         }
-    }
-
-    pub(super) fn history(&self, id: RegionId) -> Option<(&Region, &History)> {
-        self.regions.get(&id).map(|led| (&**led.region(), &led.history))
     }
 
     pub(super) fn has_pending(&self) -> bool {
@@ -306,16 +294,6 @@ impl Leaders {
                 }),
             };
             if confirmed != led.confirmed {
-                if let Some((leader, limits)) = &led.confirmed {
-                    let (index, newest_commit) =
-                        (leader.applied.index, leader.applied.newest_commit);
-                    let resolved = || self.ts.min(limit(leader, limits).unwrap_or(Ts::MAX));
-                    led.history.add(self.now, || State {
-                        index,
-                        resolved: resolved(),
-                        newest_commit,
-                    });
-                }
                 advanced.extend(led.held_ranges());
                 self.by_sequence.remove(&(led.sequence, *id));
                 self.by_sequence.insert((self.sequence, *id));
@@ -354,7 +332,9 @@ impl Led {
     fn claim(&self, store_ts: Ts) -> LeaderInfo {
         let (applied_index, limit) =
             self.confirmed.as_ref().map_or((0, Some(Ts::ZERO)), |(leader, limits)| {
-                (leader.applied.index, limit(leader, limits))
+                let limit =
+                    lock_ts(leader, limits, KeyBounds::ALL).into_iter().chain(limits.ts_max).min();
+                (leader.applied.index, limit)
             });
         LeaderInfo {
             region_id: self.region().id,
@@ -385,11 +365,6 @@ impl Led {
             newest_commit: leader.applied.newest_commit,
         })
     }
-}
-
-/// Returns the timestamp at which a whole region is held back.
-fn limit(leader: &Leader, limits: &Limits) -> Option<Ts> {
-    lock_ts(leader, limits, KeyBounds::ALL).into_iter().chain(limits.ts_max).min()
 }
 
 /// Returns the highest timestamp at which no lock in `range` can commit.

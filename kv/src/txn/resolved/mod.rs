@@ -15,7 +15,6 @@
 //! | --- | --- |
 //! | `leaders` | the regions that this store leads, and the proof of a round |
 //! | `followers` | what other stores have said of the replicas here |
-//! | `history` | earlier read states, for watches that lag or resume |
 //! | `waiters` | the watches that wait for a round |
 //!
 //! **Invariant.** A read state counts only for the version of the region that it was computed for. After a merge the
@@ -39,7 +38,7 @@ use skerry_proto::kvrpcpb::{CheckLeaderRequest, CheckLeaderResponse, ReadState};
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId, Ts};
-use skerry_proto::watchpb::{Position, RegionsRequest, RegionsResponse};
+use skerry_proto::watchpb::{RegionsRequest, RegionsResponse};
 use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::shared::lock_table::{self, Locks};
@@ -56,7 +55,6 @@ use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext};
 
 mod followers;
-mod history;
 mod leaders;
 mod waiters;
 
@@ -212,26 +210,6 @@ impl ResolvedTs {
         let is_idle = request.wanted_ts == 0 && it.regions.is_empty() && it.removed.is_empty();
         let waits = may_wait && (is_urgent || is_idle);
         (it, waits.then(|| waiters.add(space, range, leaders.ts, is_urgent)))
-    }
-
-    /// Returns a position of a leader that precedes all commits above `ts` in `range`.
-    pub(crate) fn position_before(
-        &self,
-        id: RegionId,
-        range: KeyBounds<'_>,
-        ts: Ts,
-    ) -> Option<Position> {
-        let state = self.state();
-        let (region, history) =
-            state.leaders.history(id).filter(|it| it.0.bounds().encloses(&range))?;
-        Some(Position::new(region, history.index_before(ts)?))
-    }
-
-    /// Returns the next read state for a watch at `position` that is resolved up to `ts`, if that lags.
-    pub(crate) fn step_after(&self, position: &Position, ts: Ts) -> Option<(u64, Ts)> {
-        let state = self.state();
-        let (region, history) = state.leaders.history(RegionId::new(position.region_id))?;
-        history.step_after(ts).filter(|_| region.epoch().version == position.version)
     }
 
     /// Holds `range` below every timestamp that is issued from now on.

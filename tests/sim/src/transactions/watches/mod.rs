@@ -109,14 +109,12 @@ pub(super) fn rare_paths(
                 let from = read.cursor.as_ref().and_then(|it| it.position).unwrap_or_default();
                 let to = batch.cursors.first().and_then(|it| it.position);
                 paths.extend([
-                    ("watch: log gone", from.region_id != 0 && to.is_none()),
+                    ("watch: log gone", to.is_none()),
                     ("watch: log ends within an entry", to.is_some_and(|it| it.offset > 0)),
                     (
                         "watch: log leads to another",
-                        to.is_some_and(|it| ![0, it.region_id].contains(&from.region_id)),
+                        to.is_some_and(|it| it.region_id != from.region_id),
                     ),
-                    ("watch: position found by timestamp", from.region_id == 0 && to.is_some()),
-                    ("watch: log read to an earlier read state", batch.resolved_ts.is_some()),
                     ("watch: log divides", batch.cursors.len() > 1),
                     ("watch: commit written again", batch.changes.iter().any(|it| it.may_repeat)),
                     (
