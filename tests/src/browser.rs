@@ -43,6 +43,8 @@ pub struct Browser {
     calls: u64,
     /// Uncaught exceptions and violations of the content policy.
     pub errors: Vec<String>,
+    /// Shown if a wait is in vain. Some tests expect them.
+    failed_requests: Vec<String>,
 }
 
 impl Browser {
@@ -70,7 +72,9 @@ impl Browser {
                 output.split(0).map_while(|bytes| serde_json::from_slice(&bytes.ok()?).ok());
             let _closed = parsed.try_for_each(|message| sender.send(message));
         });
-        let mut browser = Browser { child, messages, session: None, calls: 0, errors: Vec::new() };
+        let (errors, failed_requests) = Default::default();
+        let mut browser =
+            Browser { child, messages, session: None, calls: 0, errors, failed_requests };
         let tab = browser.call("Target.createTarget", json!({ "url": "about:blank" }));
         let attach = json!({ "targetId": tab["targetId"], "flatten": true });
         browser.session = Some(browser.call("Target.attachToTarget", attach)["sessionId"].take());
@@ -97,9 +101,11 @@ impl Browser {
                 assert!(message["error"].is_null(), "{method}: {}", message["error"]);
                 return message["result"].take();
             }
-            let is_violation = message["params"]["entry"]["source"] == "security";
-            if is_violation || message["method"] == "Runtime.exceptionThrown" {
+            let entry = &message["params"]["entry"];
+            if entry["source"] == "security" || message["method"] == "Runtime.exceptionThrown" {
                 self.errors.push(message["params"].to_string());
+            } else if entry["source"] == "network" {
+                self.failed_requests.push(format!("{}: {}", entry["url"], entry["text"]));
             }
         }
     }
@@ -127,7 +133,10 @@ impl Browser {
         if poll(PATIENCE, || (self.run(&script) == true).then_some(())).is_none() {
             let text = self.run("document.body.innerText");
             let (text, errors) = (text.as_str().unwrap_or_default(), &self.errors);
-            panic!("waited in vain until {condition}; the page says:\n{text}\n{errors:?}");
+            let failed = self.failed_requests.join("\n");
+            panic!(
+                "waited in vain until {condition}; the page says:\n{text}\n{errors:?}\n{failed}"
+            );
         }
     }
 

@@ -1,35 +1,48 @@
-//! Root's rights for an ordinary user: a test that mounts disks or makes networks runs again in namespaces of its own.
+//! A test that mounts disks or makes networks runs again as root, in namespaces of its own.
+//!
+//! So an ordinary user can run it, it leaves nothing behind, and no other test notices it. Chromium, for one, aborts its
+//! requests whenever an address of its machine comes or goes.
 
 use std::process::Command;
 
-/// `ip netns` keeps its files in `/run`, and a new network namespace begins with its loopback down.
-pub const PREPARE: &str = r#"mount -t tmpfs run /run && ip link set lo up && exec "$@""#;
+/// Set in the namespaces.
+const INSIDE: &str = "SKERRY_IN_NAMESPACES";
 
-/// Returns true if the calling test is root, and goes on. Otherwise the test has run as the root of a user namespace,
-/// or has been reported as skipped, and must return.
+/// Returns a command that runs its arguments in new namespaces for mounts and the network, and in those of `flags`.
+pub fn unshare(flags: &[&str]) -> Command {
+    // `ip netns` keeps its files in `/run`, and a new network namespace begins with its loopback down.
+    let prepare = r#"mount -t tmpfs run /run && ip link set lo up && exec "$@""#;
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", "KILL", "unshare", "--mount", "--net"]).args(flags);
+    command.args((!rustix::process::geteuid().is_root()).then_some("--map-root-user"));
+    command.args(["sh", "-c", prepare, "sh"]).env(INSIDE, "1");
+    command
+}
+
+pub fn is_in_namespaces() -> bool {
+    crate::text_from_environment(INSIDE).is_some()
+}
+
+/// Returns true if the calling test is in its namespaces, and goes on. Otherwise the test has run there, or has been
+/// reported as skipped, and must return.
 pub fn goes_on_as_root() -> bool {
-    if rustix::process::geteuid().is_root() {
+    if is_in_namespaces() {
         return true;
     }
-    let unshare = || {
-        let mut command = Command::new("unshare");
-        command.args(["--map-root-user", "--mount", "--net", "sh", "-c", PREPARE, "sh"]);
-        command
-    };
-    if !unshare().arg("true").output().is_ok_and(|output| output.status.success()) {
+    if !unshare(&[]).arg("true").output().is_ok_and(|output| output.status.success()) {
         crate::not_tested("mounts and networks", "they need root, or user namespaces and `ip`");
         return false;
     }
     let program = std::env::current_exe().expect("a running test knows its own path");
     let thread = std::thread::current();
     let test = thread.name().expect("libtest names a test's thread after it");
-    let ran = unshare().arg(program).args(["--exact", test, "--nocapture"]).output();
-    let ran = ran.expect("it has just run");
+    let arguments = ["--exact", test, "--include-ignored", "--nocapture"];
+    let ran = unshare(&[]).arg(program).args(arguments).output().expect("it has just run");
     let (stdout, stderr) =
         (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     println!("{stdout}");
     // Past libtest's capture, or the runner would not see what the test has skipped.
     std::io::Write::write_all(&mut std::io::stderr(), stderr.as_bytes()).expect("stderr is open");
-    assert!(ran.status.success() && stdout.contains("1 passed"), "it fails in a user namespace");
+    assert!(ran.status.success() && stdout.contains("1 passed"), "it fails in its namespaces");
     false
 }

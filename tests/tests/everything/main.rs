@@ -65,7 +65,7 @@ static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
 
 #[test]
 fn one_cluster_bears_all_loads_under_all_faults() {
-    if std::process::id() != 1 {
+    if !root::is_in_namespaces() {
         return run_in_namespaces();
     }
     let Settings { seed, minutes, folder, .. } = &*SETTINGS;
@@ -130,9 +130,7 @@ fn run_in_namespaces() {
     // Always the same place, so that the gigabytes of an interrupted run go with the next.
     let data = target_directory().join("everything/data");
     renew(&data);
-    let status = Command::new("setpriv")
-        .args("--pdeathsig KILL unshare --pid --kill-child --mount-proc --net sh -c".split(' '))
-        .args([root::PREPARE, "sh"])
+    let status = root::unshare(&["--pid", "--kill-child", "--mount-proc"])
         .arg(std::env::current_exe().expect("a running test knows its own path"))
         .args(["one_cluster_bears", "--nocapture"])
         .env("TMPDIR", &data)
