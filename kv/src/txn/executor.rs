@@ -506,6 +506,7 @@ impl TxnStore {
         if command.locks_for().is_some() {
             self.safe_points.wait_for_lease().await;
         }
+        self.horizon.admit_commit(command.highest_commit_ts()).await?;
         self.check_issued(command.highest_ts()).await
     }
 

@@ -124,6 +124,11 @@ pub trait WriteCommand: Clone + Send + 'static {
         self.raises_to().max(self.locks_for().unwrap_or(Ts::ZERO))
     }
 
+    /// The highest commit timestamp that the request names, or 0.
+    fn highest_commit_ts(&self) -> Ts {
+        Ts::ZERO
+    }
+
     /// Whether the command writes values, and so is rejected while a disk is nearly full. All other commands are small,
     /// and finish transactions or delete data.
     fn adds_data(&self) -> bool {

@@ -30,6 +30,10 @@ impl WriteCommand for Commit {
         self.keys.clone()
     }
 
+    fn highest_commit_ts(&self) -> Ts {
+        self.commit_ts
+    }
+
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<Ts>> {
         let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         for key in &self.keys {

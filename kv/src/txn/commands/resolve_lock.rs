@@ -45,6 +45,10 @@ impl WriteCommand for ResolveLocks {
         self.keys.clone()
     }
 
+    fn highest_commit_ts(&self) -> Ts {
+        self.outcomes.values().copied().fold(Ts::ZERO, Ts::max)
+    }
+
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         for key in BTreeSet::from_iter(&self.keys) {
@@ -99,6 +103,10 @@ impl WriteCommand for ResolveLite {
     /// A rollback writes its record at `start_ts`.
     fn highest_ts(&self) -> Ts {
         if self.commit_ts == Ts::ZERO { self.start_ts } else { Ts::ZERO }
+    }
+
+    fn highest_commit_ts(&self) -> Ts {
+        self.commit_ts
     }
 
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {

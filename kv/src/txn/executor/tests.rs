@@ -31,7 +31,7 @@ use crate::txn::commands::heartbeat::HeartBeat;
 use crate::txn::commands::pessimistic_rollback::PessimisticRollback;
 use crate::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use crate::txn::commands::read_index::ReadIndex;
-use crate::txn::commands::resolve_lock::{ResolveLite, ResolveRegion};
+use crate::txn::commands::resolve_lock::{ResolveLite, ResolveLocks, ResolveRegion};
 use crate::txn::commands::rollback::{Cleanup, Rollback};
 use crate::txn::commands::scan::Scan;
 use crate::txn::commands::scan_lock::ScanLock;
@@ -465,6 +465,28 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
     assert_eq!(one_phase_commit_ts, Ts::from(121), "where its readers are");
     assert_eq!(world.get("k", 130).unwrap(), Some(Bytes::from_static(b"v")));
     assert!(world.get("k", u64::MAX).unwrap().is_some(), "a read at u64::MAX is always allowed");
+}
+
+#[test]
+fn a_commit_may_be_a_minute_ahead_but_not_in_the_far_future() {
+    let mut world = World::new();
+    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    let (keys, start_ts, commit_ts) = (|| vec![key("k")], Ts::from(10), Ts::compose(62_000, 0));
+    let outcomes = [(Ts::from(5), Ts::from(6)), (start_ts, commit_ts)].into();
+    let attempts = [
+        without_output(world.begin(Commit { keys: keys(), start_ts, commit_ts })),
+        without_output(world.begin(ResolveLite { keys: keys(), start_ts, commit_ts })),
+        without_output(world.begin(ResolveLocks { keys: keys(), outcomes })),
+    ];
+    for mut attempt in attempts {
+        let refused = (0..2).find_map(|_| {
+            world.scheduler.answer(100);
+            poll(&mut attempt)
+        });
+        let refused = refused.expect("it writes nothing").unwrap_err();
+        assert!(matches!(refused, Error::NotGiven { ts, .. } if ts == commit_ts), "{refused}");
+    }
+    world.write(Commit { keys: keys(), start_ts, commit_ts: Ts::compose(60_000, 0) }).unwrap();
 }
 
 #[test]

@@ -11,6 +11,9 @@
 //!    clocks did. One fetch is in flight at a time, and callers that arrive meanwhile share the next.
 //! 3. A timestamp that is still beyond the horizon is rejected.
 //!
+//! A commit may be a minute further ahead ([`Horizon::admit_commit`]). One in the far future would block the writers of
+//! its key, and watches and standbys would have to keep it until then.
+//!
 //! A limited client gets no estimate and no allowance ([`Horizon::admit_exactly`]), or it could keep hiding the latest
 //! commits of others.
 //!
@@ -42,6 +45,9 @@ use crate::txn::error::{Error, Result};
 /// Slack above the scheduler's estimated time. It saves a fetch for every small clock difference, and is how far ahead
 /// a client may be if it derives timestamps from its own clock.
 const ALLOWANCE: Duration = Duration::from_secs(1);
+
+/// Further slack for a commit. Another store may have chosen its timestamp, within a horizon that is further ahead.
+const COMMIT_ALLOWANCE_MS: u64 = 60_000;
 
 /// A source of scheduler timestamps, with a clock to measure the time between them.
 pub trait Timestamps: Send + Sync {
@@ -81,11 +87,22 @@ impl Horizon {
 
     /// Rejects a timestamp that the scheduler cannot have issued. May wait for the scheduler.
     pub async fn admit(&self, ts: Ts) -> Result<()> {
-        if ts.get() <= self.seen.load(Ordering::Relaxed) || ts <= self.compute(&self.lock()) {
+        self.admit_within(ts, 0).await
+    }
+
+    /// Likewise, for the timestamp of a commit.
+    pub async fn admit_commit(&self, ts: Ts) -> Result<()> {
+        self.admit_within(ts, COMMIT_ALLOWANCE_MS).await
+    }
+
+    async fn admit_within(&self, ts: Ts, beyond_ms: u64) -> Result<()> {
+        let needed = ts.get().saturating_sub(Ts::compose(beyond_ms, 0).get());
+        let is_reached = || needed <= self.compute(&self.lock()).get();
+        if needed <= self.seen.load(Ordering::Relaxed) || is_reached() {
             return Ok(());
         }
         let newest = self.newest().await;
-        if ts <= self.compute(&self.lock()) { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
+        if is_reached() { Ok(()) } else { Err(Error::NotGiven { ts, newest }) }
     }
 
     /// Rejects a timestamp above all that the scheduler has issued. Any above the last fetched one needs a fetch.
