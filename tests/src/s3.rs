@@ -96,6 +96,7 @@ impl Drop for S3 {
 impl Shared {
     fn serve(&self, mut connection: TcpStream) -> std::io::Result<()> {
         let request = Request::read(&connection)?;
+        let has_body = request.method != "HEAD";
         let number = {
             let mut state = self.state();
             state.requests += 1;
@@ -118,7 +119,7 @@ impl Shared {
             "HTTP/1.1 {status} S3\r\n{headers}\r\nContent-Length: {}\r\n\r\n",
             body.len()
         )?;
-        connection.write_all(&body)
+        connection.write_all(if has_body { &body } else { &[] })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -140,7 +141,7 @@ impl State {
         let key = key.trim_start_matches('/').to_string();
         match method.as_str() {
             "GET" if key.is_empty() => (200, self.list(&query).into()),
-            "GET" => self
+            "GET" | "HEAD" => self
                 .objects
                 .get(&key)
                 .map_or((404, Vec::new()), |(content, _)| (200, content.clone())),

@@ -474,6 +474,14 @@ impl Repository {
         }
     }
 
+    pub(crate) async fn exists(&self, path: &Path) -> Result<bool> {
+        match self.store.head(path).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Err(error) => Err(self.failed("read", path, &error)),
+        }
+    }
+
     async fn put(&self, path: &Path, content: Bytes) -> Result<()> {
         let written = self.store.put(path, content.into()).await;
         written.map(drop).map_err(|error| self.failed("write", path, &error))

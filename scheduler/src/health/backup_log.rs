@@ -24,6 +24,8 @@ pub struct LogStatus {
     /// The timestamp since which the log lacks nothing.
     pub since: u64,
     pub segment: u64,
+    /// That of the schedule under which this segment was written.
+    pub set_ms: Option<u64>,
     /// All changes up to this timestamp and time are copied. The timestamp is 0 before the first segment.
     pub ts: u64,
     pub reached_ms: u64,

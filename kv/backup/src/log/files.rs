@@ -49,6 +49,16 @@ impl Repository {
         }
     }
 
+    /// Takes a new segment back, and fails, if the one before it is gone. A folder that is unmounted or replaced takes
+    /// new files without an error, and they would be missing once it is back.
+    pub(super) async fn check_appended(&self, number: u64) -> Result<()> {
+        if number == 1 || self.exists(&path_of(number - 1)).await? {
+            return Ok(());
+        }
+        self.delete(&path_of(number)).await?;
+        Err(self.missing(number - 1))
+    }
+
     pub(super) async fn segment(&self, number: u64) -> Result<Option<Segment>> {
         let path = path_of(number);
         let Some(content) = self.get(&path).await? else { return Ok(None) };
@@ -101,13 +111,13 @@ impl Repository {
     }
 
     /// Returns the number of the newest segment, or 0.
-    pub(super) async fn last_segment(&self) -> Result<u64> {
+    pub async fn last_segment(&self) -> Result<u64> {
         let (mut folders, mut last) = (self.folders().await?, 0);
         while let Some(folder) = folders.pop().filter(|_| last == 0) {
             last = self.numbers_in(folder).await?.pop().unwrap_or(0);
         }
         // A listing may be late.
-        while self.get(&path_of(last + 1)).await?.is_some() {
+        while self.exists(&path_of(last + 1)).await? {
             last += 1;
         }
         Ok(last)

@@ -238,6 +238,7 @@ impl<'a> Recorder<'a> {
             cluster.set_barrier(BARRIER.into(), ts, BARRIER_LIFE).await?
         );
         self.repository.append(head, std::mem::take(&mut self.entries)).await?;
+        self.repository.check_appended(head.number).await?;
         let idle_ticks = serde_json::json!(head).to_string().len() / IDLE_HEAD_BYTES;
         // The checkpoint of the last changes comes with the next segment, which therefore must not wait.
         let was_idle = std::mem::take(&mut self.bytes) == 0;

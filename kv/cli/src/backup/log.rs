@@ -67,13 +67,24 @@ async fn run(cluster: &Connected, schedule: &Schedule, mut status: LogStatus) ->
     let save = async |status: &LogStatus| {
         let _ = cluster.scheduler.etcd_put(LOG_KEY, json!(status).to_string().into()).await;
     };
+    let has_segments = status.set_ms == Some(schedule.set_ms);
     let report = async |head: &Head, trouble: Option<skerry_backup::Error>| {
         note_segment(&mut status, head);
+        status.set_ms = Some(schedule.set_ms);
         status.error = trouble.map(|error| error.to_string());
         save(&status).await;
     };
-    let recorded =
-        async { Ok(record(cluster, &repository_of(schedule)?, Pace::default(), report).await?) };
+    let recorded = async {
+        let repository = repository_of(schedule)?;
+        // A new run would release the versions with which the old one can go on.
+        if has_segments && repository.last_segment().await? == 0 {
+            return Err(Error(format!(
+                "the log is gone from {}; is it mounted? If it is lost, set the schedule again",
+                schedule.url
+            )));
+        }
+        Ok(record(cluster, &repository, Pace::default(), report).await?)
+    };
     let Err(error) = without_panic(recorded).await;
     save(&LogStatus { error: Some(error.0.clone()), ..status }).await;
     error
