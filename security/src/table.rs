@@ -84,7 +84,8 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ("repairpb.Repair", Admin, &["ListReplicas", "Rebuild"]),
     ("etcdpb.Tenants", Node, &["Sync"]),
     ("etcdpb.Backup", Admin, &["Export", "Changes"]),
-    ("gcpb.Gc", Node, &["Report", "RecordRangeDeletion"]),
+    ("gcpb.Gc", Node, &["Report"]),
+    ("gcpb.Gc", Admin, &["RecordRangeDeletion"]),
     ("gcpb.Gc", Client, &["ListRangeDeletions"]),
     // A barrier holds back the collection of all tenants.
     ("gcpb.Gc", UnlimitedClient, &["SetWatchBarrier"]),

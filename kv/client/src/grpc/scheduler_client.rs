@@ -518,7 +518,7 @@ impl SchedulerClient {
         call_own!(TenantsClient, "etcd_", self.sync(request))
     }
 
-    /// Announces that this store is about to delete `range` with all its versions. Returns the timestamp.
+    /// Announces that `range` is about to lose all its versions. Returns the timestamp.
     pub async fn record_range_deletion(&self, range: KeyBounds<'_>) -> Outcome<Ts> {
         let [start_key, end_key] = [range.start, range.end].map(Bytes::copy_from_slice);
         let request =

@@ -5,7 +5,9 @@ use skerry_backup::range::PREFIX_BYTES;
 use skerry_backup::restore::Contents;
 use skerry_base::time::Clock as _;
 use skerry_proto::backuppb::Space;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::engine::format;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::{KeyspaceConfig, NewKeyspace, NewState, ResetTs};
 
@@ -117,7 +119,7 @@ async fn change_state(cluster: &Connected, name: &str, from: &str, to: &str) -> 
 }
 
 /// Makes a cluster the successor of the one that was backed up: its timestamps go on above all that clients of the old
-/// one can have seen, even after the backup.
+/// one can have seen, even after the backup. Their watches must reload, since they may have seen writes that are lost.
 pub(super) async fn succeed(cluster: &Connected, ts: u64, clock_lead_ms: u64) -> Result<()> {
     let old_clock_ms = (cluster.clock.wall_ms() + LEAD_MS_MAX).saturating_add(clock_lead_ms);
     if old_clock_ms > Ts::PHYSICAL_MS_MAX {
@@ -127,5 +129,10 @@ pub(super) async fn succeed(cluster: &Connected, ts: u64, clock_lead_ms: u64) ->
     }
     let floor = Ts::compose(old_clock_ms, 0).get().max(ts);
     let body = ResetTs { tso: floor.to_string(), force_use_larger: true };
-    cluster.http.post(paths::RESET_TS, &body).await.map(drop)
+    cluster.http.post(paths::RESET_TS, &body).await?;
+    // An older scheduler would refuse an admin, and has no watches.
+    if cluster.format >= format::LOG {
+        cluster.scheduler.record_range_deletion(KeyBounds::ALL).await?;
+    }
+    Ok(())
 }
