@@ -81,6 +81,12 @@ impl Connected {
         Ok(Connected { client, scheduler, http, etcd, id, format, clock })
     }
 
+    /// Makes all further requests those of a standby's writer; with 0, of an ordinary client.
+    pub(crate) fn set_standby_writer(&mut self, writer: u64) {
+        self.client = self.client.as_standby_writer(writer);
+        (self.http.standby_writer, self.etcd.http.standby_writer) = (writer, writer);
+    }
+
     pub(crate) fn wall_clock(&self) -> WallClock {
         let clock = self.clock.clone();
         Rc::new(move || clock.wall_ms() / 1_000)

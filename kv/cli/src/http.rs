@@ -91,12 +91,14 @@ pub(crate) struct Http {
     dialer: Dialer,
     /// The index of the address that answered the last query.
     preferred: AtomicUsize,
+    /// Named in every change, unless it is 0.
+    pub(crate) standby_writer: u64,
 }
 
 impl Http {
     /// A change goes to the first address that accepts a connection, a query to the first that answers it.
     pub(crate) fn new(addresses: Vec<String>) -> Http {
-        Http { addresses, dialer: dialer(), preferred: 0.into() }
+        Http { addresses, dialer: dialer(), preferred: 0.into(), standby_writer: 0 }
     }
 
     /// For a cluster with other certificates than this process uses.
@@ -153,7 +155,11 @@ impl Http {
     }
 
     async fn change(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
-        parsed(&Http::exchange(self.connect().await?, method, path, body).await?)
+        let path = match self.standby_writer {
+            0 => path.to_string(),
+            writer => format!("{path}?{}={writer}", paths::STANDBY_WRITER),
+        };
+        parsed(&Http::exchange(self.connect().await?, method, &path, body).await?)
     }
 
     async fn query(&self, path: &str) -> Result<Value> {

@@ -5,6 +5,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
+use axum::http::Uri;
 use axum::routing::get;
 use serde::{Deserialize, Serialize};
 use skerry_base::time::entropy;
@@ -13,7 +14,7 @@ use skerry_proto::etcdpb::Tenant;
 use slog::info;
 
 use super::handler::{Answer, Api, Json};
-use super::input::{parsed, refused};
+use super::input::{parsed, refused, standby_writer};
 use super::paths;
 use crate::Error;
 use crate::cluster::Cluster;
@@ -90,10 +91,14 @@ async fn show(State(api): State<Api>, Path(name): Path<String>) -> Answer<EtcdTe
     Ok(Json(EtcdTenantShape::new(&cluster, cluster.etcd_tenant(&name)?)))
 }
 
-async fn create(State(api): State<Api>, body: Bytes) -> Answer<EtcdTenantShape> {
-    let (new, state) = (parsed(&body)?, &api.leader_state);
+async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<EtcdTenantShape> {
+    let (new, writer, state) = (parsed(&body)?, standby_writer(&uri)?, &api.leader_state);
     api.wait_until(|| state.cluster().knows_all_etcd_tenants()).await;
-    let tenant = state.decide(|cluster, _| cluster.create_etcd_tenant(new, entropy())).await?;
+    let created = state.decide(|cluster, _| {
+        cluster.check_standby_writer(writer)?;
+        cluster.create_etcd_tenant(new, entropy())
+    });
+    let tenant = created.await?;
     info!(state.logger, "created an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
     api.wait_until(|| state.split_for_etcd_tenant(TenantId(tenant.id))).await;
     Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
@@ -112,9 +117,17 @@ async fn change(
     Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))
 }
 
-async fn delete(State(api): State<Api>, Path(name): Path<String>) -> Answer<EtcdTenantShape> {
-    let state = &api.leader_state;
-    let tenant = state.decide(|cluster, _| cluster.delete_etcd_tenant(&name)).await?;
+async fn delete(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    uri: Uri,
+) -> Answer<EtcdTenantShape> {
+    let (writer, state) = (standby_writer(&uri)?, &api.leader_state);
+    let deleted = state.decide(|cluster, _| {
+        cluster.check_standby_writer(writer)?;
+        cluster.delete_etcd_tenant(&name)
+    });
+    let tenant = deleted.await?;
     info!(state.logger, "deleted an etcd tenant"; "name" => &tenant.name, "id" => tenant.id);
     api.wait_until(|| state.cluster().etcd_tenants().get(TenantId(tenant.id)).is_none()).await;
     Ok(Json(EtcdTenantShape::new(&state.cluster(), &tenant)))

@@ -47,6 +47,11 @@ fn number(text: &str) -> Result<u64, Refusal> {
     text.parse().map_err(|_| refused(format!("{text:?} is not an id")))
 }
 
+/// Returns 0 unless the request is from the writer of a standby.
+pub(super) fn standby_writer(uri: &Uri) -> Result<u64, Refusal> {
+    Parameters::of(uri).number(super::paths::STANDBY_WRITER, 0)
+}
+
 /// Decoded query parameters.
 pub(super) struct Parameters(Vec<(String, Vec<u8>)>);
 

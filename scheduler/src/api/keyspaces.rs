@@ -14,7 +14,7 @@ use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use skerry_proto::types::KeyspaceId;
 
 use super::handler::{Answer, Api, Json, Refusal};
-use super::input::{Parameters, parsed, refused};
+use super::input::{Parameters, parsed, refused, standby_writer};
 use super::paths;
 use super::requests::{KeyspaceConfig, NewKeyspace, NewState, Quota};
 use super::shapes::{KeyspaceShape, KeyspacesShape};
@@ -116,13 +116,16 @@ async fn configure(
 async fn set_state(
     State(api): State<Api>,
     Path(name): Path<String>,
+    uri: Uri,
     body: Bytes,
 ) -> Answer<KeyspaceShape> {
-    let NewState { state } = parsed(&body)?;
+    let (NewState { state }, writer) = (parsed(&body)?, standby_writer(&uri)?);
     let known = KeyspaceState::from_str_name(&state.to_uppercase());
     let state = known.ok_or_else(|| refused(format!("no state is called {state:?}")))?;
-    let decided =
-        api.leader_state.decide(move |cluster, now| cluster.set_keyspace_state(&name, state, now));
+    let decided = api.leader_state.decide(move |cluster, now| {
+        cluster.check_standby_writer(writer)?;
+        cluster.set_keyspace_state(&name, state, now)
+    });
     Ok(KeyspaceShape::new(decided.await?))
 }
 

@@ -61,6 +61,9 @@ pub const FORMAT: &str = "/pd/format";
 pub const PAGE_OVERVIEW: &str = "/page/overview";
 pub const PAGE_ACTIVITY: &str = "/page/activity";
 
+/// The query parameter by which the writer of a standby names itself.
+pub const STANDBY_WRITER: &str = "standby-writer";
+
 /// Puts `value` in the place of the parameter of `path`.
 pub fn with(path: &str, value: impl std::fmt::Display) -> String {
     let (start, end) = path.find('{').zip(path.find('}')).expect("the path has a parameter");

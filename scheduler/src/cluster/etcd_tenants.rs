@@ -119,8 +119,9 @@ impl Cluster {
         if self.format < format::ETCD {
             return Err(invalid("etcd's API can be used after `skerry ctl upgrade finish`"));
         }
-        if !needs_load && self.standby_writer() != 0 {
-            return Err(invalid("this cluster is a standby; `skerry ctl backup promote` opens it"));
+        // Not even its writer may give a standby a tenant that serves.
+        if !needs_load {
+            self.check_standby_writer(0)?;
         }
         if let Some(known) = self.etcd_tenants.named(&name) {
             let state = if known.is_deleted { "is still being deleted" } else { "exists already" };

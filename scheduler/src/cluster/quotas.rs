@@ -111,10 +111,12 @@ impl Cluster {
         }
         let usage = self.usage(now);
         let stored = |id| usage.get(id).copied().unwrap_or(0);
+        // A standby applies the changes of all tenants in one order, so a refusal would stop them all.
+        let is_enforced = self.standby_writer() == 0;
         Some(Quotas {
             is_exceeded: quotas
                 .iter()
-                .map(|(id, quota)| (id.clone(), stored(id) >= *quota))
+                .map(|(id, quota)| (id.clone(), is_enforced && stored(id) >= *quota))
                 .collect(),
         })
     }

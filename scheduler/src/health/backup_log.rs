@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Cluster;
 use crate::cluster::explain::short;
 use crate::health::backups::{Schedule, Status};
+use crate::{Error, Result};
 
 pub const LOG_KEY: &str = "/skerry/backup/log";
 pub const STANDBY_KEY: &str = "/skerry/backup/standby";
@@ -54,6 +55,15 @@ impl Cluster {
     /// Returns 0 unless the cluster is a standby.
     pub fn standby_writer(&self) -> u64 {
         self.standby().map_or(0, |standby| standby.writer)
+    }
+
+    /// Guards the changes of tenants and keyspaces that a standby's writer would not undo. Others name the writer 0.
+    pub fn check_standby_writer(&self, named: u64) -> Result<()> {
+        Err(Error::InvalidValue(String::from(match named {
+            _ if named == self.standby_writer() => return Ok(()),
+            0 => "this cluster is a standby; `skerry ctl backup promote` opens it",
+            _ => "this command is not the writer of a standby",
+        })))
     }
 }
 

@@ -10,6 +10,7 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId, Ts};
 use skerry_raftstore::engine::format;
 
+use super::backup_log::{STANDBY_KEY, Standby};
 use super::{Facts, Survey};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
@@ -272,6 +273,11 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
         assert_eq!(is_over(&cluster, 2), Some(state == "over"));
         let title = format!("Warning: The tenant client/a is {state} its quota");
         assert_eq!(titles(&facts(&cluster, 2)), if state.is_empty() { "" } else { &title });
+    }
+    for (writer, is_enforced) in [(7, false), (0, true)] {
+        let standby: Standby = Standby { writer, ..Standby::default() };
+        cluster.install(cluster.etcd_put_json(STANDBY_KEY.into(), &standby).changes, at(2));
+        assert_eq!(is_over(&cluster, 2), Some(is_enforced));
     }
     for bytes in [30, 70] {
         (5..60).for_each(|seconds| report(&mut cluster, 1, seconds, Some(bytes)));

@@ -63,6 +63,7 @@ impl Keyspace for Keyspaces {
             let unknown = |_| Error::InvalidValue(format!("no state has the number {state}"));
             let state = KeyspaceState::try_from(state).map_err(unknown)?;
             let name = cluster.keyspace_by_id(id.unwrap_or_default())?.name;
+            cluster.check_standby_writer(0)?;
             cluster.set_keyspace_state(&name, state, now)
         });
         reply(&self.leader_state, changed.await, |header, keyspace| UpdateKeyspaceStateResponse {

@@ -58,7 +58,7 @@ pub(crate) struct Promotion {
     /// Do without the rest of the log, if that cannot be read
     #[arg(long)]
     as_is: bool,
-    /// Even if the standby was interrupted amid its writes, and may have half a transaction
+    /// Even if the standby was interrupted amid its writes, and may have half a transaction or tenant
     #[arg(long, requires = "as_is")]
     force: bool,
 }
@@ -272,7 +272,7 @@ impl Writer {
 
     /// A store that is down hears of the writer when it registers.
     async fn wait_for_stores(&mut self, writer: u64) -> Result<()> {
-        self.cluster.client = self.cluster.client.as_standby_writer(writer);
+        self.cluster.set_standby_writer(writer);
         let client = &self.cluster.client;
         let wait = async |store: &Store| {
             // There is no such cut, so this changes nothing.
