@@ -1,5 +1,6 @@
 //! Continuous backups and standbys.
 
+use skerry_client::{Event, Start, WatchOptions};
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
 use skerry_tests::client::http_with_body;
@@ -30,6 +31,75 @@ fn reach(at: SocketAddr, copy: &str, ts: u64) -> Value {
 
 fn follow(launch: Launch) -> Process {
     launch.argument("--follow").start_until("is a standby")
+}
+
+/// Returns the keys of a copy that had the key `lost` at `ts`, once its watch has caught up.
+async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
+    let (options, end) = (WatchOptions::prefix("").from(Start::After(ts.into())), now(at));
+    let mut watch = connect(at).await.watch(options).await.unwrap();
+    let mut keys = std::collections::BTreeSet::from([b"lost".to_vec()]);
+    loop {
+        match watch.next().await.unwrap() {
+            Event::Checkpoint(ts) if ts.get() >= end => break,
+            Event::Reload { start, end, pairs, .. } => {
+                keys.retain(|key| *key < start || !end.is_empty() && *key >= end);
+                keys.extend(pairs.into_iter().map(|it| it.key));
+            }
+            Event::Commit { changes, .. } => keys.extend(changes.into_iter().map(|it| it.key)),
+            _ => {}
+        }
+    }
+    keys.into_iter().map(|key| String::from_utf8(key).unwrap()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promotion() {
+    let ground = Ground::new();
+    let [(_source, from), (_restored, restored), (_standby, standby)] =
+        ["source", "restored", "standby"].map(|name| cluster(&ground, name));
+    let folder = place(&ground, "backups");
+    run(from, "txn put kept 1");
+    run(from, &format!("backup every 1h {folder} --log"));
+    reach(from, "log", 0);
+    let _follower = follow(command(standby, &format!("backup restore {folder}")));
+    reach(standby, "standby", 1);
+    run(from, "backup stop");
+    until("the barrier goes", || (!run(from, "gc status").contains("backup-log")).then_some(()));
+    run(from, "txn put lost 1");
+    let token = now(from);
+    run(restored, &format!("backup restore {folder}"));
+    run(standby, "backup promote");
+    for at in [restored, standby] {
+        assert_eq!(keys_of_resumed_copy(at, token).await, ["kept"]);
+    }
+}
+
+/// As if its file system were unmounted for a while.
+#[test]
+fn the_log_waits_for_its_folder_and_begins_anew_only_when_told() {
+    let ground = Ground::new();
+    let ((_source, from), (_target, to)) = (cluster(&ground, "source"), cluster(&ground, "target"));
+    let (folder, away) = (place(&ground, "backups"), ground.path("away"));
+    let every = format!("backup every 1h {folder} --log");
+    let lose_folder = || {
+        std::fs::rename(&folder, &away).unwrap();
+        until("it is missed", || {
+            run(from, "backup status").contains("is it mounted?").then_some(())
+        });
+    };
+    run(from, &every);
+    let since = reach(from, "log", 0)["since"].clone();
+    lose_folder();
+    run(from, "txn put a 1");
+    std::fs::rename(&away, &folder).expect("nothing was left in its place");
+    assert_eq!(reach(from, "log", now(from))["since"], since);
+    run(to, &format!("backup verify {folder}"));
+    run(to, &format!("backup restore {folder}"));
+    assert_eq!(run(to, "txn get a").trim(), "1");
+
+    lose_folder();
+    run(from, &every);
+    assert_ne!(reach(from, "log", now(from))["since"], since);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -117,6 +187,9 @@ async fn a_standby_follows_through_kills_and_is_promoted() {
     let follower = follow(restore(to));
     reach(to, "standby", now(from));
     follower.signal(rustix::process::Signal::STOP);
+    let disable = r#"{"state":"disabled"}"#;
+    let (_, refusal) = http_with_body(to, "PUT", "/pd/api/v2/keyspaces/shop/state", disable);
+    assert!(refusal.contains("is a standby"), "{refusal}");
     shop.delete_range("s", "").await.unwrap();
     run(from, "txn delete b");
     reach(from, "log", now(from));
@@ -286,6 +359,9 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     reach(to, "standby", now(from));
     let copy = |name| Etcd::at(standby.etcd_address()).tenant(name);
     assert!(copy("shop").get("a").is_err());
+    let restore = |words: &str| ctl(to, &format!("backup restore {folder} --etcd-tenant {words}"));
+    ctl(to, "etcd delete shop").assert_failed(&["is a standby"]);
+    restore("shop --into-etcd-tenant early").assert_failed(&["is a standby"]);
 
     run(to, "backup promote");
     assert_eq!([kvs(&copy("shop")), kvs(&copy("late"))], [kvs(&shop), kvs(&late)]);
@@ -295,7 +371,6 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     let first = &json(to, "etcd list")[0];
     assert!(first["id"] == 2 && first["quota_bytes"] == 1 << 30, "{first}");
 
-    let restore = |words: &str| ctl(to, &format!("backup restore {folder} --etcd-tenant {words}"));
     restore(&format!("shop --revision {revision} --into-etcd-tenant then")).assert_clean();
     restore("late --into-etcd-tenant again").assert_clean();
     assert_eq!([kvs(&copy("then")), kvs(&copy("again"))], [then, kvs(&late)]);
