@@ -191,16 +191,16 @@ impl Client {
             return true;
         }
         let current = error.epoch_not_match.iter().flat_map(|hint| &hint.current_regions);
-        let mut has_split = false;
-        for region in
-            current.filter(|region| region.epoch().version > failed.region.epoch().version)
-        {
+        let version = failed.region.epoch().version;
+        for region in current.filter(|region| region.epoch().version > version) {
             // After a split, the parts are usually led from the same store.
             let leader = region.peer_on_store(failed.peer.store()).copied();
             self.regions().insert(Route::new(region.clone(), leader));
-            has_split = true;
         }
-        has_split
+        // After a merge and a split, the region with this id may have none of its former keys.
+        let cached = self.regions().find(&failed.region.start_key);
+        error.epoch_not_match.is_some()
+            && cached.is_none_or(|route| route.region.epoch().version > version)
     }
 
     /// Asks the scheduler for a better route. If it has none, or is down, moves on to the next replica.

@@ -20,7 +20,7 @@ use crate::regions::{RegionCache, Route};
 use crate::transport::BoxFuture;
 use crate::{Client, CommitMode, Error, Options, Result, Transport};
 
-/// Gives the scripted responses in order, and then refuses. Its scheduler knows no regions.
+/// Gives the scripted responses in order, and then refuses. Its scheduler knows one region at most.
 #[derive(Default)]
 struct Script(Mutex<State>);
 
@@ -28,6 +28,7 @@ struct Script(Mutex<State>);
 struct State {
     responses: VecDeque<Result<Response>>,
     sent: Vec<(u64, Request)>,
+    region: Option<Region>,
     now: Duration,
     ts: u64,
 }
@@ -53,7 +54,7 @@ impl Transport for Script {
     }
 
     fn region<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
-        Box::pin(async { refused() })
+        Box::pin(async { self.state().region.clone().map_or_else(refused, |it| Ok((it, None))) })
     }
 
     fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
@@ -138,6 +139,17 @@ fn without_a_scheduler_the_leader_is_found_by_hints_and_by_trying_each_replica()
     (0..2).for_each(|_| block_on(client.put("k", "v")).unwrap());
     let stores: Vec<u64> = script.state().sent.iter().map(|(store, _)| *store).collect();
     assert_eq!((stores, client.retries()), (vec![1, 2, 3, 2, 2], 3));
+}
+
+#[test]
+fn the_scheduler_is_asked_if_a_region_has_none_of_its_former_keys() {
+    let epoch_not_match = Some(EpochNotMatch { current_regions: vec![region(3, "m", "")] });
+    let (client, script) =
+        scripted([put(Some(errorpb::Error { epoch_not_match, ..Default::default() })), put(None)]);
+    script.state().region = Some(Region { id: 2, ..region(3, "", "m") });
+    block_on(client.put("c", "v")).unwrap();
+    let ids = Vec::from_iter(script.state().sent.iter_mut().map(|it| it.1.context().region_id));
+    assert_eq!(ids, [1, 2]);
 }
 
 #[test]
