@@ -474,10 +474,11 @@ impl Repository {
         }
     }
 
-    pub(crate) async fn exists(&self, path: &Path) -> Result<bool> {
+    /// Returns a text that changes with the file, if there is one.
+    pub(crate) async fn entity_tag(&self, path: &Path) -> Result<Option<String>> {
         match self.store.head(path).await {
-            Ok(_) => Ok(true),
-            Err(object_store::Error::NotFound { .. }) => Ok(false),
+            Ok(found) => Ok(found.e_tag),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.failed("read", path, &error)),
         }
     }

@@ -49,14 +49,26 @@ impl Repository {
         }
     }
 
-    /// Takes a new segment back, and fails, if the one before it is gone. A folder that is unmounted or replaced takes
-    /// new files without an error, and they would be missing once it is back.
-    pub(super) async fn check_appended(&self, number: u64) -> Result<()> {
-        if number == 1 || self.exists(&path_of(number - 1)).await? {
-            return Ok(());
+    /// Takes a new segment back, and fails, unless it lies after its predecessor. A folder that is unmounted or
+    /// replaced takes new files without an error, and the log would have a gap or a fork once it is back.
+    ///
+    /// Returns its entity tag. With that as `known`, the next check need not read it.
+    pub(super) async fn check_appended(
+        &self,
+        head: &Head,
+        known: Option<String>,
+    ) -> Result<Option<String>> {
+        let (tag, before) = (self.entity_tag(&path_of(head.number)).await?, head.number - 1);
+        let begins_run = head.opened_ts == head.since;
+        if begins_run || known.is_some() && self.entity_tag(&path_of(before)).await? == known {
+            return Ok(tag);
         }
-        self.delete(&path_of(number)).await?;
-        Err(self.missing(number - 1))
+        let found = self.log_head(before).await;
+        let checked = found.and_then(|it| self.check_follows(head, Some(it.closed_ts)));
+        if let Err(Error::Corrupted { .. } | Error::Refused(_)) = checked {
+            self.delete(&path_of(head.number)).await?;
+        }
+        checked.map(|()| tag)
     }
 
     pub(super) async fn segment(&self, number: u64) -> Result<Option<Segment>> {
@@ -117,7 +129,7 @@ impl Repository {
             last = self.numbers_in(folder).await?.pop().unwrap_or(0);
         }
         // A listing may be late.
-        while self.exists(&path_of(last + 1)).await? {
+        while self.get(&path_of(last + 1)).await?.is_some() {
             last += 1;
         }
         Ok(last)

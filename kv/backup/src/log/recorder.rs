@@ -52,6 +52,8 @@ struct Recorder<'a> {
     inputs: FuturesUnordered<LocalBoxFuture<'a, Input>>,
     /// That of the last segment, but with the checkpoints, tokens and tenants after `entries`.
     head: Head,
+    /// That of the last segment, if this recorder has written it.
+    entity_tag: Option<String>,
     entries: Vec<Entry>,
     bytes: usize,
     raw_checkpoints: BTreeMap<Space, u64>,
@@ -125,6 +127,7 @@ impl<'a> Recorder<'a> {
             inputs: FuturesUnordered::new(),
             barrier_ts: head.ts.min(head.raw_ts),
             head,
+            entity_tag: None,
             entries: Vec::new(),
             bytes: 0,
             raw_checkpoints: BTreeMap::new(),
@@ -238,7 +241,7 @@ impl<'a> Recorder<'a> {
             cluster.set_barrier(BARRIER.into(), ts, BARRIER_LIFE).await?
         );
         self.repository.append(head, std::mem::take(&mut self.entries)).await?;
-        self.repository.check_appended(head.number).await?;
+        self.entity_tag = self.repository.check_appended(head, self.entity_tag.take()).await?;
         let idle_ticks = serde_json::json!(head).to_string().len() / IDLE_HEAD_BYTES;
         // The checkpoint of the last changes comes with the next segment, which therefore must not wait.
         let was_idle = std::mem::take(&mut self.bytes) == 0;

@@ -138,6 +138,19 @@ fn no_replay_passes_a_lost_or_foreign_segment() {
 }
 
 #[test]
+fn a_segment_is_taken_back_if_its_predecessor_is_gone_or_replaced() {
+    let foreign = Head { closed_ts: 49, ..head(4) };
+    for (fourth, stays) in [(Some(head(4)), true), (Some(foreign), false), (None, false)] {
+        let at = example();
+        let tag = block_on(at.check_appended(&head(4), None)).unwrap();
+        block_on(at.delete(&path_of(4))).unwrap();
+        fourth.iter().chain([&head(5)]).for_each(|it| block_on(at.append(it, vec![])).unwrap());
+        assert_eq!(block_on(at.check_appended(&head(5), tag)).is_ok(), stays);
+        assert_eq!(block_on(at.segment(5)).unwrap().is_some(), stays);
+    }
+}
+
+#[test]
 fn the_segments_of_a_year_are_found_and_expire() {
     let (at, year) = (Repository::in_memory(), 10_512_000);
     // A scheduler that was frozen for long has written the first.
