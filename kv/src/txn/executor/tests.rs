@@ -468,10 +468,10 @@ fn a_read_at_a_timestamp_that_was_never_issued_is_refused_and_lifts_no_commit() 
 }
 
 #[test]
-fn a_commit_may_be_a_minute_ahead_but_not_in_the_far_future() {
+fn a_commit_may_be_seconds_ahead_but_not_in_the_far_future() {
     let mut world = World::new();
     world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
-    let (keys, start_ts, commit_ts) = (|| vec![key("k")], Ts::from(10), Ts::compose(62_000, 0));
+    let (keys, start_ts, commit_ts) = (|| vec![key("k")], Ts::from(10), Ts::compose(5_001, 0));
     let outcomes = [(Ts::from(5), Ts::from(6)), (start_ts, commit_ts)].into();
     let attempts = [
         without_output(world.begin(Commit { keys: keys(), start_ts, commit_ts })),
@@ -486,7 +486,7 @@ fn a_commit_may_be_a_minute_ahead_but_not_in_the_far_future() {
         let refused = refused.expect("it writes nothing").unwrap_err();
         assert!(matches!(refused, Error::NotGiven { ts, .. } if ts == commit_ts), "{refused}");
     }
-    world.write(Commit { keys: keys(), start_ts, commit_ts: Ts::compose(60_000, 0) }).unwrap();
+    world.write(Commit { keys: keys(), start_ts, commit_ts: Ts::compose(5_000, 0) }).unwrap();
 }
 
 #[test]

@@ -11,7 +11,7 @@
 //!    clocks did. One fetch is in flight at a time, and callers that arrive meanwhile share the next.
 //! 3. A timestamp that is still beyond the horizon is rejected.
 //!
-//! A commit may be a minute further ahead ([`Horizon::admit_commit`]). One in the far future would block the writers of
+//! A commit may be a little further ahead ([`Horizon::admit_commit`]). One in the far future would block the writers of
 //! its key, and watches and standbys would have to keep it until then.
 //!
 //! A limited client gets no estimate and no allowance ([`Horizon::admit_exactly`]), or it could keep hiding the latest
@@ -47,7 +47,7 @@ use crate::txn::error::{Error, Result};
 const ALLOWANCE: Duration = Duration::from_secs(1);
 
 /// Further slack for a commit. Another store may have chosen its timestamp, within a horizon that is further ahead.
-const COMMIT_ALLOWANCE_MS: u64 = 60_000;
+const COMMIT_ALLOWANCE_MS: u64 = 4_000;
 
 /// A source of scheduler timestamps, with a clock to measure the time between them.
 pub trait Timestamps: Send + Sync {
