@@ -165,7 +165,9 @@ impl Scene {
 
     fn must_be_missed(&mut self, store_seconds: f64) {
         self.must_be_named(2.0, &[&format!("{} is not responding", self.machine.scheduler())]);
-        self.store_must_be_named(store_seconds, "is not responding");
+        // A new leader has not seen the store's connection close.
+        let seconds = if self.victim == self.leader { 10.0 } else { store_seconds };
+        self.store_must_be_named(seconds, "is not responding");
     }
 
     /// Lets the fault last for a while, and at least until all loads are served in spite of it.
