@@ -12,6 +12,8 @@ use crate::{Error, Result};
 
 pub const LOG_KEY: &str = "/skerry/backup/log";
 pub const STANDBY_KEY: &str = "/skerry/backup/standby";
+/// What a standby tells all but its writer.
+pub const REFUSAL: &str = "this cluster is a standby; `skerry ctl backup promote` opens it";
 
 /// Outlasts an election, and the lock of a client that has died.
 const LAG_MAX: Duration = Duration::from_secs(60);
@@ -61,7 +63,7 @@ impl Cluster {
     pub fn check_standby_writer(&self, named: u64) -> Result<()> {
         Err(Error::InvalidValue(String::from(match named {
             _ if named == self.standby_writer() => return Ok(()),
-            0 => "this cluster is a standby; `skerry ctl backup promote` opens it",
+            0 => REFUSAL,
             _ => "this command is not the writer of a standby",
         })))
     }

@@ -181,6 +181,7 @@ async fn make(
     options: Options,
     is_json: bool,
 ) -> Result<Answer> {
+    standby::refuse_if_standby(cluster).await?;
     let (repository, began) = (
         Repository::open_or_create(&place.url)?
             .with_key(place.key()?)
@@ -360,6 +361,7 @@ fn schedule_of(
 
 /// Sets the schedule. Only a scheduler has the credentials that count, so its first attempt is their test.
 async fn every(cluster: &Connected, schedule: Schedule) -> Result<Answer> {
+    standby::refuse_if_standby(cluster).await?;
     if schedule.key_file.is_some() && cluster.format < format::HISTORY {
         let reason =
             "an older scheduler would ignore the key; run `skerry ctl upgrade finish` first";

@@ -361,7 +361,13 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     assert!(copy("shop").get("a").is_err());
     let restore = |words: &str| ctl(to, &format!("backup restore {folder} --etcd-tenant {words}"));
     ctl(to, "etcd delete shop").assert_failed(&["is a standby"]);
-    restore("shop --into-etcd-tenant early").assert_failed(&["is a standby"]);
+    restore("shop").assert_failed(&["is a standby"]);
+    for verb in ["create", "every 1h"] {
+        let elsewhere = place(&ground, "elsewhere");
+        ctl(to, &format!("backup {verb} {elsewhere}")).assert_failed(&["is a standby"]);
+    }
+    let loading = r#"{"name":"early","needs_load":true}"#;
+    assert!(http_with_body(to, "POST", "/pd/api/v1/etcd", loading).1.contains("is a standby"));
 
     run(to, "backup promote");
     assert_eq!([kvs(&copy("shop")), kvs(&copy("late"))], [kvs(&shop), kvs(&late)]);

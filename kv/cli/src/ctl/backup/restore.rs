@@ -101,6 +101,7 @@ pub(super) async fn run(
             (arguments.destination.restart, arguments.selection.bytes_per_second());
         return standby::follow(cluster, &arguments.place, restart, rate, is_json).await;
     }
+    standby::refuse_if_standby(&cluster).await?;
     if arguments.etcd.etcd_tenant.is_some() {
         return restore_etcd_tenant(&cluster, &repository, &arguments, is_json).await;
     }

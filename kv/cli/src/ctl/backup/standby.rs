@@ -29,7 +29,7 @@ use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::metapb::Store;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::format;
-use skerry_scheduler::health::backup_log::{LogStatus, STANDBY_KEY, Standby};
+use skerry_scheduler::health::backup_log::{LogStatus, REFUSAL, STANDBY_KEY, Standby};
 use tokio::time::{sleep, timeout};
 
 use super::etcd::unwritten;
@@ -100,6 +100,14 @@ pub(super) async fn get(scheduler: &SchedulerClient) -> Result<Option<Standby<Pr
     Ok(scheduler.etcd_get(STANDBY_KEY).await?.map(|it| serde_json::from_slice(&it)).transpose()?)
 }
 
+/// Fails for a standby, which would refuse this command only later and less clearly.
+pub(super) async fn refuse_if_standby(cluster: &Connected) -> Result<()> {
+    match cluster.scheduler.etcd_get(STANDBY_KEY).await {
+        Ok(Some(_)) => Err(Error(REFUSAL.to_string())),
+        _ => Ok(()),
+    }
+}
+
 /// Runs until another command takes over, or the log cannot be followed.
 pub(super) async fn follow(
     cluster: Connected,
@@ -164,7 +172,8 @@ pub(super) async fn promote(
             while writer.step(&repository, true, 0, is_json).await? {}
             Ok(())
         };
-        let advice = "The cluster is still a standby; --as-is opens it without the rest of the log";
+        let advice = "The cluster is still a standby, and no command follows the log any more; --as-is opens it \
+                      without the rest";
         rest.await.map_err(|Error(reason)| Error(format!("{reason}. {advice}")))?;
     }
     let Progress { stage, position, clock_lead_ms, revision, unread, .. } =
