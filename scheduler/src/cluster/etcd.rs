@@ -46,7 +46,7 @@ impl Cluster {
     }
 
     /// Writes a key of the scheduler's own, which the limits for clients do not apply to.
-    pub(super) fn etcd_put_json(&self, key: String, value: &impl serde::Serialize) -> Decision<()> {
+    pub(crate) fn etcd_put_json(&self, key: String, value: &impl serde::Serialize) -> Decision<()> {
         let revision = self.etcd_revision() + 1;
         let pair = KeyValue {
             key: key.into(),
