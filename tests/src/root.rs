@@ -1,7 +1,7 @@
 //! A test that mounts disks or makes networks runs again as root, in namespaces of its own.
 //!
-//! So an ordinary user can run it, it leaves nothing behind, and no other test notices it. Chromium, for one, aborts its
-//! requests whenever an address of its machine comes or goes.
+//! So an ordinary user can run it, it leaves nothing behind, and no other test notices it. Chromium, for one, aborts
+//! its requests whenever an address of its machine comes or goes.
 
 use std::process::Command;
 

@@ -36,10 +36,10 @@ fn follow(launch: Launch) -> Process {
 /// Returns the keys of a copy that had the key `lost` at `ts`, once its watch has caught up.
 async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
     let (options, end) = (WatchOptions::prefix("").from(Start::After(ts.into())), now(at));
-    let mut watch = connect(at).await.watch(options).await.unwrap();
+    let mut watch = connect(at).await.watch(options).await.expect("it opens");
     let mut keys = std::collections::BTreeSet::from([b"lost".to_vec()]);
     loop {
-        match watch.next().await.unwrap() {
+        match watch.next().await.expect("it goes on") {
             Event::Checkpoint(ts) if ts.get() >= end => break,
             Event::Reload { start, end, pairs, .. } => {
                 keys.retain(|key| *key < start || !end.is_empty() && *key >= end);
@@ -49,7 +49,7 @@ async fn keys_of_resumed_copy(at: SocketAddr, ts: u64) -> Vec<String> {
             _ => {}
         }
     }
-    keys.into_iter().map(|key| String::from_utf8(key).unwrap()).collect()
+    keys.into_iter().map(|key| String::from_utf8(key).expect("text")).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
