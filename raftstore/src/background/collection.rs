@@ -4,10 +4,11 @@
 //! * Received files are kept while their snapshot is accepted but not installed, and for a while after they arrive,
 //!   since their raft message may still be queued.
 //! * Built files are kept for a while after they were last requested, if the region is still here: raft offers them to
-//!   a follower, and another follower may need the same ones.
+//!   a follower, and again if the transfer fails.
+//! * Neither kind is kept for a while if the region has a newer snapshot of that kind.
 //!
-//! Received files are removed as soon as they are installed. All others are checked periodically, and none survive a
-//! restart ([`crate::store::recover`]).
+//! Received files are removed as soon as they are installed, and built ones as soon as no follower waits for them. All
+//! others are checked periodically, and none survive a restart ([`crate::store::recover`]).
 //!
 //! Removing files too early only costs a transfer: the sender reports that they are missing, and the receiver checks
 //! for them before it accepts ([`snapshot::SnapManager::has`](crate::snapshot::SnapManager::has)).
@@ -67,7 +68,9 @@ impl SnapshotSweeper {
     fn is_needed(&self, environment: &Environment, id: &SnapshotId, side: Side) -> bool {
         // Files that appeared after the listing are new.
         let since = self.since.get(&(*id, side)).copied().unwrap_or(self.ticks);
-        let is_new = self.ticks - since < environment.config.snapshot_keep_ticks;
+        let mut later = self.since.keys().filter(|(it, _)| it.region_id == id.region_id && it > id);
+        let is_new = self.ticks - since < environment.config.snapshot_keep_ticks
+            && later.all(|(_, other)| *other != side);
         let region_id = RegionId::new(id.region_id);
         let meta = environment.meta.lock().expect("no holder panics");
         match side {
@@ -79,9 +82,18 @@ impl SnapshotSweeper {
 
 /// Removes the files of one snapshot now, unless they are in use.
 pub(super) fn discard(environment: &Environment, id: SnapshotId, side: Side) {
-    let is_another = |other: &SnapshotId, other_side| (*other, other_side) != (id, side);
-    if let Err(error) = environment.snapshots.collect(&is_another) {
-        warn!(environment.logger, "could not remove an unneeded snapshot";
-            "snapshot" => %id, "error" => %error);
+    remove(environment, |other, other_side| (*other, other_side) == (id, side));
+}
+
+/// Removes the snapshots that were built of a region up to `index`, unless they are in use.
+pub(super) fn remove_built(environment: &Environment, region_id: RegionId, index: u64) {
+    remove(environment, |id, side| {
+        side == Side::Sender && id.region_id == region_id.get() && id.index <= index
+    });
+}
+
+fn remove(environment: &Environment, is_unneeded: impl Fn(&SnapshotId, Side) -> bool) {
+    if let Err(error) = environment.snapshots.collect(&|id, side| !is_unneeded(id, side)) {
+        warn!(environment.logger, "could not remove an unneeded snapshot"; "error" => %error);
     }
 }

@@ -84,6 +84,9 @@ impl Background {
                 }
                 BackgroundTask::Reconfigure(config) => self.environment.config = config,
                 BackgroundTask::KeepSnapshot(id) => self.collection.note_request(id),
+                BackgroundTask::RemoveSnapshots { region_id, index } => {
+                    collection::remove_built(&self.environment, region_id, index);
+                }
                 BackgroundTask::InstallSnapshot { step: 1.., .. } => {
                     let waiting = match self
                         .environment

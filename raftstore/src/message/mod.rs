@@ -443,6 +443,8 @@ pub enum BackgroundTask {
     Tick,
     /// Restart the retention period of a snapshot that was just built.
     KeepSnapshot(SnapshotId),
+    /// Remove the snapshots that were built of a region, up to this index.
+    RemoveSnapshots { region_id: RegionId, index: u64 },
     /// Load an accepted snapshot into the data engine.
     InstallSnapshot {
         id: SnapshotId,

@@ -337,6 +337,7 @@ impl Peer {
         self.tick_proposals();
         self.tick_reads();
         self.tick_log_gc();
+        self.tick_outgoing(effects);
         self.tick_stale(effects);
         self.tick_report(effects);
         self.tick_sleep(effects);

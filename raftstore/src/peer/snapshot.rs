@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use raft::eraftpb::Message;
-use raft::{Ready, SnapshotStatus};
+use raft::{ProgressState, Ready, SnapshotStatus};
 use skerry_proto::raft_serverpb::{
     PeerState, RaftApplyState, RaftSnapshotData, RaftTruncatedState, RegionLocalState,
 };
@@ -81,6 +81,9 @@ impl Peer {
                 "region" => self.region().id, "reason" => reason);
         }
         let is_there = built.is_ok();
+        if let Ok(snapshot) = &built {
+            self.raft_group.mut_store().outgoing.stored = Some(snapshot.get_metadata().index);
+        }
         let storage = self.raft_group.store();
         storage.outgoing.built(built.ok().filter(|snapshot| storage.can_send(snapshot)));
         if is_there && self.is_active() {
@@ -108,6 +111,23 @@ impl Peer {
                 storage.can_send(snapshot)
                     && snapshots.has(SnapshotId { region_id, term, index }, Side::Sender)
             });
+        }
+    }
+
+    /// Has the built snapshots removed once no follower waits for one. A store that gives many replicas away would
+    /// otherwise keep a second copy of each.
+    pub(super) fn tick_outgoing(&mut self, effects: &mut Effects) {
+        let outgoing = &self.raft_group.store().outgoing;
+        let Some(index) = outgoing.stored else { return };
+        if !self.is_leader() {
+            outgoing.discard();
+        }
+        let is_being_sent =
+            self.raft_group.raft.prs().iter().any(|(_, it)| it.state == ProgressState::Snapshot);
+        if !outgoing.is_pending() && !is_being_sent {
+            self.raft_group.mut_store().outgoing.stored = None;
+            let region_id = self.region_id();
+            effects.background.push(BackgroundTask::RemoveSnapshots { region_id, index });
         }
     }
 

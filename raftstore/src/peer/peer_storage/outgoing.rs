@@ -26,6 +26,8 @@ pub(crate) struct OutgoingSnapshot {
     build: RefCell<Build>,
     /// The last snapshot that raft took, and how often it was sent. Kept to retry a failed transfer.
     taken: RefCell<Option<(Box<Snapshot>, u32)>>,
+    /// The index of the newest snapshot whose files are on disk.
+    pub(crate) stored: Option<u64>,
 }
 
 impl OutgoingSnapshot {

@@ -23,12 +23,42 @@ fn a_snapshot_that_cannot_be_built_now_is_asked_for_again_and_one_that_cannot_be
     cluster.run(20);
     assert_eq!(cluster.value_on(4, "k7").as_deref(), Some("v"));
     assert_eq!(cluster.snapshots(4), Vec::<String>::new(), "what is installed goes");
-    cluster.run(100);
-    assert_eq!(
-        cluster.snapshots(leader),
-        Vec::<String>::new(),
-        "an unused snapshot is deleted too"
-    );
+}
+
+/// Regression: a store kept all that it had sent in the last ten minutes, and balancing filled its disk.
+#[test]
+fn a_built_snapshot_is_kept_while_a_follower_waits_for_it_and_no_longer() {
+    for is_deposed in [false, true] {
+        let mut cluster = Cluster::led(4, 3);
+        let leader = cluster.leader(1).0;
+        cluster.muted_to = Some((1, 4));
+        cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
+        (cluster.refusals, cluster.muted_to) = (usize::MAX, None);
+        for _ in 0..4 {
+            cluster.run(4);
+            assert_eq!(cluster.snapshots(leader).len(), 1);
+        }
+        if is_deposed {
+            cluster.hand_over(1, leader % 3 + 1);
+        } else {
+            cluster.refusals = 0;
+        }
+        cluster.run(10);
+        assert_eq!(cluster.snapshots(leader), Vec::<String>::new(), "deposed: {is_deposed}");
+    }
+}
+
+#[test]
+fn only_the_newest_snapshot_of_a_region_is_kept_on_each_side_and_not_for_ever() {
+    let mut cluster = Cluster::new(1, 1);
+    for name in ["gen_1_6_7", "gen_1_6_8", "rev_1_6_9", "rev_1_7_5", "rev_2_6_6"] {
+        let path = cluster.machines[&1].directory.path().join(format!("{name}.meta"));
+        std::fs::write(path, "x").expect("write");
+    }
+    cluster.run(50);
+    assert_eq!(cluster.snapshots(1), ["Sender 1_6_8", "Receiver 1_7_5", "Receiver 2_6_6"]);
+    cluster.run(50);
+    assert_eq!(cluster.snapshots(1), Vec::<String>::new());
 }
 
 #[test]
@@ -52,7 +82,6 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_built_ane
     for (refusals, built) in [(3, 1), (7, 2)] {
         let mut cluster = Cluster::led(4, 3);
         cluster.put_twenty("k");
-        let leader = cluster.leader(1).0;
         cluster.refusals = refusals;
         cluster.change(1, &[(ConfChangeType::AddLearnerNode, peer(14, 4))]);
         let mut files = BTreeSet::new();
@@ -60,7 +89,8 @@ fn a_snapshot_that_was_refused_is_sent_again_a_few_times_and_only_then_built_ane
             // Advance the index, so that a rebuilt snapshot can be recognised.
             done(cluster.put(1, "more", "v"));
             cluster.run(1);
-            files.extend(cluster.snapshots(leader));
+            let sent = cluster.overheard.iter().filter_map(crate::snapshot::of_message);
+            files.extend(sent.map(|(id, _)| id));
         }
         assert_eq!((cluster.refusals, files.len()), (0, built), "{files:?}");
     }
