@@ -3,9 +3,10 @@
 //! 1. Stores that are up are sorted by their score. If fullest and emptiest differ by no more than the tolerance,
 //!    nothing is done.
 //! 2. Sources are tried fullest first, sampling a few regions of each: first replicas that need a snapshot anyway, then
-//!    followers, then leaders.
+//!    followers, then leaders. Small regions come last: their moves change little.
 //! 3. Targets are tried emptiest first. A target must be eligible, no closer to the other replicas, and still emptier
-//!    than the source after the move.
+//!    than the source after the move. Here a region counts as at least an average one, as in PD. Otherwise the smallest
+//!    would go back and forth to even out what each write changes.
 //!
 //! **It never undoes the work of [`super::hot`].** In a region that stays hot it does not move the leader's replica,
 //! and moves another only if that does not widen the gap in write load.
@@ -46,7 +47,7 @@ pub(super) fn plan(
         report.summary = balanced(view, &scored, difference, begins_above);
         return None;
     }
-    let mut is_possible = false;
+    let (mut is_possible, average_mib) = (false, average_mib(view, &scored));
     for (place, (source, score)) in scored.iter().enumerate() {
         // The stores with a lower score, emptiest first.
         let targets: Vec<StoreId> =
@@ -55,9 +56,9 @@ pub(super) fn plan(
         if score - emptiest.1 <= tolerance * REST {
             break;
         }
-        for id in candidates(view, *source, rng) {
+        for id in candidates(view, *source, average_mib, rng) {
             let Some(record) = view.regions.get(id) else { continue };
-            let size = i64::try_from(record.weight()).unwrap_or(i64::MAX);
+            let size = i64::try_from(record.weight().max(average_mib)).unwrap_or(i64::MAX);
             // Compare the scores after the move: if the target overtook the source, the replica would be moved back.
             let after = view.region_score(*source, -size);
             let improves = |target: &&StoreId| {
@@ -116,8 +117,19 @@ fn usual_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
     scored.iter().map(|(_, score)| score).sum::<f64>() / count.max(1) as f64
 }
 
-/// Samples regions with a replica on `source`, cheapest to move first.
-fn candidates(view: &ClusterView<'_>, source: StoreId, rng: &mut Rng) -> Vec<RegionId> {
+/// The average size of a replica.
+fn average_mib(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> u64 {
+    let count: usize = scored.iter().map(|(id, _)| view.regions.replicas_on(*id)).sum();
+    scored.iter().map(|(id, _)| view.regions.on(*id).size_mib).sum::<u64>() / count.max(1) as u64
+}
+
+/// Samples regions with a replica on `source`, cheapest to move first, and small ones last.
+fn candidates(
+    view: &ClusterView<'_>,
+    source: StoreId,
+    average_mib: u64,
+    rng: &mut Rng,
+) -> Vec<RegionId> {
     let tally = view.regions.on(source);
     let pending = tally.pending.iter().copied().take(TRIES);
     let picks: Vec<RegionId> = (0..TRIES).filter_map(|_| tally.replicas.pick(rng.draw())).collect();
@@ -125,7 +137,9 @@ fn candidates(view: &ClusterView<'_>, source: StoreId, rng: &mut Rng) -> Vec<Reg
         |id: &RegionId| view.regions.get(*id).is_some_and(|record| record.is_led_from(source));
     let (led, following): (Vec<RegionId>, Vec<RegionId>) = picks.into_iter().partition(is_led_here);
     let all = pending.chain(following).chain(led);
-    all.filter(|id| is_free(view, *id)).collect()
+    let mut free: Vec<RegionId> = all.filter(|id| is_free(view, *id)).collect();
+    free.sort_by_key(|id| view.regions.get(*id).is_some_and(|it| it.weight() < average_mib / 4));
+    free
 }
 
 /// Plans a move of the replica on `source` to the first eligible store of `targets`. Returns that store and the goal.
