@@ -305,12 +305,16 @@ fn scrub(cluster: &Cluster, nodes: &[usize], meanwhile: impl FnOnce()) {
     meanwhile();
     let passes = |machine| cluster.has_said(machine, "has found no corruption");
     for (machine, before) in Vec::from_iter(machines().map(|it| (it, passes(it)))) {
-        // A store that has given up everything comes back under a new id, without the setting.
-        let has_ended = (0..30).any(|_| {
+        let (mut met, mut began) = (0, now());
+        while !within(10.0, || passes(machine) > before) {
+            // A store that has given up everything comes back under a new id, without the setting.
             begin(machine);
-            within(REPAIR_SECONDS / 30.0, || passes(machine) > before)
-        });
-        assert!(has_ended, "{} ends no background check without a finding", machine.name);
+            // The check starts over after each flipped bit that it meets.
+            let count = cluster.has_said(machine, MET_CORRUPTION);
+            began = if std::mem::replace(&mut met, count) < count { now() } else { began };
+            let is_late = now() - began > REPAIR_SECONDS;
+            assert!(!is_late, "{} ends no background check without a finding", machine.name);
+        }
         configure(machine, "config unset scrub-interval-seconds");
     }
 }
