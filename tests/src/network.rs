@@ -1,9 +1,9 @@
 //! Stores as if on machines of their own: each in a network namespace, all at one bridge.
 //!
-//! 1. [`Network::new`] creates the bridge, if the machine allows it. The test and the scheduler use its address.
+//! 1. [`Network::new`] creates the bridge, if the machine allows it. The test reaches the members through it.
 //! 2. [`Network::join`] creates a namespace with an address. A process started in it has no other network.
 //! 3. [`Network::cut`] blackholes the route from one member to another: all packets in this direction are silently
-//!    dropped. Clients and the scheduler still reach every member.
+//!    dropped. Clients still reach every member.
 //! 4. [`Network::repair`] restores all routes. TCP retransmits lost packets in its own time.
 //!
 //! Unlike the proxies of `proxy.rs`, this can lose acknowledgements and leave connections half open.
@@ -34,11 +34,6 @@ impl Network {
         ip(&format!("addr add {}/24 dev {BRIDGE}", address(BRIDGE_HOST)))?;
         ip(&format!("link set dev {BRIDGE} up"))?;
         Ok(Network { members: Mutex::default(), cuts: Mutex::default() })
-    }
-
-    /// Where the test and the scheduler are.
-    pub fn host(&self) -> IpAddr {
-        address(BRIDGE_HOST)
     }
 
     /// Adds a member. Returns its namespace and its address.

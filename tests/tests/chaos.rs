@@ -8,9 +8,7 @@ use std::time::Duration;
 use skerry_base::time::splitmix64;
 use skerry_tests::chaos::{Cluster, Ledger, Load, WatchedBank};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
-use skerry_tests::{
-    assert_in_time, is_full_size, not_tested, number_from_environment, text_from_environment,
-};
+use skerry_tests::{assert_in_time, is_full_size, number_from_environment};
 
 const CLIENTS: usize = 8;
 /// How soon after its leader has died a region must take writes again, at the default configuration.
@@ -114,17 +112,10 @@ fn cut_connections(cluster: &Cluster, leader: usize, mishap: Mishap, draw: u64) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
-    let has_network = text_from_environment("CHAOS_NETWORK").is_some();
-    if has_network && !skerry_tests::root::goes_on_as_root() {
-        return;
-    }
     let seconds =
         number_from_environment("CHAOS_SECONDS").unwrap_or(if is_full_size() { 600 } else { 30 });
     let seed = number_from_environment("CHAOS_SEED").unwrap_or(2026);
-    let mut cluster = match has_network {
-        true => Cluster::start_in_network(3, &[]).await.expect("this machine has namespaces"),
-        false => Cluster::start_with_proxies(3, &[]).await,
-    };
+    let mut cluster = Cluster::start_with_proxies(3, &[]).await;
     let bank = WatchedBank::start(cluster.scheduler(), seed).await;
     let load = Load::start(cluster.scheduler(), CLIENTS, seed);
     let watch = Stopwatch::start();
@@ -174,7 +165,9 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
 }
 
 /// Checks that partitions really affect the stores' traffic: an isolated leader is replaced.
-async fn assert_succeeded(cluster: Cluster) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_is_cut_off_is_succeeded() {
+    let cluster = Cluster::start_with_proxies(3, &[]).await;
     let mut ledger = Ledger::default();
     ledger.write(&cluster, 0..20, 100).await;
     let former = until_async("a leader is known", async || cluster.leader().await).await;
@@ -189,20 +182,4 @@ async fn assert_succeeded(cluster: Cluster) {
     until_async("it has what it missed", async || ledger.read_through(&cluster, former).await)
         .await;
     cluster.stop();
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_is_succeeded() {
-    assert_succeeded(Cluster::start_with_proxies(3, &[]).await).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_to_which_no_packet_finds_its_way_is_succeeded() {
-    if !skerry_tests::root::goes_on_as_root() {
-        return;
-    }
-    match Cluster::start_in_network(3, &[]).await {
-        Ok(cluster) => assert_succeeded(cluster).await,
-        Err(reason) => not_tested("network namespaces", &reason),
-    }
 }

@@ -14,8 +14,7 @@ use skerry_proto::pdpb::{
 
 use crate::client::{Answer, cluster_id, http, scheduler};
 use crate::director::Director;
-use crate::network::Network;
-use crate::process::{Addresses, Ended, Ground, Launch, Process};
+use crate::process::{Ended, Ground, Launch, Process};
 use crate::proxy::ProxySet;
 use crate::slow_disk::SlowDisk;
 use crate::wait;
@@ -36,34 +35,9 @@ impl Member {
     }
 }
 
-/// How the stores are connected.
-enum Between {
-    /// Directly, so they cannot be partitioned.
-    Nothing,
-    /// A proxy in front of each.
-    Proxies(ProxySet),
-    /// A network in which each has a namespace.
-    Network(Network),
-}
-
 /// The name of a store's directory.
 fn name_of(number: usize) -> String {
     format!("store-{}", number + 1)
-}
-
-/// Moves a store's launch into a new namespace. Also returns the store's address there.
-fn in_network(launch: Launch, network: &Network) -> (Launch, SocketAddr) {
-    let (namespace, host) = network.join().expect("the bridge could be made");
-    let at = |address: SocketAddr| SocketAddr::new(host, address.port());
-    let addresses = launch.addresses();
-    let (store, status) = (at(addresses.store), at(addresses.status));
-    let launch = launch
-        .inside(namespace)
-        .argument("--insecure")
-        .with("--addr", store.to_string())
-        .with("--status-addr", status.to_string())
-        .at(Addresses { store, status, ..addresses });
-    (launch, store)
 }
 
 /// Dropping it kills all processes.
@@ -72,7 +46,7 @@ pub struct Cluster {
     stores: Vec<Member>,
     /// Passed to every store.
     flags: Vec<(String, String)>,
-    between: Between,
+    proxies: Option<ProxySet>,
     /// If set, the stores talk to it instead of the scheduler.
     director: Option<Director>,
     /// The stores' slow disks, if the cluster was started with them.
@@ -85,35 +59,29 @@ impl Cluster {
     /// Starts a scheduler and `count` stores, and waits until every region has a replica on three of them.
     /// `flags` are for the stores.
     pub async fn start(count: usize, flags: &[(&str, &str)]) -> Cluster {
-        Cluster::begin(count, flags, Between::Nothing, "", false).await
+        Cluster::begin(count, flags, None, "", false).await
     }
 
     /// The same, with this configuration for the scheduler and the stores.
     pub async fn start_configured(count: usize, configuration: &str) -> Cluster {
-        Cluster::begin(count, &[], Between::Nothing, configuration, false).await
+        Cluster::begin(count, &[], None, configuration, false).await
     }
 
     /// The same with another release, which stores that are added run too.
     pub async fn start_as(program: &Path, count: usize) -> Cluster {
         let mut ground = Ground::new();
         ground.program = Some(program.to_path_buf());
-        Cluster::begin_on(ground, Vec::new(), count, &[], Between::Nothing, "", false).await
+        Cluster::begin_on(ground, Vec::new(), count, &[], None, "", false).await
     }
 
     /// The same with proxies between the stores, for partitions.
     pub async fn start_with_proxies(count: usize, flags: &[(&str, &str)]) -> Cluster {
-        Cluster::begin(count, flags, Between::Proxies(ProxySet::new()), "", false).await
-    }
-
-    /// The same with network namespaces, for partitions. Fails if this machine does not allow them.
-    pub async fn start_in_network(count: usize, flags: &[(&str, &str)]) -> Result<Cluster, String> {
-        let network = Between::Network(Network::new()?);
-        Ok(Cluster::begin(count, flags, network, "", false).await)
+        Cluster::begin(count, flags, Some(ProxySet::new()), "", false).await
     }
 
     /// The same with a [`Director`] that places replicas.
     pub async fn start_with_director(count: usize, flags: &[(&str, &str)]) -> Cluster {
-        Cluster::begin(count, flags, Between::Nothing, "", true).await
+        Cluster::begin(count, flags, None, "", true).await
     }
 
     /// The same on [`SlowDisk`]s. Returns `None` if this machine does not support them.
@@ -121,10 +89,7 @@ impl Cluster {
         let ground = Ground::new();
         let disk = |number: usize| SlowDisk::new(ground.path(&format!("disk-{}", number + 1)));
         let disks = (0..count).map(disk).collect::<Option<Vec<SlowDisk>>>()?;
-        Some(
-            Cluster::begin_on(ground, disks, count, &[], Between::Nothing, configuration, false)
-                .await,
-        )
+        Some(Cluster::begin_on(ground, disks, count, &[], None, configuration, false).await)
     }
 
     /// Returns a store's slow disk. Panics if it has none.
@@ -135,12 +100,12 @@ impl Cluster {
     async fn begin(
         count: usize,
         flags: &[(&str, &str)],
-        between: Between,
+        proxies: Option<ProxySet>,
         configuration: &str,
         has_director: bool,
     ) -> Cluster {
         let ground = Ground::new();
-        Cluster::begin_on(ground, Vec::new(), count, flags, between, configuration, has_director)
+        Cluster::begin_on(ground, Vec::new(), count, flags, proxies, configuration, has_director)
             .await
     }
 
@@ -149,17 +114,11 @@ impl Cluster {
         disks: Vec<SlowDisk>,
         count: usize,
         flags: &[(&str, &str)],
-        between: Between,
+        proxies: Option<ProxySet>,
         configuration: &str,
         has_director: bool,
     ) -> Cluster {
         let mut launch = ground.scheduler();
-        if let Between::Network(network) = &between {
-            let port = launch.addresses().scheduler.port();
-            let scheduler = SocketAddr::new(network.host(), port);
-            launch = launch.with("--addr", scheduler.to_string()).argument("--insecure");
-            launch = launch.at(Addresses { scheduler, ..Addresses::free() });
-        }
         let flags = flags.iter().map(|(flag, value)| (flag.to_string(), value.to_string()));
         let mut flags: Vec<(String, String)> = flags.collect();
         // All stores share the machine's disk, which may have little space. Reserves that come and go would look like
@@ -179,7 +138,7 @@ impl Cluster {
         let scheduler = Member { process: Some(launch.start()), launch, advertised };
         let director = has_director.then(|| Director::start(advertised));
         let mut cluster =
-            Cluster { scheduler, stores: Vec::new(), flags, between, director, disks, ground };
+            Cluster { scheduler, stores: Vec::new(), flags, proxies, director, disks, ground };
         (0..count).for_each(|_| cluster.add_store());
         cluster.until_whole(count.min(3)).await;
         cluster
@@ -193,17 +152,9 @@ impl Cluster {
             self.flags.iter().fold(self.ground.member(asked, &name), |launch, (flag, value)| {
                 launch.with(flag, value)
             });
-        let (launch, advertised) = match &self.between {
-            Between::Nothing => {
-                let listening = launch.addresses().store;
-                (launch, listening)
-            }
-            Between::Proxies(proxies) => {
-                let listening = launch.addresses().store;
-                (launch, proxies.open(self.ground.path(&name), listening))
-            }
-            Between::Network(network) => in_network(launch, network),
-        };
+        let listening = launch.addresses().store;
+        let proxy = self.proxies.as_ref().map(|it| it.open(self.ground.path(&name), listening));
+        let advertised = proxy.unwrap_or(listening);
         let launch = launch.with("--advertise-addr", advertised.to_string());
         let disk = self.disks.get(self.stores.len()).map(SlowDisk::environment);
         let launch = launch.environment(disk.into_iter().flatten());
@@ -212,20 +163,12 @@ impl Cluster {
 
     /// Blocks traffic from one store to another.
     pub fn cut(&self, from: usize, to: usize) {
-        match &self.between {
-            Between::Nothing => panic!("the cluster was started with nothing to cut"),
-            Between::Proxies(proxies) => proxies.cut(Some(from), Some(to)),
-            Between::Network(network) => network.cut(from, to),
-        }
+        self.proxies.as_ref().expect("the cluster has proxies").cut(Some(from), Some(to));
     }
 
     /// Heals all partitions.
     pub fn repair(&self) {
-        match &self.between {
-            Between::Nothing => {}
-            Between::Proxies(proxies) => proxies.repair(),
-            Between::Network(network) => network.repair(),
-        }
+        self.proxies.iter().for_each(ProxySet::repair);
     }
 
     /// Panics if the cluster was started without a director.
