@@ -48,6 +48,18 @@ pub fn encode_bytes(key: &[u8]) -> Vec<u8> {
     encoded
 }
 
+/// Returns a region boundary at or near a key of a region, which may be a raw one.
+///
+/// With API version 1, raw and transactional keys share regions. Transactional clients fail on a boundary that they
+/// cannot decode, so it is always an encoded key, without a timestamp. None lies between two raw keys that share their
+/// first group.
+pub fn boundary_near(key: &[u8]) -> Vec<u8> {
+    let group = key.get(..GROUP).unwrap_or(key);
+    let decoded = decode_bytes(key).map_or_else(|_| group.to_vec(), |(decoded, _)| decoded);
+    // Clients take the empty key for no boundary.
+    encode_bytes(if decoded.is_empty() { &[0] } else { &decoded })
+}
+
 /// Appends the encoding of a key to `target`.
 pub fn encode_bytes_into(key: &[u8], target: &mut Vec<u8>) {
     target.reserve(encoded_length(key.len()));

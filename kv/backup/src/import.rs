@@ -16,7 +16,9 @@ use crate::error::{Error, Result};
 use crate::manifest::is_raw;
 use crate::meter::Meter;
 use crate::range::Keys;
-use crate::target::{Checkpoint, Pair, REGION_BYTES, Scheduler, Target, WallClock, batch_bytes};
+use crate::target::{
+    Checkpoint, Pair, REGION_BYTES, Scheduler, Target, WallClock, batch_bytes, split_near,
+};
 
 /// Batches in flight.
 const PARALLEL: usize = 4;
@@ -127,7 +129,7 @@ async fn copy(
         if let Some(first) = pairs.first().filter(|_| unsplit_bytes.get() >= REGION_BYTES)
             && pairs.is_sorted()
         {
-            scheduler.split_and_scatter(vec![target.boundary(first.space, &first.key)]).await;
+            split_near(scheduler, [target.boundary(first.space, &first.key)]).await;
             unsplit_bytes.set(0);
         }
         unsplit_bytes.update(|bytes| bytes + size_of_pairs(&pairs));

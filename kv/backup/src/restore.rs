@@ -28,7 +28,7 @@ use crate::moment::Moment;
 use crate::pages::RECORD_BYTES;
 use crate::range::{Keys, Keyspace, boundaries, id_of, keyspace_of, split_key};
 use crate::repository::Repository;
-use crate::target::{Checkpoint, Pair, REGION_BYTES, Scheduler, Target, batch_bytes};
+use crate::target::{Checkpoint, Pair, REGION_BYTES, Scheduler, Target, batch_bytes, split_near};
 
 /// The regions of steps 2 and 3. Empty ones would be merged again if all were split off at the start.
 const REGIONS_TOGETHER: usize = 32;
@@ -188,9 +188,7 @@ impl<'a> Restore<'a> {
         meter.begin("writing keys", steps.len());
         for round in steps.chunk_by(|one, other| one.round() == other.round()) {
             let starts = round.iter().filter(|step| step.starts_region);
-            scheduler
-                .split_and_scatter(starts.filter_map(|step| step.boundary(targets)).collect())
-                .await;
+            split_near(scheduler, starts.filter_map(|step| step.boundary(targets))).await;
             let has_failed = Cell::new(false);
             let mut writes = stream::iter(round.iter().take_while(|_| !has_failed.get()))
                 .map(|step| self.write(step, targets, workers, meter))

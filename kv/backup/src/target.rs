@@ -14,6 +14,7 @@ use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
 use skerry_client::{Client, Options, Scan};
 use skerry_proto::backuppb::{Record, Space};
+use skerry_proto::codec::boundary_near;
 
 use crate::error::{Error, Result};
 use crate::manifest::is_raw;
@@ -72,6 +73,12 @@ pub trait Scheduler {
 
     /// Called after every step.
     fn save(&self, checkpoint: Checkpoint) -> LocalBoxFuture<'_, ()>;
+}
+
+/// Splits regions off near these keys, and scatters them. A raw key itself is no boundary for transactional clients.
+pub(crate) async fn split_near(scheduler: &dyn Scheduler, keys: impl IntoIterator<Item = Bytes>) {
+    let boundaries = keys.into_iter().map(|key| boundary_near(&key).into());
+    scheduler.split_and_scatter(boundaries.collect()).await;
 }
 
 /// Returns the seconds since 1970. Expiry follows the cluster's time, which timestamps may be far ahead of.

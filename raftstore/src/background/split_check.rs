@@ -30,8 +30,6 @@ mod tests;
 
 /// The most parts that one check splits a region into.
 const PARTS_MAX: u64 = 10;
-/// How many leading bytes of a raw key form its boundary.
-const RAW_PREFIX_BYTES: usize = 8;
 
 /// The highest compression ratio assumed.
 const COMPRESSION_MAX: u64 = 8;
@@ -241,11 +239,7 @@ struct Boundaries {
 /// Returns a valid region boundary just before or shortly after a data key.
 fn boundary_of(data_key: &[u8]) -> Bytes {
     let key = keys::region_key(data_key).expect("data keys have a prefix");
-    let boundary = match codec::decode_bytes(key) {
-        Ok((_, rest)) => Bytes::copy_from_slice(&key[..key.len() - rest.len()]),
-        Err(_) => codec::encode_bytes(&key[..key.len().min(RAW_PREFIX_BYTES)]).into(),
-    };
-    if boundary == codec::EMPTY_KEY { codec::encode_bytes(&[0]).into() } else { boundary }
+    codec::boundary_near(key).into()
 }
 
 #[test]

@@ -153,6 +153,7 @@ impl<'a> Run<'a> {
     async fn prepare_regions(&self, mut boundaries: Vec<Bytes>) -> Result<()> {
         let scheduler = &self.cluster.scheduler;
         boundaries.sort();
+        boundaries.dedup();
         while !scheduler.split_regions(boundaries.clone()).await? {
             tokio::time::sleep(SCATTER_PAUSE).await;
         }

@@ -1,5 +1,7 @@
 //! Restores and imports of some size: they split, ingest and resume. And stores that move the files themselves.
 
+use skerry_client::grpc::SchedulerClient;
+use skerry_proto::codec::decode_bytes;
 use skerry_proto::etcdserverpb::RangeRequest;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
 use skerry_tests::client::{self, http};
@@ -54,6 +56,12 @@ async fn a_restore_and_an_import_split_regions_and_ingest_tables() {
         run(to, &words);
         assert!(ingested_tables(&target) >= 10, "{name}");
         assert_eq!(regions(), before + 1, "{name}");
+        // Regression: it was split at a raw key, and TiKV's transactional clients failed in both parts.
+        let scheduler = SchedulerClient::connect(&[to.to_string()]).await.unwrap();
+        for region in scheduler.regions(b"", 100).await.unwrap() {
+            let start = region.region.unwrap().start_key;
+            assert!(start.is_empty() || decode_bytes(&start).is_ok(), "{name}: {start:?}");
+        }
         target.kill();
         let (_target, to) = cluster(&ground, name);
         let copy = connect(to).await;
