@@ -136,7 +136,7 @@ func bulk(db database, mebibytes int) load {
 		return content, err
 	}
 	count := mebibytes << 20 / (values * size)
-	return objects{"bulk", count, count / 16, values * size, 3, put, get}.create()
+	return objects{"bulk", count, count / 16, values * size, 2, put, get}.create()
 }
 
 // files replaces files in a mounted JuiceFS, by a rename from another directory.
@@ -157,7 +157,7 @@ func files(mount string) load {
 		}
 		return content, err
 	}
-	return objects{"juicefs", 100, 100, 10 << 10, 2, put, get}.create()
+	return objects{"juicefs", 100, 100, 10 << 10, 1, put, get}.create()
 }
 
 // configMaps reads by lists, which the API server answers from the cache that its watch of the tenant fills.
@@ -194,5 +194,5 @@ func configMaps(server string) load {
 		}
 		return list.Items[0].BinaryData.It, err
 	}
-	return objects{"kubernetes", 200, 200, 1 << 10, 4, put, get}.create()
+	return objects{"kubernetes", 200, 200, 1 << 10, 2, put, get}.create()
 }
