@@ -7,6 +7,8 @@
 //!    took longest last time start first.
 //! 4. A failure prints its job's output at once. The last line has the totals.
 //!
+//! With `LIST` set, it prints the tests and runs none, for `tests/mutants`.
+//!
 //! **Invariant.** Each selected test is counted once: as passed, failed or skipped. One without a verdict has failed.
 //!
 //! What it does not do: it never repeats a test that has failed. cargo-nextest does all of this and more, but
@@ -154,6 +156,15 @@ impl Job {
         Ok((status.success(), format!("{}{status}\n", String::from_utf8_lossy(&output))))
     }
 
+    /// Prints a line for each test: its full name, program, folder and own name, separated by tabs.
+    fn print_tests(&self) {
+        let (program, folder) = (self.program.display(), self.folder.display());
+        let prefix = self.name.split("::").next().unwrap_or_default();
+        for test in self.words.iter().filter(|_| self.kind != Kind::Check) {
+            println!("{prefix}::{test}\t{program}\t{folder}\t{test}");
+        }
+    }
+
     fn totals(&self, has_succeeded: bool, output: &str) -> Totals {
         let mut totals = Totals::default();
         let mut reasons: Vec<&str> =
@@ -250,6 +261,10 @@ fn run_all(arguments: &Arguments, mut jobs: Vec<Job>, times: &mut BTreeMap<Strin
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let jobs = all_jobs(&arguments);
+    if text_from_environment("LIST").is_some() {
+        jobs.iter().for_each(Job::print_tests);
+        return ExitCode::SUCCESS;
+    }
     let is_empty = jobs.is_empty();
     let file =
         std::env::current_exe().expect("it knows its path").with_file_name("test-times.json");
