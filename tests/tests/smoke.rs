@@ -4,6 +4,8 @@
 
 use std::net::SocketAddr;
 
+use serde_json::Value;
+use skerry_proto::types::Ts;
 use skerry_tests::process::{Addresses, Ground, Launch, binary, ctl};
 use skerry_tests::wait::{PATIENCE, until};
 use tikv_client::{Config, RawClient, TransactionClient};
@@ -121,6 +123,11 @@ fn a_backup_is_restored_into_an_empty_cluster() {
     said(from, "raw put raw 1");
     said(from, "txn put alice 70 bob 30");
     said(from, &format!("backup create {}", place.display()));
+    // A restore to a moment before this timestamp must not take the backup's etcd tenants.
+    let manifest = std::fs::read_to_string(place.join("backups/000001")).unwrap();
+    let manifest: Value = serde_json::from_str(manifest.lines().next().unwrap()).unwrap();
+    let [ts, end_ts] = ["ts", "progress_ts"].map(|it| Ts::from(manifest[it].as_u64().unwrap()));
+    assert!(end_ts.physical_ms() + 1_000 > ts.physical_ms(), "{manifest}");
     said(from, "txn put alice 0");
     said(to, &format!("backup restore {}", place.display()));
     assert_eq!(said(to, "raw get raw"), "1");

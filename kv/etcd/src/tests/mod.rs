@@ -84,6 +84,15 @@ fn waiting_requests_share_a_batch_and_see_each_other() {
 }
 
 #[test]
+fn a_batch_is_filled_to_about_its_size() {
+    let fixture = Fixture::with(|config| Config { batch_bytes: 8_000, ..config });
+    // Each writes its key twice, and a few hundred bytes in all.
+    fixture.execute_all((0..200).map(|it| Request::Put(put(format!("{it:050}"), ""))));
+    let batches = fixture.world().write_count;
+    assert!((4..=12).contains(&batches), "{batches} batches");
+}
+
+#[test]
 fn a_long_revision_is_invisible_until_a_leader_has_finished_it() {
     for request in [
         Request::DeleteRange(delete_everything()),

@@ -561,8 +561,10 @@ async fn a_scatter_must_name_regions_or_a_range() {
     let refusals = ["", r#"{"regions_id": []}"#]
         .map(|body| ("POST", "/regions/scatter", body, 400, "no regions"));
     assert_refused(&served, &refusals).await;
-    let all = json!({ "start_key": "", "end_key": "" });
-    assert_done(&served, "POST", "/regions/scatter", all).await;
+    let all = |bytes| json!({ "start_key": "", "end_key": "", "group": "g".repeat(bytes) });
+    assert_done(&served, "POST", "/regions/scatter", all(1_024)).await;
+    let too_long = all(1_025).to_string();
+    assert_refused(&served, &[("POST", "/regions/scatter", &too_long, 400, "1024 bytes")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

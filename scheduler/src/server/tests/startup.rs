@@ -33,6 +33,7 @@ async fn ids_wait_for_the_stores_and_collection_for_a_time_that_has_not_jumped()
     let leader_state = scheduler.expect("it opens").leader_state;
 
     assert!(timeout(Duration::from_millis(20), leader_state.wait_for_stores()).await.is_err());
+    assert!(timeout(Duration::from_millis(20), leader_state.wait_for_time()).await.is_err());
     machine.advance_ms(2_000);
     leader_state.wait_for_stores().await;
 

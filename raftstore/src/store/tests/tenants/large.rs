@@ -61,6 +61,23 @@ fn other_snapshots_are_built_meanwhile_and_the_files_are_removed_in_portions() {
 }
 
 #[test]
+fn a_build_first_removes_the_earlier_snapshots_of_its_tenant_and_no_others() {
+    let (mut cluster, leader) = Cluster::with_tenant();
+    cluster.put_rows(0..40);
+    for name in [format!("gen_{REGION}_1_1"), format!("rev_{REGION}_1_1"), "gen_2_1_1".into()] {
+        let path = cluster.machines[&leader].directory.path().join(format!("{name}.meta"));
+        std::fs::write(path, "x").unwrap();
+    }
+    cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
+    cluster.change(REGION, &[(ConfChangeType::AddLearnerNode, peer(34, 4))]);
+    cluster.run(5);
+    cluster.step(2);
+    let mut earlier = cluster.snapshots(leader);
+    earlier.retain(|it| it.ends_with("_1_1"));
+    assert_eq!(earlier, ["Sender 2_1_1".to_string(), format!("Receiver {REGION}_1_1")]);
+}
+
+#[test]
 fn a_former_leader_stops_building() {
     let (mut cluster, leader) = Cluster::with_tenant();
     cluster.hang(leader, |actor| matches!(actor, Actor::Builder));
