@@ -7,7 +7,7 @@ use std::time::Duration;
 use skerry_raftstore::engine::format;
 use skerry_tests::chaos::{Cluster, Placement, WriteLoad, Writers, cut};
 use skerry_tests::etcd::Etcd;
-use skerry_tests::process::{Ground, binary, ctl};
+use skerry_tests::process::{Ground, Process, binary, ctl};
 use skerry_tests::wait::{self, until_async};
 use skerry_tests::{not_tested, text_from_environment};
 
@@ -15,15 +15,48 @@ const LOAD: WriteLoad =
     WriteLoad { clients: 4, keys: 200, value_size: 200, pause: Duration::from_millis(2) };
 
 /// The archives were made by `tests/releases/make`.
+fn releases() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("releases")
+}
+
+fn unpack(name: &str) -> Ground {
+    let (ground, archive) = (Ground::new(), releases().join(format!("{name}.tar.gz")));
+    let tar = Command::new("tar").arg("-xzf").arg(archive).arg("-C").arg(ground.path("")).status();
+    assert!(tar.is_ok_and(|status| status.success()), "no data of {name}");
+    ground
+}
+
+fn assert_has_the_pairs(process: &Process, has_etcd: bool) {
+    let said = |words| ctl(process.addresses().scheduler, words).stdout;
+    assert_eq!(said("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
+    assert_eq!(said("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
+    for key in ["in-a-table", "in-the-log"].into_iter().filter(|_| has_etcd) {
+        let value = Etcd::at(process.etcd_address()).get(key).expect("the tenant serves");
+        assert_eq!(value.as_deref(), Some("etcd"));
+    }
+}
+
+/// The promise of `docs/reference/compatibility.md`.
+#[test]
+fn the_data_and_the_backup_of_every_release_are_read() {
+    let files = std::fs::read_dir(releases()).unwrap().map(|it| it.unwrap().file_name());
+    let names = files.filter_map(|it| Some(it.to_str()?.strip_suffix(".tar.gz")?.to_string()));
+    let versions = Vec::from_iter(names.filter(|it| !it.starts_with("format-")));
+    assert!(versions.contains(&"0.1.0".to_string()), "{versions:?}");
+    for version in versions {
+        let (ground, other) = (unpack(&version), Ground::new());
+        assert_has_the_pairs(&ground.playground().start(), true);
+        let empty = other.playground().start();
+        let restore = format!("backup restore {}", ground.path("backups").display());
+        assert!(ctl(empty.addresses().scheduler, &restore).status.success());
+        assert_has_the_pairs(&empty, true);
+    }
+}
+
 #[test]
 fn the_data_of_every_format_is_read_and_upgraded() {
     for number in format::FIRST..=format::NEWEST {
-        let ground = Ground::new();
-        let archive =
-            Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("releases/format-{number}.tar.gz"));
-        let tar =
-            Command::new("tar").arg("-xzf").arg(&archive).arg("-C").arg(ground.path("")).status();
-        assert!(tar.is_ok_and(|status| status.success()), "no data of format {number}");
+        let ground = unpack(&format!("format-{number}"));
         let launch = ground.playground();
         let said = |words: &str| {
             let ended = ctl(launch.addresses().scheduler, words);
@@ -33,12 +66,8 @@ fn the_data_of_every_format_is_read_and_upgraded() {
         for expected in [number, format::NEWEST] {
             let process = launch.start();
             assert!(said("upgrade status").contains(&format!("uses data format {expected}")));
-            assert_eq!(said("raw get in-a-table in-the-log"), "in-a-table\t1\nin-the-log\t2");
-            assert_eq!(said("txn get in-a-table in-the-log"), "in-a-table\t3\nin-the-log\t4");
+            assert_has_the_pairs(&process, number >= format::ETCD);
             said("raw put new 5");
-            for key in ["in-a-table", "in-the-log"].into_iter().filter(|_| number >= format::ETCD) {
-                assert_eq!(Etcd::at(process.etcd_address()).get(key).unwrap().unwrap(), "etcd");
-            }
             if expected < format::HISTORY {
                 // An older process may still be there, which records no range deletion and ignores a key.
                 let folder = ground.path("backups").display().to_string();
