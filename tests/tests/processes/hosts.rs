@@ -75,3 +75,9 @@ fn a_node_whose_port_is_taken_is_not_told_to_become_a_store() {
     let node = Launch::of("node").with("--join", &taken);
     node.run_to_end().assert_refused(&["can listen on no entry", &taken, "in use"]);
 }
+
+#[test]
+fn a_node_that_is_not_in_its_list_is_told_how_to_join() {
+    let node = Launch::of("node").with("--join", "198.51.100.1").argument("--insecure");
+    node.run_to_end().assert_refused(&["belongs to another machine", "skerry server"]);
+}

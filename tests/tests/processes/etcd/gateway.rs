@@ -64,6 +64,28 @@ const DIALOGUE: &str = r#"/version
 200 {}
 /v3/election/leader {"name": "bA=="}
 500 election: no leader
+/v3/kv/deleterange {"key": "YQ=="}
+200 {"deleted":"1"}
+/v3/kv/compaction {"revision": 2}
+200 {}
+/v3/lease/leases {}
+200 {"leases":[{"ID":"7"}]}
+/v3/lease/revoke {"ID": 8}
+404 etcdserver: requested lease not found
+/v3/cluster/member/list {}
+200 "name":"store-1"
+/v3/maintenance/status {}
+200 "dbSizeQuota":"8589934592"
+/v3/maintenance/defragment {}
+200 {}
+/v3/maintenance/hash {}
+200 {"hash":
+/v3/maintenance/hashkv {}
+200 "compact_revision":"2"
+/v3/maintenance/transfer-leadership {"targetID": 99}
+400 etcdserver: bad leader transferee
+/v3/auth/status {}
+200 {"authRevision":"1"}
 /v3/auth/authenticate {"name": "a", "password": "b"}
 400 etcdserver: authentication is not enabled
 /v3/auth/user/add {}
