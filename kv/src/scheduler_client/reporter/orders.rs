@@ -28,6 +28,8 @@ const ORDER_TRIES: u32 = 14;
 /// maximum.
 const ORDER_PAUSE_MIN: Duration = Duration::from_millis(5);
 const ORDER_PAUSE_MAX: Duration = Duration::from_millis(100);
+/// After this long, a split at a fixed boundary is done, or is asked for again.
+const FIXED_SPLIT_PAUSE: Duration = Duration::from_secs(1);
 
 impl Reporter {
     /// Spawns a task to request split ids, unless one is already running for the region.
@@ -38,9 +40,22 @@ impl Reporter {
         }
         let reporter = self.clone();
         self.runtime.spawn(async move {
+            let is_fixed = !reporter.cuts_missing(&ask.region).is_empty();
             reporter.request_split(ask).await;
             reporter.asking.lock().expect("as above").remove(&region_id);
+            if is_fixed {
+                tokio::time::sleep(FIXED_SPLIT_PAUSE).await;
+                reporter.ask_for_fixed_splits();
+            }
         });
+    }
+
+    /// The first split races with the first changes of peers. If it has lost, the next report would be a minute away.
+    fn ask_for_fixed_splits(&self) {
+        let Some(store) = self.store() else { return };
+        if store.regions().iter().any(|region| !self.cuts_missing(region).is_empty()) {
+            store.report(true);
+        }
     }
 
     async fn request_split(self: &Arc<Self>, ask: SplitAsk) {

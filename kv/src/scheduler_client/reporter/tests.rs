@@ -153,7 +153,7 @@ async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
         peers: vec![LEADER],
         ..Default::default()
     };
-    let config = RaftConfig { tick_ms: 10, ..RaftConfig::default() };
+    let config = RaftConfig { tick_ms: 10, report_ticks: 1_000_000, ..RaftConfig::default() };
     let parts = StoreParts { config, clock: Arc::new(SystemClock), ..store_parts(home.path()) };
     bootstrap(&*parts.engine, &*parts.log, &region).expect("memory does not fail");
     let store = Store::open(parts).expect("it was begun");
@@ -161,6 +161,21 @@ async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
     reporter.serve(&running.handle());
     until("it leads", || running.handle().led(RegionId::new(7)).is_some()).await;
     running
+}
+
+/// Regression: a new cluster waited for the next periodic report, and was not ready for a minute.
+#[tokio::test]
+async fn a_split_at_a_fixed_boundary_is_repeated_until_it_is_done() {
+    let (scheduler, home) = (StandIn::default(), tempfile::tempdir().expect("a directory"));
+    let (reporter, _heartbeats) = reporter(&scheduler, &["k"]).await;
+    scheduler.knows().last_id = 100;
+    scheduler.knows().is_away = true;
+    let store = leading(&home, &reporter).await;
+    let is_over = || reporter.asking.lock().expect("no holder panics").is_empty();
+    until("it has failed twice", || scheduler.count("ask_batch_split") > 1 && is_over()).await;
+    scheduler.knows().is_away = false;
+    until("it is split", || store.handle().regions().len() == 2).await;
+    store.stop();
 }
 
 /// An instruction from a scheduler that saw the region at this epoch.
