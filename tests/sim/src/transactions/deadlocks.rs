@@ -398,9 +398,9 @@ impl World {
             for (wait, place) in waits {
                 let holder = super::server::holder_of(&*view, &place.key);
                 // A duplicated request may wait for the lock that its first copy acquired.
-                let Some(holder) = holder.filter(|holder| *holder != place.waiter) else {
-                    continue;
-                };
+                let holder = holder.filter(|holder| *holder != place.waiter);
+                // A wait without a holder is in no cycle, but stays known: its store may lose the region meanwhile.
+                let holder = holder.unwrap_or(0.into());
                 let boundary = region_key(place.key.as_bytes()).expect("a user's key");
                 let mut led = self.invariants.shown(number).filter(|status| status.is_leader);
                 let led = led.find(|status| status.region.contains_key(boundary));
