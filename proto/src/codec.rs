@@ -48,16 +48,48 @@ pub fn encode_bytes(key: &[u8]) -> Vec<u8> {
     encoded
 }
 
-/// Returns a region boundary at or near a key of a region, which may be a raw one.
-///
-/// With API version 1, raw and transactional keys share regions. Transactional clients fail on a boundary that they
-/// cannot decode, so it is always an encoded key, without a timestamp. None lies between two raw keys that share their
-/// first group.
+/// Returns the smallest key whose encoding is at or after `boundary`, which need not be an encoded key.
+pub fn first_key_from(boundary: &[u8]) -> Vec<u8> {
+    let (mut key, mut rest) = (Vec::new(), boundary);
+    while let Some(([group @ .., MARKER_FULL], after)) = rest.split_first_chunk::<ENCODED_GROUP>() {
+        key.extend(group);
+        rest = after;
+    }
+    // Each further byte makes the key larger. A full group is always enough, because its marker is the largest.
+    let mut bytes = rest.iter().copied();
+    while encode_bytes(&key).as_slice() < boundary {
+        key.push(bytes.next().unwrap_or(0));
+    }
+    key
+}
+
+/// Whether TiKV's transactional clients can use a region with this boundary. With API version 1, raw and transactional
+/// keys share regions, so a boundary may be a raw key.
+pub fn is_decodable(boundary: &[u8]) -> bool {
+    boundary.is_empty() || decode_bytes(boundary).is_ok()
+}
+
+/// Returns a decodable boundary near a key of a region: before all versions of a transactional key, or after a raw key.
+/// Raw keys that share their first eight bytes mostly have the same one.
 pub fn boundary_near(key: &[u8]) -> Vec<u8> {
-    let group = key.get(..GROUP).unwrap_or(key);
-    let decoded = decode_bytes(key).map_or_else(|_| group.to_vec(), |(decoded, _)| decoded);
+    encode_bytes(&key_near(key))
+}
+
+/// Returns a decodable boundary below a raw key, unless that would be the empty key. From there to [`boundary_near`],
+/// the only transactional keys are those with a run of sixteen bytes 0xFF, or else the one that is the boundary.
+pub fn boundary_below(raw_key: &[u8]) -> Option<Vec<u8>> {
+    let mut key = key_near(raw_key);
+    if let Some(last @ 1..) = key.pop() {
+        key.push(last - 1);
+        key.extend([0xff; 2 * GROUP]);
+    }
+    (!key.is_empty()).then(|| encode_bytes(&key))
+}
+
+fn key_near(key: &[u8]) -> Vec<u8> {
+    let near = decode_bytes(key).map_or_else(|_| first_key_from(key), |(decoded, _)| decoded);
     // Clients take the empty key for no boundary.
-    encode_bytes(if decoded.is_empty() { &[0] } else { &decoded })
+    if near.is_empty() { vec![0] } else { near }
 }
 
 /// Appends the encoding of a key to `target`.
@@ -232,6 +264,23 @@ mod tests {
                 decode_bytes(shorter),
                 Err(Error::Truncated { length: shorter.len() })
             );
+        }
+
+        #[test]
+        fn no_likely_transactional_key_lies_between_the_boundaries_around_a_raw_key(
+            raw in any_key(), kept in 0..40_usize, tail in any_key(),
+        ) {
+            prop_assume!(!is_decodable(&raw));
+            let (below, above) = (boundary_below(&raw).unwrap_or_default(), boundary_near(&raw));
+            prop_assert!(below < raw && raw < above);
+            prop_assert!(is_decodable(&below) && is_decodable(&above) && below != EMPTY_KEY);
+            let key = Vec::from_iter(first_key_from(&below).into_iter().take(kept).chain(tail));
+            if (&below..&above).contains(&&encode_bytes(&key)) {
+                prop_assert!(key.starts_with(&first_key_from(&below)));
+                let (is_long, next) =
+                    (key.windows(16).any(|it| it == [0xff; 16]), [&key[..], &[0]].concat());
+                prop_assert!(is_long || encode_bytes(&next) == above, "{key:?}");
+            }
         }
 
         #[test]

@@ -11,13 +11,8 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use skerry_proto::codec::{KeyMode, encode_bytes, keyspace_prefix};
+use skerry_proto::codec::{self, KeyMode, encode_bytes, keyspace_prefix};
 use skerry_proto::types::KeyspaceId;
-
-/// The encoding cuts a key into groups of this many bytes, each followed by a marker.
-const GROUP: usize = 8;
-/// The marker of a group that is not the last.
-const MORE: u8 = 0xFF;
 
 /// Converts raw or transactional keys between their forms.
 #[derive(Clone, Copy, Debug)]
@@ -65,20 +60,10 @@ impl KeyForm {
     /// Returns the smallest wire key at or after a boundary. The boundary need not be an encoded key: with API V1,
     /// regions also split at raw keys.
     pub fn first_key_from(&self, boundary: &[u8]) -> Bytes {
-        if !self.is_encoded {
-            return Bytes::copy_from_slice(boundary);
+        match self.is_encoded {
+            true => codec::first_key_from(boundary).into(),
+            false => Bytes::copy_from_slice(boundary),
         }
-        let (mut key, mut rest) = (Vec::new(), boundary);
-        while rest.get(GROUP) == Some(&MORE) {
-            key.extend(&rest[..GROUP]);
-            rest = &rest[GROUP + 1..];
-        }
-        // Each further byte makes the key larger. A full group is always enough, because its marker is the largest.
-        let mut bytes = rest.iter().copied();
-        while encode_bytes(&key).as_slice() < boundary {
-            key.push(bytes.next().unwrap_or(0));
-        }
-        key.into()
     }
 }
 

@@ -11,9 +11,14 @@
 //!    request to halve gets the middle key, however small the region is.
 //! 4. Each key becomes a boundary in the form that clients expect: a complete encoded key without a timestamp, so that
 //!    all versions of a key stay together.
+//! 5. With API version 1, no encoded key lies between raw keys that share their first eight bytes. If they make a region
+//!    too large, it is first split on both sides of them, and only then at raw keys.
+//!
+//! **Invariant.** No check gives a region with transactional keys a boundary that their clients cannot decode. Checked by
+//! `raw_keys_with_one_prefix_are_split_apart_from_transactional_keys`.
 
 use bytes::Bytes;
-use skerry_proto::{codec, metapb};
+use skerry_proto::{codec, etcd, metapb};
 
 use self::outline::Outline;
 use crate::Result;
@@ -115,7 +120,11 @@ impl SplitCheck<'_> {
         };
         let parts = parts.clamp(2, PARTS_MAX);
         let step = (weigh(outline.total()) / parts).max(1);
-        let boundaries = Boundaries { step, count_max: parts as usize - 1 };
+        // A raw boundary costs transactional clients their scans across it. To halve a small region is not worth that.
+        let metapb::Region { start_key, end_key, .. } = self.region;
+        let may_be_raw = total.is_large(config)
+            || !(codec::is_decodable(start_key) && codec::is_decodable(end_key));
+        let boundaries = Boundaries { step, count_max: parts as usize - 1, may_be_raw };
         let keys = self.keys_at(view.as_ref(), &map, &outline, boundaries, weigh)?;
         Ok((keys, size))
     }
@@ -152,7 +161,7 @@ impl SplitCheck<'_> {
         boundaries: Boundaries,
         weigh: impl Fn(RegionSize) -> u64,
     ) -> Result<Vec<Bytes>> {
-        let Boundaries { step, count_max } = boundaries;
+        let Boundaries { step, count_max, may_be_raw } = boundaries;
         let (mut keys, mut wanted): (Vec<Bytes>, u64) = (Vec::new(), step);
         let mut cursor = view.cursor_once(map.family, &map.range)?;
         for mark in outline.marks() {
@@ -164,10 +173,10 @@ impl SplitCheck<'_> {
             if weight < wanted || !cursor.seek(&mark.key)? {
                 continue;
             }
-            let boundary = boundary_of(cursor.key());
             let last = keys.last().unwrap_or(&self.region.start_key);
-            if boundary > *last && self.region.contains_key(&boundary) {
-                keys.push(boundary);
+            let is_inside = |it: &Vec<u8>| **it > **last && self.region.contains_key(it);
+            if let Some(boundary) = boundaries_of(cursor.key(), may_be_raw).find(is_inside) {
+                keys.push(boundary.into());
                 wanted = (wanted + step).max(weight + step / 2);
             }
         }
@@ -234,18 +243,31 @@ fn region_size_of(family: ColumnFamily, cursor: &dyn Cursor) -> RegionSize {
 struct Boundaries {
     step: u64,
     count_max: usize,
+    may_be_raw: bool,
 }
 
-/// Returns a valid region boundary just before or shortly after a data key.
-fn boundary_of(data_key: &[u8]) -> Bytes {
+/// Returns the region boundaries for a data key, the best first. A raw key itself is the last, so it is chosen only for
+/// a region that lies between the other two.
+fn boundaries_of(data_key: &[u8], may_be_raw: bool) -> impl Iterator<Item = Vec<u8>> {
     let key = keys::region_key(data_key).expect("data keys have a prefix");
-    codec::boundary_near(key).into()
+    let mut boundaries = vec![codec::boundary_near(key)];
+    if may_be_raw && !codec::is_decodable(key) {
+        boundaries.extend(codec::boundary_below(key).into_iter().chain([key.to_vec()]));
+    }
+    boundaries.into_iter().filter(|it| !etcd::is_reserved(it))
 }
 
 #[test]
 fn no_boundary_is_the_encoded_empty_key() {
     let version = [&codec::encode_bytes(b"")[..], &[7; 8]].concat();
     for key in [&[][..], &version] {
-        assert_eq!(boundary_of(&keys::data_key(key)), codec::encode_bytes(&[0]));
+        let boundaries = Vec::from_iter(boundaries_of(&keys::data_key(key), true));
+        assert_eq!(boundaries, [codec::encode_bytes(&[0])]);
     }
+}
+
+#[test]
+fn no_boundary_lies_among_the_tenants_of_etcd() {
+    let after = keys::data_key(&[&[0xff; 9][..], b"etd"].concat());
+    assert_eq!(boundaries_of(&after, true).count(), 2);
 }

@@ -12,6 +12,7 @@
 mod forwarding;
 mod java;
 mod large;
+mod mixed;
 mod transactions;
 
 use std::collections::BTreeSet;

@@ -278,6 +278,36 @@ fn half_of_a_large_region_is_found_without_reading_it() {
     }
 }
 
+/// A store in memory whose region is from `start` to `end`, and has this many raw pairs of 1 KiB with one prefix.
+fn with_sessions(count: u64, start: &[u8], end: &[u8]) -> Case {
+    let mut case = Case::on(Box::new(MemoryEngine::new()), None);
+    let pair = |number| (data_key(format!("session/{number:04}").as_bytes()), noise(number, 1000));
+    write(&*case.engine, FAMILY, (0..count).map(pair));
+    (case.config.split_size, case.config.region_size_max) = (ByteSize(100_000), ByteSize(150_000));
+    (case.region.start_key, case.region.end_key) = (start.to_vec().into(), end.to_vec().into());
+    case
+}
+
+#[test]
+fn raw_keys_with_one_prefix_are_split_apart_from_transactional_keys() {
+    let above = codec::encode_bytes(b"session/");
+    let below = codec::encode_bytes(&[&b"session."[..], &[0xff; 16]].concat());
+    assert_eq!(with_sessions(200, b"", b"").run().0, [&above[..]]);
+    assert_eq!(with_sessions(200, b"", &above).run().0, [&below[..]]);
+    let case = with_sessions(400, &below, &above);
+    let (keys, _) = case.run();
+    assert!(keys.len() == 3 && keys.iter().all(|it| it.starts_with(b"session/0")), "{keys:?}");
+    assert_equal_parts(&case, &keys, |part| part.bytes, "between raw keys");
+}
+
+#[test]
+fn a_small_region_is_halved_at_a_raw_key_only_if_it_has_such_a_boundary() {
+    let above = codec::encode_bytes(b"session/");
+    let halve = |start: &[u8]| with_sessions(20, start, &above).check().halve().expect("a look").0;
+    assert_eq!(halve(b""), [""; 0]);
+    assert_eq!(halve(b"session/0000"), ["session/0010"]);
+}
+
 #[test]
 fn a_large_region_with_too_many_records_is_cut_by_their_number() {
     const WRITE: ColumnFamily = ColumnFamily::Write;

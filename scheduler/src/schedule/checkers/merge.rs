@@ -12,10 +12,12 @@
 //! 2. Nor that of a placement rule. Checked by `checker_merge_boundaries`.
 //! 3. None starts unless every store of both regions has marked its directory with a format that has merges.
 //!    Checked by `merge_seeds_hold`.
+//! 4. No automatic merge gives transactional keys a boundary that their clients cannot decode.
+//!    Checked by `checker_merge_raw`.
 
 use std::time::Duration;
 
-use skerry_proto::codec::{KeyMode, V1_LAST_CUT, decode_bytes, keyspace_prefix};
+use skerry_proto::codec::{KeyMode, V1_LAST_CUT, decode_bytes, is_decodable, keyspace_prefix};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::KeyspaceId;
@@ -75,7 +77,9 @@ fn choose(view: &ClusterView<'_>, source: &RegionRecord) -> Result<Task, Obstacl
     neighbours.sort_by_key(|record| record.size_bound.unwrap_or(u64::MAX));
     let mut obstacles = Vec::new();
     for target in neighbours {
-        let fits = is_at_rest(view, target).and_then(|()| fit_together(view, source, target));
+        let fits = is_at_rest(view, target)
+            .and_then(|()| keep_raw_boundaries_apart(&source.region, &target.region))
+            .and_then(|()| fit_together(view, source, target));
         match fits.and_then(|()| task(view, source, target)) {
             Ok(task) if may_move_now(view, source, target) => return Ok(task),
             Ok(_) => {
@@ -99,6 +103,18 @@ fn is_at_rest(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obsta
         Some(_) => return Ok(()),
     };
     Err(format!("{id} {reason}"))
+}
+
+/// Stores split on both sides of raw keys before they split at them (`raftstore/src/background/split_check.rs`). Those
+/// boundaries go only after the raw ones between them.
+fn keep_raw_boundaries_apart(source: &Region, target: &Region) -> Result<(), Obstacle> {
+    let (left, right) = if precedes(source, target) { (source, target) } else { (target, source) };
+    match [&left.start_key, &left.end_key, &right.end_key].map(|it| is_decodable(it)) {
+        [false, true, _] | [_, true, false] => {
+            Err(format!("with {}, transactional keys would get a raw boundary", target.region_id()))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks that neither the stores nor the scheduler would split the merged region.
