@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::call::{Call, finish, finish_txn};
 use super::{KvService, Reply, txn_wire};
-use crate::storage::account;
+use crate::storage::{account, check_store};
 use crate::txn;
 use crate::txn::commands::export::Export;
 
@@ -74,6 +74,8 @@ impl KvService {
         let (call, request) = Call::open(&self.setup, request)?;
         let (raw, id, store_id) = (&self.raw, request.cut, call.context.store_id);
         let step = async {
+            // A store at the address of a lost one would take each step twice.
+            check_store(&call.context, self.home.store_id)?;
             match request.step() {
                 Step::Prepare => return Ok((raw.prepare_cut(id), None)),
                 Step::Pin => {

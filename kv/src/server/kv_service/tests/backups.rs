@@ -57,6 +57,17 @@ fn store(world: &World, changes: Changes) {
     world.engine.write(changes.into_batch(), Durability::Buffered).expect("memory takes it");
 }
 
+/// Regression: after a node was wiped, every backup failed until no region listed its old store any more.
+#[tokio::test]
+async fn a_step_for_an_earlier_store_at_this_address_is_not_taken() {
+    let world = World::new();
+    step(&world, Step::Prepare).await;
+    let request = CutRequest { context: stranger(), cut: 7, step: Step::Hold.into() };
+    let reply = world.service.cut(Request::new(request)).await.expect("a reply").into_inner();
+    assert!(reply.region_error.is_some_and(|error| error.store_not_match.is_some()));
+    assert_eq!(step(&world, Step::Hold).await, CutResponse::default());
+}
+
 #[tokio::test]
 async fn a_write_waits_for_a_cut_and_is_not_in_it() {
     let mut world = World::new();
