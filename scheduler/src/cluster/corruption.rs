@@ -78,7 +78,9 @@ pub enum Release {
 #[derive(Clone, Debug)]
 pub struct Corruption {
     request: Request,
+    /// Of the latest request; while the store waits, of the first.
     at: Moment,
+    is_waiting: bool,
     /// Why the store keeps the replicas, and so cannot run.
     pub refusal: Option<String>,
 }
@@ -136,16 +138,13 @@ impl Cluster {
         }
         if let Some(answer) = self.hindrance(store, &members, now).filter(|_| !known.is_tombstone())
         {
+            let is_waiting = matches!(answer, Release::Waiting { .. });
             if let Release::Waiting { reason, .. } | Release::Refused(reason) = &answer {
-                self.corruptions.insert(
-                    store,
-                    Corruption { request: request.clone(), at: now, refusal: Some(reason.clone()) },
-                );
+                self.note_corruption(store, request, Some(reason.clone()), is_waiting, now);
             }
             return Ok(Decision { answer, changes: vec![] });
         }
-        self.corruptions
-            .insert(store, Corruption { request: request.clone(), at: now, refusal: None });
+        self.note_corruption(store, request, None, false, now);
         let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
         // Every region has committed the removal, so no quorum counts on this data any more.
         if members.is_empty() {
@@ -166,6 +165,19 @@ impl Cluster {
         }
         let reason = "their regions have not removed them yet".to_string();
         Ok(Decision { answer: Release::Waiting { left: members.len(), reason }, changes })
+    }
+
+    fn note_corruption(
+        &mut self,
+        store: StoreId,
+        request: &Request,
+        refusal: Option<String>,
+        is_waiting: bool,
+        now: Moment,
+    ) {
+        let earlier = self.corruptions.get(&store).filter(|it| it.is_waiting && is_waiting);
+        let (request, at) = (request.clone(), earlier.map_or(now, |it| it.at));
+        self.corruptions.insert(store, Corruption { request, at, is_waiting, refusal });
     }
 
     /// Returns the regions that may still count one of the corrupted replicas as a member.
@@ -218,9 +230,12 @@ impl Cluster {
                 .get(id)
                 .is_some_and(|it| !it.is_tombstone() && it.is_silent(now, self.patience()))
         };
+        let grace = self.patience().disconnected;
         let shown =
             self.corruptions.iter().filter(move |(id, corruption)| match corruption.refusal {
                 None => now.since(corruption.at) < SHOWN_FOR,
+                // The regions that it led must first elect, and report. That is no fault.
+                Some(_) if corruption.is_waiting && now.since(corruption.at) < grace => false,
                 Some(_) => is_out(**id),
             });
         shown.map(|(_, corruption)| corruption)

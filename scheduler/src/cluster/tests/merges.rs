@@ -47,6 +47,8 @@ impl World {
         let (cluster_id, what) = (self.cluster.id.get(), "a table".to_string());
         let request = Request { cluster_id, address, what, replicas: region.map(replica) };
         let decision = self.cluster.release(store, &request, self.now());
-        Ok(format!("{:?}\n", self.take(decision)?))
+        let answer = self.take(decision)?;
+        let shown = self.cluster.corruptions(self.now()).map(|it| format!("health: {it}\n"));
+        Ok(format!("{answer:?}\n{}", String::from_iter(shown)))
     }
 }
