@@ -133,6 +133,8 @@ pub(crate) struct Knowledge {
     /// The last allocated id.
     pub(crate) last_id: u64,
     pub(crate) has_begun: bool,
+    /// The leader that it names, if that is another one.
+    pub(crate) leader: Option<Member>,
     /// Calls fail as unavailable.
     pub(crate) is_away: bool,
     /// Bootstrap succeeds, but its response is lost.
@@ -208,8 +210,9 @@ pub(crate) fn unreachable_scheduler() -> Arc<SchedulerClient> {
 #[tonic::async_trait]
 impl Pd for StandIn {
     async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
-        let (_requests, header) = self.record_call("get_members")?;
-        Ok(Response::new(GetMembersResponse { header, ..Default::default() }))
+        let (knows, header) = self.record_call("get_members")?;
+        let leader = knows.leader.clone();
+        Ok(Response::new(GetMembersResponse { header, leader, ..Default::default() }))
     }
 
     async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {

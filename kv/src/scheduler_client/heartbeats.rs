@@ -3,7 +3,7 @@
 //! One task runs for the life of the store:
 //!
 //! 1. after every scheduler outage, it registers the store again (the address may have changed, or the scheduler
-//!    restarted) and opens a new region heartbeat stream at the leader;
+//!    restarted) and opens a new region heartbeat stream at the leader, or else at a member that passes it on;
 //! 2. on a new stream it reports all regions at once, and from then on periodically those that are awake;
 //! 3. it sends store heartbeats on their own, shorter interval;
 //! 4. it forwards replicas' reports as they arrive, or drops them if the stream is full: replicas report again;
@@ -137,7 +137,7 @@ impl Heartbeats {
         }
     }
 
-    /// Counts a stream that has ended, and returns the pause before the next. Only the leader keeps one open.
+    /// Counts a stream that has ended, and returns the pause before the next.
     fn reopen_pause(&mut self) -> Duration {
         self.short_streams += 1;
         if self.short_streams == SHORT_STREAMS_MAX {
@@ -165,14 +165,14 @@ impl Heartbeats {
         if self.stream.is_some() {
             self.short_streams = 0;
         }
-        let is_useless = |stream: &RegionHeartbeats| {
-            stream.is_closed() || stream.opened_at != self.scheduler.current()
-        };
-        if self.stream.as_ref().is_none_or(is_useless) {
-            self.stream = None;
-            let registration = self.stats_source.registration();
-            let store_id = registration.id;
-            self.scheduler.put_store(registration).await?;
+        let mut needs_stream = !self.has_stream();
+        if needs_stream {
+            self.scheduler.put_store(self.stats_source.registration()).await?;
+            // If the leader is out of reach, that call has gone back to the member that passes the stream on.
+            needs_stream = !self.has_stream();
+        }
+        if needs_stream {
+            let store_id = self.stats_source.registration().id;
             let stats_source = self.stats_source.clone();
             let instructed = move |answer| stats_source.instructed(answer);
             self.stream = Some(RegionHeartbeats::open(&self.scheduler, store_id, instructed));
@@ -187,6 +187,12 @@ impl Heartbeats {
         let response = self.scheduler.store_heartbeat(stats).await?;
         self.stats_source.accepted(response, SystemClock.monotonic() - sent);
         Ok(())
+    }
+
+    /// Whether a stream is open at the member that calls go to.
+    fn has_stream(&self) -> bool {
+        let current = self.scheduler.current();
+        self.stream.as_ref().is_some_and(|it| !it.is_closed() && it.opened_at == current)
     }
 
     /// Records a heartbeat's result, and drops the stream on failure. Logs only changes, since an outage may last days.

@@ -7,8 +7,8 @@
 //! | knows no leader | held until there is one, because clients give up quickly or sleep for long after an error |
 //!
 //! A request that certainly had no effect, or is safe to repeat, goes through this table again when the leader changes.
-//! `relay.rs` does the same for each batch on the streams of timestamps and region queries. Other streams are served
-//! only by the leader.
+//! `relay.rs` does the same for each batch on the streams of timestamps and region queries. A store's stream of region
+//! heartbeats is passed on as a whole, and ends when the leader changes. Other streams are served only by the leader.
 //!
 //! **Invariant.** A request is passed on only once, and only to a member: no header can choose the target.
 //! Checked by `a_request_is_passed_on_only_once_and_only_to_the_leader`.
@@ -19,11 +19,12 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _, to_bytes};
 use axum::extract::Request;
+use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use http_body_util::{BodyExt as _, Full};
+use http_body_util::{BodyExt as _, Full, StreamBody};
 use skerry_proto::etcdpb::tenants_server::TenantsServer;
 use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
 use skerry_proto::etcdserverpb::kv_server::KvServer;
@@ -37,9 +38,10 @@ use skerry_security::Security;
 use skerry_security::admission::Admission;
 use slog::{info, warn};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_stream::Stream;
+use tokio_stream::wrappers::ReceiverStream;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::server::Connected;
@@ -62,7 +64,8 @@ use crate::{Error, Result};
 
 /// Streams that only the leader serves, or refuses.
 const STREAMS: [&str; 5] =
-    ["/RegionHeartbeat", "/ReportBuckets", "/SyncRegions", "/AcquireTokenBuckets", "/Watch"];
+    [HEARTBEATS, "/ReportBuckets", "/SyncRegions", "/AcquireTokenBuckets", "/Watch"];
+const HEARTBEATS: &str = "/pdpb.PD/RegionHeartbeat";
 
 /// The longest gRPC request, but for the reports of nodes.
 const CLIENT_REQUEST_BYTES_MAX: usize = 4 << 20;
@@ -253,12 +256,24 @@ impl Gateway {
         let is_local =
             path == "/metrics" || is_grpc && STREAMS.iter().any(|name| path.ends_with(name));
         let was_passed_on = request.headers().contains_key(PASSED_ON);
-        let leader = self.tracker.leader.borrow().clone();
+        let mut leaders = self.tracker.leader.subscribe();
+        let leader = leaders.borrow_and_update().clone();
         match leader {
             Some(Leader::Here(leader_state, routes))
                 if is_local || leader_state.group().is_none() =>
             {
                 call(routes, request).await
+            }
+            // Otherwise clients could not find the regions of a store that reaches every member but the leader.
+            Some(Leader::Elsewhere(_, channel)) if path == HEARTBEATS && !was_passed_on => {
+                let mut stop = self.stopping();
+                let until = async move {
+                    tokio::select! {
+                        _ = leaders.changed() => {}
+                        _ = stop.wait_for(|stop| *stop) => {}
+                    }
+                };
+                pass_on_stream(channel, request, until).await.unwrap_or_else(Status::into_http)
             }
             _ if path == "/metrics" => crate::api::metrics_of_follower(),
             _ if is_local => refusal(no_leader(), is_grpc, was_passed_on),
@@ -273,9 +288,7 @@ impl Gateway {
         let (mut head, body) = request.into_parts();
         let body = to_bytes(body, self.config.request_size_max.length()).await;
         let body = body.map_err(|error| Status::out_of_range(error.to_string()))?;
-        let was_passed_on = head.headers.insert(PASSED_ON, HeaderValue::from_static("1")).is_some();
-        head.headers.remove(header::HOST);
-        head.version = Version::HTTP_2;
+        let was_passed_on = mark_as_passed_on(&mut head);
         let is_repeatable = head.method == Method::GET
             || ["/pdpb.", "/gcpb.", "/etcdpb.", "/etcdserverpb.KV/Range"]
                 .iter()
@@ -341,6 +354,42 @@ fn lost(error: &(dyn std::error::Error + 'static)) -> Status {
     } else {
         outcome_unknown()
     }
+}
+
+/// Returns whether it was marked already.
+fn mark_as_passed_on(head: &mut Parts) -> bool {
+    head.headers.remove(header::HOST);
+    head.version = Version::HTTP_2;
+    head.headers.insert(PASSED_ON, HeaderValue::from_static("1")).is_some()
+}
+
+/// Connects a stream to the leader in both directions, until either side ends it or `until` resolves.
+async fn pass_on_stream(
+    channel: Channel,
+    request: Request,
+    until: impl Future<Output = ()> + Send + 'static,
+) -> std::result::Result<Response, Status> {
+    let ((mut head, body), mut until) = (request.into_parts(), Box::pin(until));
+    mark_as_passed_on(&mut head);
+    let request = axum::http::Request::from_parts(head, tonic::body::Body::new(body));
+    let (head, mut body) = tokio::select! {
+        response = channel.oneshot(request) => response.map_err(|_| no_leader())?.into_parts(),
+        () = &mut until => return Err(no_leader()),
+    };
+    let (frames, receiver) = mpsc::channel(1);
+    tokio::spawn(async move {
+        let copy = async {
+            while let Some(frame) = body.frame().await {
+                let _unless_closed = frames.send(frame).await;
+            }
+        };
+        tokio::select! {
+            () = copy => {}
+            () = frames.closed() => {}
+            () = until => {}
+        }
+    });
+    Ok(Response::from_parts(head, Body::new(StreamBody::new(ReceiverStream::new(receiver)))))
 }
 
 /// Returns the leader's whole response. One that waited for a slow client would fill the window of `channel`, which all

@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 
 use super::*;
-use crate::fixtures::{CLUSTER, StandIn, silence, until};
+use crate::fixtures::{CLUSTER, StandIn, client_of, silence, until};
 
 /// A store with one region. Records on which tick its regions are requested, and whether the stream is new.
 #[derive(Default)]
@@ -67,6 +67,19 @@ async fn a_store_tells_of_itself_with_each_beat_and_of_its_regions_at_once_and_t
         beat.header.as_ref().is_some_and(|header| header.cluster_id == CLUSTER)
     };
     assert!(result.iter().all(of_cluster));
+}
+
+#[tokio::test]
+async fn a_stream_at_another_member_is_kept_while_the_leader_is_out_of_reach() {
+    let (mut heartbeats, member, present) = heartbeats().await;
+    heartbeats.scheduler = client_of(&[member.serve().await, "127.0.0.1:1".into()]);
+    let client_urls = vec!["http://127.0.0.1:1".into()];
+    member.knows().leader = Some(pdpb::Member { client_urls, ..Default::default() });
+    for _ in 0..3 {
+        heartbeats.tick().await.expect("the member passes it on");
+    }
+    assert_eq!(member.count("put_store"), 3, "each tick has tried the leader");
+    assert_eq!(*present.asked.lock().expect("no panic"), [(0, true)]);
 }
 
 /// The scheduler may have restarted and know nothing.

@@ -80,8 +80,8 @@ async fn a_browser_reads_only_under_names_that_cannot_be_rebound() {
     }
 }
 
-/// Starts a gateway that follows `served`, and returns its address.
-async fn follower_of(served: &Served) -> std::net::SocketAddr {
+/// Starts a gateway that follows `served`, and returns it with its address.
+pub(super) async fn follower_of(served: &Served) -> (Arc<Gateway>, std::net::SocketAddr) {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address = listener.local_addr().expect("bound");
     let follower = Gateway::new(
@@ -90,18 +90,19 @@ async fn follower_of(served: &Served) -> std::net::SocketAddr {
         Security::default(),
     );
     follower.follow(1, "leader", Channel::from_shared(served.url()).expect("a URL").connect_lazy());
+    let serving = follower.clone();
     tokio::spawn(async move {
-        follower
+        serving
             .serve(Security::default().accept(listener), Routes::default(), std::future::pending())
             .await
     });
-    address
+    (follower, address)
 }
 
 #[tokio::test]
 async fn a_request_is_passed_on_only_once_and_only_to_the_leader() {
     let served = start().await;
-    let address = follower_of(&served).await;
+    let (_, address) = follower_of(&served).await;
     assert_eq!(
         status(address, "Host: 127.0.0.1:1; Pd-Forwarded-Host: http://127.0.0.1:1", "").await,
         200
@@ -112,7 +113,7 @@ async fn a_request_is_passed_on_only_once_and_only_to_the_leader() {
 #[tokio::test]
 async fn a_follower_checks_a_browser_and_the_leader_does_not_check_it_again() {
     let served = start().await;
-    let address = follower_of(&served).await;
+    let (_, address) = follower_of(&served).await;
     let own = "Host: scheduler-2.internal:2379; Origin: http://scheduler-2.internal:2379; User-Agent: Mozilla/5.0";
     assert_eq!(status(address, own, "").await, 200);
     let foreign = "Host: 127.0.0.1:2379; Origin: https://evil.example";

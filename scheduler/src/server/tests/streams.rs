@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
+use super::browsers::follower_of;
 use super::control::cluster_of_four;
 use super::harness::{Served, region, store, within_patience};
 use super::http::tell;
@@ -374,4 +375,32 @@ async fn open_streams_end_as_unavailable_when_the_server_stops() {
     };
     assert_eq!(ended.code(), Code::Unavailable);
     within_patience(stopped).await.expect("no panic").expect("a clean stop");
+}
+
+/// Regression: clients did not find the new regions of a store that could reach every scheduler but the leader.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
+    let served = Served::start().await;
+    served.bootstrap().await;
+    let (follower, address) = follower_of(&served).await;
+    let mut client = pd_client::PdClient::connect(format!("http://{address}")).await.expect("open");
+    let (reports, receiver) = mpsc::channel(2);
+    let opened = within_patience(client.region_heartbeat(ReceiverStream::new(receiver))).await;
+    let mut answers = opened.expect("it is passed on").into_inner();
+    for version in [3, 2] {
+        reports.send(served.report(region(2, version, "", "m"))).await.expect("open");
+    }
+    let answer = within_patience(answers.message()).await.expect("good").expect("open");
+    assert!(answer.header.is_some_and(|it| it.error.is_some()), "the second is stale");
+    assert_eq!(served.region("a").await.region.expect("it is known").end_key, "m");
+
+    let mut twice = tonic::Request::new(tokio_stream::pending());
+    twice.metadata_mut().insert("skerry-passed-on", 1.into());
+    let refused = within_patience(client.region_heartbeat(twice)).await.map(drop);
+    assert_eq!(refused.map_err(|status| status.code()), Err(Code::Unavailable));
+
+    // The old leader may be frozen, and would never end it.
+    let elsewhere = tonic::transport::Channel::from_static("http://127.0.0.1:1").connect_lazy();
+    follower.follow(2, "another", elsewhere);
+    assert!(!matches!(within_patience(answers.message()).await, Ok(Some(_))));
 }
