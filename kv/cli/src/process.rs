@@ -33,12 +33,31 @@ where
     F: Future<Output = Result<()>>,
 {
     limits::use_small_pages();
+    #[cfg(all(target_os = "linux", target_env = "gnu"))]
+    skerry_base::time::spawn("skerry-trim", trim_heap);
     let logging: Logging = logging::start(&config.log);
     let runtime = runtime(config.server.worker_threads)?;
     let served = runtime.block_on(serving(logging.logger.clone()));
     // Any remaining tasks belong to dropped connections.
     runtime.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
     served
+}
+
+/// Returns glibc's free memory to the system, now and then.
+///
+/// RocksDB's blocks come from the arena of the thread that reads them, and glibc keeps each arena at its peak. So a
+/// store would grow towards one block cache for each arena.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+fn trim_heap() {
+    const INTERVAL: Duration = Duration::from_secs(30);
+    #[allow(unsafe_code, reason = "any thread may call it at any time, with any number")]
+    unsafe extern "C" {
+        safe fn malloc_trim(pad: usize) -> std::ffi::c_int;
+    }
+    loop {
+        std::thread::park_timeout(INTERVAL);
+        malloc_trim(0);
+    }
 }
 
 pub(crate) fn runtime(threads: u32) -> Result<Runtime> {
