@@ -136,7 +136,7 @@ pub(crate) fn follow_health(cluster: &Cluster) {
             record.findings.entry(title.clone()).or_default().push(now());
             match ["check", "level"].map(|it| finding[it].as_str().expect("text")) {
                 ["alarms" | "corruption", "fault"] => record.judge("replicas", false, &*title),
-                ["backups", _] => {
+                ["backups", _] if !last.contains(title) => {
                     record.judge("backups", false, format!("{title}. {}", finding["advice"]))
                 }
                 _ => {}
