@@ -16,6 +16,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock};
+use skerry_proto::codec::is_decodable;
 use skerry_proto::{errorpb, kvrpcpb};
 use skerry_security::Peer;
 use tonic::metadata::MetadataMap;
@@ -310,7 +311,13 @@ pub(super) fn finish_txn<T, R>(
             return Ok(Response::new(refused(None, Some(error))));
         }
     };
-    finish(result, done, |region_error, text| {
+    finish(result, done, |mut region_error, text| {
+        // The Go client takes a boundary at a raw key for a broken response, and retries with its old region.
+        if let Some(stale) = region_error.as_mut().and_then(|it| it.epoch_not_match.as_mut()) {
+            stale
+                .current_regions
+                .retain(|it| is_decodable(&it.start_key) && is_decodable(&it.end_key));
+        }
         let never = || kvrpcpb::KeyError { abort: text, ..Default::default() };
         let error = region_error.is_none().then(never);
         refused(region_error, error)
@@ -356,6 +363,21 @@ mod tests {
         assert_eq!(tenant("KvGet", &v2, false), Some(Tenant::Keyspace(7)));
         assert_eq!([tenant("KvGet", &v2, true), tenant("KvGet", &v1, false)], [None; 2]);
         assert_eq!(tenant("Export", &v2, false), Some(Tenant::Background));
+    }
+
+    #[test]
+    fn a_transaction_is_told_only_of_regions_that_it_can_decode() {
+        use skerry_proto::metapb::Region;
+        use skerry_raftstore::message::reply::Refusal;
+
+        let region = |(start, end): (&'static str, &'static str)| {
+            Arc::new(Region { start_key: start.into(), end_key: end.into(), ..Region::default() })
+        };
+        let current = [("", "raw"), ("raw", ""), ("", "")].map(region).to_vec();
+        let stale = Error::from(Refusal::EpochNotMatch(current));
+        let told = finish_txn(Err(stale.into()), |()| None, |error, _| error?.epoch_not_match);
+        let told = told.expect("a response").into_inner().expect("a region error");
+        assert_eq!(told.current_regions, [Region::default()]);
     }
 
     #[test]
