@@ -11,11 +11,11 @@
 //!    request to halve gets the middle key, however small the region is.
 //! 4. Each key becomes a boundary in the form that clients expect: a complete encoded key without a timestamp, so that
 //!    all versions of a key stay together.
-//! 5. With API version 1, no encoded key lies between raw keys that share their first eight bytes. If they make a region
-//!    too large, it is first split on both sides of them, and only then at raw keys.
+//! 5. With API version 1, no encoded key lies between raw keys that share their first eight bytes. If they make a
+//!    region too large, it is first split on both sides of them, and only then at raw keys.
 //!
-//! **Invariant.** No check gives a region with transactional keys a boundary that their clients cannot decode. Checked by
-//! `raw_keys_with_one_prefix_are_split_apart_from_transactional_keys`.
+//! **Invariant.** No check gives a region with transactional keys a boundary that their clients cannot decode.
+//! Checked by `raw_keys_with_one_prefix_are_split_apart_from_transactional_keys`.
 
 use bytes::Bytes;
 use skerry_proto::{codec, etcd, metapb};
