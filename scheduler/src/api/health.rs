@@ -54,7 +54,7 @@ async fn corruptions(State(api): State<Api>) -> Json<Vec<String>> {
         api.leader_state
             .cluster()
             .corruptions(api.leader_state.now())
-            .map(ToString::to_string)
+            .map(|it| it.to_string())
             .collect(),
     )
 }

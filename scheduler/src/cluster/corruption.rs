@@ -80,29 +80,32 @@ pub struct Corruption {
     request: Request,
     /// Of the latest request; while the store waits, of the first.
     at: Moment,
-    is_waiting: bool,
-    /// Why the store keeps the replicas, and so cannot run.
-    pub refusal: Option<String>,
+    pub healing: Healing,
+}
+
+/// How far a store has come with a [`Corruption`].
+#[derive(Clone, Debug)]
+pub enum Healing {
+    /// The store must keep the replicas for now, for this reason.
+    Waiting(String),
+    /// It was refused, or has waited for too long. It cannot run.
+    Stuck(String),
+    GivenUp,
 }
 
 /// `store at 10.0.0.1:20160 has given up 2 replicas, because table 000012.sst is corrupted`.
 impl fmt::Display for Corruption {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Request { address, what, replicas, .. } = &self.request;
-        let count = match replicas.as_deref() {
-            None => "all its replicas".to_string(),
-            Some([_]) => "1 replica".to_string(),
-            Some(several) => format!("{} replicas", several.len()),
+        let state = match (&self.healing, replicas.as_deref()) {
+            (Healing::Waiting(_), _) => "is healing".to_string(),
+            (Healing::Stuck(_), _) => "cannot run".to_string(),
+            (Healing::GivenUp, None) => "has given up all its replicas".to_string(),
+            (Healing::GivenUp, Some([])) => "has given up unused data".to_string(),
+            (Healing::GivenUp, Some([_])) => "has given up 1 replica".to_string(),
+            (Healing::GivenUp, Some(several)) => format!("has given up {} replicas", several.len()),
         };
-        match self.refusal {
-            None => write!(
-                formatter,
-                "store at {address} has given up {count}, because {what} is corrupted"
-            ),
-            Some(_) => {
-                write!(formatter, "store at {address} cannot run, because {what} is corrupted")
-            }
-        }
+        write!(formatter, "store at {address} {state}, because {what} is corrupted")
     }
 }
 
@@ -129,22 +132,18 @@ impl Cluster {
             return Ok(Decision { answer: Release::Refused(reason), changes: vec![] });
         }
         // An unknown region is missing from `members`, although it may still count the replica.
-        if let Some(unknown) =
-            request.replicas.iter().flatten().find(|it| self.has_not_reported(it))
-        {
-            let reason = format!("region {} has not reported to the scheduler", unknown.region_id);
-            let answer = Release::Waiting { left: members.len() + 1, reason };
-            return Ok(Decision { answer, changes: vec![] });
-        }
-        if let Some(answer) = self.hindrance(store, &members, now).filter(|_| !known.is_tombstone())
-        {
-            let is_waiting = matches!(answer, Release::Waiting { .. });
-            if let Release::Waiting { reason, .. } | Release::Refused(reason) = &answer {
-                self.note_corruption(store, request, Some(reason.clone()), is_waiting, now);
+        let unknown = request.replicas.iter().flatten().find(|it| self.has_not_reported(it));
+        let hindrance = match unknown {
+            Some(CorruptedReplica { region_id, .. }) => {
+                let reason = format!("region {region_id} has not reported to the scheduler");
+                Some(Release::Waiting { left: members.len() + 1, reason })
             }
+            None => self.hindrance(store, &members, now).filter(|_| !known.is_tombstone()),
+        };
+        self.note_corruption(store, request, hindrance.as_ref(), now);
+        if let Some(answer) = hindrance {
             return Ok(Decision { answer, changes: vec![] });
         }
-        self.note_corruption(store, request, None, false, now);
         let (mut changes, is_whole) = (Vec::new(), request.replicas.is_none());
         // Every region has committed the removal, so no quorum counts on this data any more.
         if members.is_empty() {
@@ -171,13 +170,19 @@ impl Cluster {
         &mut self,
         store: StoreId,
         request: &Request,
-        refusal: Option<String>,
-        is_waiting: bool,
+        hindrance: Option<&Release>,
         now: Moment,
     ) {
-        let earlier = self.corruptions.get(&store).filter(|it| it.is_waiting && is_waiting);
-        let (request, at) = (request.clone(), earlier.map_or(now, |it| it.at));
-        self.corruptions.insert(store, Corruption { request, at, is_waiting, refusal });
+        let (healing, at) = match (hindrance.cloned(), self.corruptions.get(&store)) {
+            (
+                Some(Release::Waiting { reason, .. }),
+                Some(Corruption { healing: Healing::Waiting(_), at, .. }),
+            ) => (Healing::Waiting(reason), *at),
+            (Some(Release::Waiting { reason, .. }), _) => (Healing::Waiting(reason), now),
+            (Some(Release::Refused(reason)), _) => (Healing::Stuck(reason), now),
+            (Some(Release::Done) | None, _) => (Healing::GivenUp, now),
+        };
+        self.corruptions.insert(store, Corruption { request: request.clone(), at, healing });
     }
 
     /// Returns the regions that may still count one of the corrupted replicas as a member.
@@ -224,21 +229,21 @@ impl Cluster {
     }
 
     /// The corruption of the last day. A refusal is over once the store runs again, or is removed.
-    pub fn corruptions(&self, now: Moment) -> impl Iterator<Item = &Corruption> {
-        let is_out = move |id: StoreId| {
-            self.stores
-                .get(id)
-                .is_some_and(|it| !it.is_tombstone() && it.is_silent(now, self.patience()))
-        };
-        let grace = self.patience().disconnected;
-        let shown =
-            self.corruptions.iter().filter(move |(id, corruption)| match corruption.refusal {
-                None => now.since(corruption.at) < SHOWN_FOR,
+    pub fn corruptions(&self, now: Moment) -> impl Iterator<Item = Corruption> {
+        self.corruptions.iter().filter_map(move |(id, corruption)| {
+            let (age, patience) = (now.since(corruption.at), self.patience());
+            let store = self.stores.get(*id);
+            let is_out = store.is_some_and(|it| !it.is_tombstone() && it.is_silent(now, patience));
+            match &corruption.healing {
+                Healing::GivenUp => (age < SHOWN_FOR).then(|| corruption.clone()),
                 // The regions that it led must first elect, and report. That is no fault.
-                Some(_) if corruption.is_waiting && now.since(corruption.at) < grace => false,
-                Some(_) => is_out(**id),
-            });
-        shown.map(|(_, corruption)| corruption)
+                Healing::Waiting(_) if age < patience.disconnected => Some(corruption.clone()),
+                Healing::Waiting(reason) | Healing::Stuck(reason) => is_out.then(|| Corruption {
+                    healing: Healing::Stuck(reason.clone()),
+                    ..corruption.clone()
+                }),
+            }
+        })
     }
 }
 

@@ -7,6 +7,7 @@ use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::Ts;
 
 use super::{Command, Condition, Facts, Finding, Level, command};
+use crate::cluster::corruption::Healing;
 use crate::cluster::explain::short;
 use crate::cluster::quotas::{ETCD, TenantUsage};
 use crate::cluster::summaries::StoreSummary;
@@ -105,12 +106,15 @@ fn holes(facts: &Facts) -> Option<Finding> {
 
 fn corruption(facts: &Facts) -> Vec<Finding> {
     let mut findings = Vec::from_iter(facts.corruptions.iter().map(|corruption| {
-        let (level, advice) = match &corruption.refusal {
-            None => (
+        let (level, advice) = match &corruption.healing {
+            Healing::Waiting(reason) => {
+                (Level::Warning, format!("It waits until its regions can do without it: {reason}."))
+            }
+            Healing::GivenUp => (
                 Level::Warning,
                 "Its regions get new replicas by themselves. Check its disk and memory.".into(),
             ),
-            Some(reason) => {
+            Healing::Stuck(reason) => {
                 (Level::Fault, format!("It cannot heal: {reason}. Its log says what to do."))
             }
         };

@@ -143,7 +143,7 @@ impl Facts {
             is_halted: cluster.schedule().current().halt_scheduling,
             timestamp_limit_ms: cluster.timestamp_limit_ms(),
             stuck: cluster.stuck_repairs(now),
-            corruptions: cluster.corruptions(now).cloned().collect(),
+            corruptions: cluster.corruptions(now).collect(),
             alarms: cluster.alarms(),
         }
     }

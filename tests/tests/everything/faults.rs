@@ -280,7 +280,7 @@ fn flip_bits(scene: &mut Scene) {
         assert!(is_met, "no flipped bit is found");
         // The documents count from the first read.
         scene.began = now();
-        scene.must_be_named(0.0, &[&format!("{} has given up", machine.store())]);
+        scene.must_be_named(0.0, &[&format!("{} ", machine.store()), "is corrupted"]);
     });
 }
 
