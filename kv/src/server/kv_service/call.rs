@@ -297,7 +297,24 @@ pub(super) fn finish<T, R>(
     }
 }
 
-/// Like [`finish`], for replies that carry a `KeyError`. An error text becomes its `abort` field.
+/// Like [`finish`], for a client that decodes the boundaries of regions.
+pub(super) fn finish_encoded<T, R>(
+    result: crate::Result<T>,
+    done: impl FnOnce(T) -> R,
+    refused: impl FnOnce(Option<errorpb::Error>, String) -> R,
+) -> Result<Response<R>, Status> {
+    finish(result, done, |mut region_error, text| {
+        // The Go client takes a boundary at a raw key for a broken response, and retries with its old region.
+        if let Some(stale) = region_error.as_mut().and_then(|it| it.epoch_not_match.as_mut()) {
+            stale
+                .current_regions
+                .retain(|it| is_decodable(&it.start_key) && is_decodable(&it.end_key));
+        }
+        refused(region_error, text)
+    })
+}
+
+/// Like [`finish_encoded`], for replies that carry a `KeyError`. An error text becomes its `abort` field.
 pub(super) fn finish_txn<T, R>(
     result: txn::Result<T>,
     done: impl FnOnce(T) -> R,
@@ -311,13 +328,7 @@ pub(super) fn finish_txn<T, R>(
             return Ok(Response::new(refused(None, Some(error))));
         }
     };
-    finish(result, done, |mut region_error, text| {
-        // The Go client takes a boundary at a raw key for a broken response, and retries with its old region.
-        if let Some(stale) = region_error.as_mut().and_then(|it| it.epoch_not_match.as_mut()) {
-            stale
-                .current_regions
-                .retain(|it| is_decodable(&it.start_key) && is_decodable(&it.end_key));
-        }
+    finish_encoded(result, done, |region_error, text| {
         let never = || kvrpcpb::KeyError { abort: text, ..Default::default() };
         let error = region_error.is_none().then(never);
         refused(region_error, error)

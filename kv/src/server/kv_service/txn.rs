@@ -17,7 +17,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 use tonic::{Request, Response};
 
-use super::call::{Call, CallSetup, finish, finish_txn};
+use super::call::{Call, CallSetup, finish_encoded, finish_txn};
 use super::past_waits::PastWaits;
 use super::scope::InScope;
 use super::{Reply, txn_wire as wire};
@@ -496,7 +496,7 @@ impl TxnCalls {
             let write = |permit| self.store.delete_range(&call.context, &command, permit);
             call.write(self.store.permits(), bytes, write).await
         };
-        finish(
+        finish_encoded(
             done.map_err(into_text),
             |()| DeleteRangeResponse::default(),
             |region_error, error| DeleteRangeResponse { region_error, error },
@@ -512,7 +512,7 @@ impl TxnCalls {
             let key = self.store.keys().key(&request.key)?;
             self.store.history(&call.context, &key).await
         };
-        finish(
+        finish_encoded(
             call.read(read).await.map_err(into_text),
             |info| MvccGetByKeyResponse { info: Some(info), ..Default::default() },
             |region_error, error| MvccGetByKeyResponse {
@@ -533,7 +533,7 @@ impl TxnCalls {
             let named = found.map(|(key, info)| Ok::<_, Error>((key.user_key()?, info)));
             named.transpose()
         };
-        finish(
+        finish_encoded(
             call.read(read).await.map_err(into_text),
             |found| {
                 let (key, info) =
