@@ -12,11 +12,13 @@ pub fn with_client() -> Result<PathBuf, String> {
     build(Path::new("."), &program).map(|()| program)
 }
 
+/// The error of [`build`] that is the machine's, and not the code's.
+pub const MISSING: &str = "Go is not installed";
+
 /// Compiles a package or a file with the dependencies of `tests/clients/go`.
 pub fn build(source: &Path, program: &Path) -> Result<(), String> {
     let runs = |go: &&str| Command::new(go).arg("version").output().is_ok();
-    let compiler =
-        ["go", "/usr/local/go/bin/go"].into_iter().find(runs).ok_or("Go is not installed")?;
+    let compiler = ["go", "/usr/local/go/bin/go"].into_iter().find(runs).ok_or(MISSING)?;
     let module = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/go");
     // Go itself sees whether anything has changed.
     let mut build = Command::new(compiler);

@@ -124,8 +124,11 @@ fn run_in_namespaces() {
         return not_tested("everything at once", &format!("{tool} is not installed"));
     }
     let _alone = install_lock("everything");
-    if let Err(reason) = skerry_tests::go::build(Path::new("./loads"), &loads::program()) {
-        return not_tested("everything at once", &reason);
+    match skerry_tests::go::build(Path::new("./loads"), &loads::program()) {
+        Err(reason) if reason == skerry_tests::go::MISSING => {
+            return not_tested("everything at once", &reason);
+        }
+        built => built.expect("the loads compile"),
     }
     // Always the same place, so that the gigabytes of an interrupted run go with the next.
     let data = target_directory().join("everything/data");
