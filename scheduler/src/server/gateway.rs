@@ -24,7 +24,7 @@ use axum::http::{HeaderValue, Method, StatusCode, Version, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use http_body_util::{BodyExt as _, Full, StreamBody};
+use http_body_util::{BodyExt as _, BodyStream, Full, StreamBody};
 use skerry_proto::etcdpb::tenants_server::TenantsServer;
 use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
 use skerry_proto::etcdserverpb::kv_server::KvServer;
@@ -38,10 +38,9 @@ use skerry_security::Security;
 use skerry_security::admission::Admission;
 use slog::{info, warn};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_stream::Stream;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
 use tonic::transport::server::Connected;
@@ -372,24 +371,12 @@ async fn pass_on_stream(
     let ((mut head, body), mut until) = (request.into_parts(), Box::pin(until));
     mark_as_passed_on(&mut head);
     let request = axum::http::Request::from_parts(head, tonic::body::Body::new(body));
-    let (head, mut body) = tokio::select! {
+    let (head, body) = tokio::select! {
         response = channel.oneshot(request) => response.map_err(|_| no_leader())?.into_parts(),
         () = &mut until => return Err(no_leader()),
     };
-    let (frames, receiver) = mpsc::channel(1);
-    tokio::spawn(async move {
-        let copy = async {
-            while let Some(frame) = body.frame().await {
-                let _unless_closed = frames.send(frame).await;
-            }
-        };
-        tokio::select! {
-            () = copy => {}
-            () = frames.closed() => {}
-            () = until => {}
-        }
-    });
-    Ok(Response::from_parts(head, Body::new(StreamBody::new(ReceiverStream::new(receiver)))))
+    let frames = futures_util::StreamExt::take_until(BodyStream::new(body), until);
+    Ok(Response::from_parts(head, Body::new(StreamBody::new(frames))))
 }
 
 /// Returns the leader's whole response. One that waited for a slow client would fill the window of `channel`, which all

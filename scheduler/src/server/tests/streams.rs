@@ -8,9 +8,11 @@ use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{Peer, PeerRole, RegionEpoch};
 use skerry_proto::pdpb::*;
 use skerry_raftstore::engine::memory::MemoryEngine;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
+use tonic::transport::Channel;
 
 use super::browsers::follower_of;
 use super::control::cluster_of_four;
@@ -400,7 +402,45 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     assert_eq!(refused.map_err(|status| status.code()), Err(Code::Unavailable));
 
     // The old leader may be frozen, and would never end it.
-    let elsewhere = tonic::transport::Channel::from_static("http://127.0.0.1:1").connect_lazy();
+    let elsewhere = Channel::from_static("http://127.0.0.1:1").connect_lazy();
     follower.follow(2, "another", elsewhere);
     assert!(!matches!(within_patience(answers.message()).await, Ok(Some(_))));
+}
+
+/// Regression: the body of a broken stream repeats its error for ever, without yielding. A follower that went on reading
+/// it lost a thread of its runtime.
+#[test]
+fn a_follower_outlives_heartbeat_streams_that_break() {
+    let (done, ended) = std::sync::mpsc::channel();
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    runtime.spawn(async move {
+        let served = Served::start().await;
+        served.bootstrap().await;
+        let (follower, address) = follower_of(&served).await;
+        let mut client = pd_client::PdClient::connect(format!("http://{address}")).await.unwrap();
+        let proxy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let url = format!("http://{}", proxy.local_addr().unwrap());
+        for term in 2..20 {
+            follower.follow(
+                term,
+                "leader",
+                Channel::from_shared(url.clone()).unwrap().connect_lazy(),
+            );
+            let link = async {
+                let mut leader = TcpStream::connect(served.url().replace("http://", "")).await?;
+                tokio::io::copy_bidirectional(&mut proxy.accept().await?.0, &mut leader).await
+            };
+            // The link is lost once the stream is open.
+            let mut answers = tokio::select! {
+                opened = client.region_heartbeat(tokio_stream::pending()) => opened.unwrap(),
+                ended = link => panic!("{ended:?}"),
+            };
+            answers.get_mut().message().await.expect_err("it is broken");
+        }
+        done.send(())
+    });
+    let ended = ended.recv_timeout(Duration::from_secs(20));
+    runtime.shutdown_background();
+    ended.expect("the runtime's only thread goes on");
 }
