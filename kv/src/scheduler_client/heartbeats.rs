@@ -126,6 +126,11 @@ impl Heartbeats {
                 _ = ticks.tick() => {
                     let result = self.tick().await;
                     self.note(result);
+                    // If the leader is out of reach, a tick takes so long that the next one is always due.
+                    for _ in 0..self.reports.len() {
+                        let Ok(report) = self.reports.try_recv() else { break };
+                        self.forward(report);
+                    }
                     if self.standing == BeatResult::Unreachable {
                         ticks.reset_after(RETRY_PAUSE.min(self.intervals.store));
                     } else if self.stats_source.take_news() {

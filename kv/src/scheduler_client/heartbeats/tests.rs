@@ -10,6 +10,8 @@ use crate::fixtures::{CLUSTER, StandIn, client_of, silence, until};
 struct Present {
     beats: Mutex<u32>,
     asked: Mutex<Vec<(u32, bool)>>,
+    /// How long each tick takes.
+    delay: Duration,
 }
 
 fn region(id: u64) -> metapb::Region {
@@ -20,6 +22,7 @@ fn region(id: u64) -> metapb::Region {
 impl StatsSource for Present {
     fn store_stats(&self) -> pdpb::StoreStats {
         *self.beats.lock().expect("no holder panics") += 1;
+        std::thread::sleep(self.delay);
         pdpb::StoreStats { store_id: 1, ..Default::default() }
     }
 
@@ -80,6 +83,20 @@ async fn a_stream_at_another_member_is_kept_while_the_leader_is_out_of_reach() {
     }
     assert_eq!(member.count("put_store"), 3, "each tick has tried the leader");
     assert_eq!(*present.asked.lock().expect("no panic"), [(0, true)]);
+}
+
+#[tokio::test]
+async fn ticks_that_outlast_their_interval_do_not_starve_the_reports() {
+    let (mut heartbeats, scheduler, _) = heartbeats().await;
+    let (sender, reports) = mpsc::channel(10_000);
+    while sender.try_send(pdpb::RegionHeartbeatRequest::default()).is_ok() {}
+    heartbeats.reports = reports;
+    heartbeats.intervals.store = Duration::from_millis(1);
+    heartbeats.stats_source =
+        Arc::new(Present { delay: Duration::from_millis(20), ..Present::default() });
+    tokio::spawn(heartbeats.run());
+    until("two ticks are over", || scheduler.count("store_heartbeat") > 2).await;
+    assert_eq!(sender.capacity(), sender.max_capacity());
 }
 
 /// The scheduler may have restarted and know nothing.
