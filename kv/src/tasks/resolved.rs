@@ -3,7 +3,7 @@
 //! A round comes at the configured interval, and at once when a watch waits for one. The pause between two grows with
 //! the writes: a lone write is delivered within milliseconds, and many share a round.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,6 +28,8 @@ const WATCHED_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_RETRY: Duration = Duration::from_millis(5);
 /// How long a round waits for another store, or for a timestamp.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest pause between two requests to a store that fails.
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// The pause after a round, for each entry since the round before, and at most.
 const PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
 const PAUSE_MAX: Duration = Duration::from_millis(25);
@@ -53,7 +55,8 @@ struct Checks {
     tasks: JoinSet<(StoreId, bool)>,
     running: BTreeSet<StoreId>,
     /// No round waits for these. A region without a majority would otherwise slow down all others.
-    failed: BTreeSet<StoreId>,
+    /// Each has the backoff after its last failure.
+    failed: BTreeMap<StoreId, Duration>,
 }
 
 impl Checks {
@@ -61,8 +64,13 @@ impl Checks {
         self.running.remove(&store);
         match has_responded {
             true => self.failed.remove(&store),
-            false => self.failed.insert(store),
+            false => self.failed.insert(store, self.backoff(store)),
         };
+    }
+
+    /// The pause after a further failure. At the address of a wiped store, each try costs a handshake.
+    fn backoff(&self, store: StoreId) -> Duration {
+        self.failed.get(&store).map_or(FIRST_INTERVAL, |last| (2 * *last).min(BACKOFF_MAX))
     }
 }
 
@@ -118,12 +126,13 @@ impl Advancer {
             while let Some(Ok(ended)) = checks.tasks.try_join_next() {
                 checks.end(ended);
             }
-            for (store, request) in
-                round.questions.extract_if(.., |it, _| checks.running.insert(*it))
-            {
-                checks.tasks.spawn(self.check_leader(resolved.clone(), store, request));
+            let free = round.questions.extract_if(.., |it, _| checks.running.insert(*it));
+            for (store, request) in Vec::from_iter(free) {
+                let backoff = checks.backoff(store);
+                checks.tasks.spawn(self.check_leader(resolved.clone(), store, request, backoff));
             }
-            if resolved.is_confirmed() || checks.running.is_subset(&checks.failed) {
+            let is_hopeless = checks.running.iter().all(|it| checks.failed.contains_key(it));
+            if resolved.is_confirmed() || is_hopeless {
                 break;
             }
             let Some(Ok(ended)) = checks.tasks.join_next().await else { break };
@@ -139,6 +148,7 @@ impl Advancer {
         resolved: Arc<ResolvedTs>,
         store: StoreId,
         request: CheckLeaderRequest,
+        backoff: Duration,
     ) -> impl Future<Output = (StoreId, bool)> + use<> {
         let (stores, logger) = (self.stores.clone(), self.logger.clone());
         let request = CheckLeaderRequest { cluster_id: self.cluster_id, ..request };
@@ -159,7 +169,7 @@ impl Advancer {
             debug!(logger, "a store did not confirm leaders"; "store" => store.get(), "reason" => reason);
             // The store may have moved, or the connection may be open at this end only.
             stores.disconnect(store);
-            sleep(FIRST_INTERVAL).await;
+            sleep(backoff).await;
             (store, false)
         }
     }
@@ -173,5 +183,20 @@ impl Advancer {
             }
             sleep(REPORT_PAUSE).await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_store_is_asked_ever_less_often_until_it_responds() {
+        let (mut checks, store) = (Checks::default(), StoreId::new(1));
+        let backoffs = [false, false, false, false, false, true].map(|has_responded| {
+            checks.end((store, has_responded));
+            checks.backoff(store).as_millis()
+        });
+        assert_eq!(backoffs, [100, 200, 400, 500, 500, 50]);
     }
 }
