@@ -1,5 +1,6 @@
 //! Six machines, each with a network namespace, a disk and a clock. Five run a node, and one is spare.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
@@ -233,9 +234,18 @@ impl Cluster {
 
     /// Returns a page of the scheduler's API, or null unless it comes within a second.
     pub(crate) fn get(&self, path: &str) -> Value {
+        thread_local! {
+            /// A handshake for each poll would take a fifth of a core.
+            static KEPT: Cell<Option<(SocketAddr, Http)>> = const { Cell::new(None) };
+        }
+        let (contact, kept) = (self.contact(), KEPT.take());
         let get = async {
-            let mut http = Http::open(&self.admin, self.contact()).await.ok()?;
+            let mut http = match kept {
+                Some((address, http)) if address == contact => http,
+                _ => Http::open(&self.admin, contact).await.ok()?,
+            };
             let response = http.ask(&format!("GET /pd/api/v1{path}"), b"").await.ok()?;
+            KEPT.set(Some((contact, http)));
             (response.status == 200).then(|| response.json())
         };
         let page = block_on(async { tokio::time::timeout(Duration::from_secs(1), get).await });
