@@ -181,7 +181,7 @@ impl Authority {
     pub fn open_or_create(folder: &Folder) -> Result<Authority> {
         let home = folder.authority();
         if !home.ca().exists() && !folder.ca().exists() {
-            let key = KeyPair::generate()?;
+            let key = new_key()?;
             // Two authorities need different names while one replaces the other.
             let tail = key.public_key_raw().iter().rev().take(4);
             let tail: String = tail.map(|byte| format!("{byte:02x}")).collect();
@@ -217,7 +217,7 @@ impl Authority {
 
     /// Writes a new key and its certificate under the name `file`.
     pub fn issue(&self, file: &str, subject: &Subject) -> Result<()> {
-        let (key, mut params) = (KeyPair::generate()?, subject.params()?);
+        let (key, mut params) = (new_key()?, subject.params()?);
         params.use_authority_key_identifier_extension = true;
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         let server = (!subject.hosts.is_empty()).then_some(ExtendedKeyUsagePurpose::ServerAuth);
@@ -315,6 +315,11 @@ fn certificate(path: &Path) -> Result<CertificateDer<'static>> {
 fn read(path: &Path) -> Result<String> {
     fs::read_to_string(path)
         .map_err(|error| Error(format!("cannot read {}: {error}", path.display())))
+}
+
+/// The crate's default is P-384, for which ring has no fast code: a handshake would cost several times as much.
+fn new_key() -> Result<KeyPair> {
+    Ok(KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?)
 }
 
 /// Replaces a file at once, so that a server never reads half of it. Only the owner may read it.

@@ -100,6 +100,15 @@ fn reload(security: &Security) {
 }
 
 #[test]
+fn the_keys_of_an_authority_and_of_its_holders_are_p256() {
+    let site = Site::new();
+    for path in [site.folder.authority().key("ca"), site.folder.key(NODE.file)] {
+        let key = rcgen::KeyPair::from_pem(&std::fs::read_to_string(path).unwrap()).unwrap();
+        assert_eq!(key.algorithm(), &rcgen::PKCS_ECDSA_P256_SHA256);
+    }
+}
+
+#[test]
 fn names_are_compared_whole_and_the_lists_of_tikv_only_narrow() {
     let may = |config: &SecurityConfig, common: &str, alternative: &str, access| {
         let names = Names { common: vec![common.into()], alternative: vec![alternative.into()] };
