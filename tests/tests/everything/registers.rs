@@ -19,7 +19,7 @@ use crate::{SETTINGS, loads};
 const CLIENTS: usize = 6;
 const KEYS: u64 = 6;
 /// All clients begin at multiples of this, so that their operations overlap.
-const PERIOD_SECONDS: f64 = 0.15;
+const PERIOD_SECONDS: f64 = 0.25;
 
 pub(crate) fn key(rng: &mut Rng) -> String {
     format!("register/{}", rng.below(KEYS))

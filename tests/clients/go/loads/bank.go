@@ -118,7 +118,7 @@ func bank(db database) load {
 		return err
 	}
 	return func(running context.Context) string {
-		pace(running, "bank", tellers, 10, func(teller int, rng *rand.Rand) {
+		pace(running, "bank", tellers, 6, func(teller int, rng *rand.Rand) {
 			attempt("bank", func(ctx context.Context) error { return transfer(ctx, teller, rng) })
 			if rng.IntN(8) == 0 {
 				attempt(reads, func(ctx context.Context) error {

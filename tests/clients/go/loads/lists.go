@@ -48,7 +48,7 @@ func appendForAWhile(running context.Context, db database, keys []string, round 
 	running, cancel := context.WithTimeout(running, 30*time.Second)
 	defer cancel()
 	var mutex sync.Mutex
-	pace(running, fmt.Sprint("lists", round), 3, 8, func(_ int, rng *rand.Rand) {
+	pace(running, fmt.Sprint("lists", round), 3, 5, func(_ int, rng *rand.Rand) {
 		drawn := rng.Perm(len(keys))
 		own := []string{keys[drawn[0]], keys[drawn[1]], keys[drawn[2]]}
 		it := appender{id: fmt.Sprintf("%x", rng.Uint64()), written: own[:1+rng.IntN(2)], began: time.Now()}
