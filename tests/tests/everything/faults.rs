@@ -268,9 +268,10 @@ fn flip_bits(scene: &mut Scene) {
     scene.outdated =
         record().findings.iter().filter(|it| is_shown(it.1)).map(|it| it.0.clone()).collect();
     let before = cluster.has_said(machine, MET_CORRUPTION);
+    let mut flipped = Vec::new();
     scrub(cluster, &[scene.victim], || {
         let is_met = (0..30).any(|_| {
-            flip_a_bit(machine, &mut scene.rng);
+            flipped.extend(flip_a_bit(machine, &mut scene.rng));
             poll(Duration::from_secs(8), || {
                 sleep(0.2);
                 (cluster.has_said(machine, MET_CORRUPTION) > before).then_some(())
@@ -282,9 +283,14 @@ fn flip_bits(scene: &mut Scene) {
         scene.began = now();
         scene.must_be_named(0.0, &[&format!("{} ", machine.store()), "is corrupted"]);
     });
+    // No read meets a bit in deleted data, but a compaction would, amid a later fault.
+    for (file, place, byte) in flipped.into_iter().rev() {
+        file.write_all_at(&[byte], place).expect("it is open");
+    }
 }
 
-fn flip_a_bit(machine: &Machine, rng: &mut Rng) -> Option<()> {
+/// Returns the table, the place and its former byte.
+fn flip_a_bit(machine: &Machine, rng: &mut Rng) -> Option<(File, u64, u8)> {
     let mut tables = files(&machine.directory().join("store/data"));
     tables.retain(|(path, size)| *size > 1 << 20 && path.extension().is_some_and(|it| it == "sst"));
     let (path, size) = rng.pick(&tables)?;
@@ -292,7 +298,8 @@ fn flip_a_bit(machine: &Machine, rng: &mut Rng) -> Option<()> {
     let (place, mut byte) = (rng.below(size), [0]);
     record().flipped.push((machine.name.clone(), path.file_name()?.display().to_string()));
     file.read_exact_at(&mut byte, place).ok()?;
-    file.write_all_at(&[byte[0] ^ (1 << rng.below(8))], place).ok()
+    file.write_all_at(&[byte[0] ^ (1 << rng.below(8))], place).ok()?;
+    Some((file, place, byte[0]))
 }
 
 /// Runs the background check of these nodes, until each has ended one without a finding after `meanwhile`.
