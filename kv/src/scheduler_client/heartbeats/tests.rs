@@ -22,7 +22,7 @@ fn region(id: u64) -> metapb::Region {
 impl StatsSource for Present {
     fn store_stats(&self) -> pdpb::StoreStats {
         *self.beats.lock().expect("no holder panics") += 1;
-        std::thread::sleep(self.delay);
+        std::thread::park_timeout(self.delay);
         pdpb::StoreStats { store_id: 1, ..Default::default() }
     }
 

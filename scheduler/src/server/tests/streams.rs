@@ -411,7 +411,7 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
 /// it lost a thread of its runtime.
 #[test]
 fn a_follower_outlives_heartbeat_streams_that_break() {
-    let (done, ended) = std::sync::mpsc::channel();
+    let (done, ended) = std::sync::mpsc::sync_channel(1);
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     runtime.spawn(async move {
