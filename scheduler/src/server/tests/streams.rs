@@ -407,8 +407,8 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     assert!(!matches!(within_patience(answers.message()).await, Ok(Some(_))));
 }
 
-/// Regression: the body of a broken stream repeats its error for ever, without yielding. A follower that went on reading
-/// it lost a thread of its runtime.
+/// Regression: the body of a broken stream repeats its error for ever, without yielding. A follower that read on
+/// lost a thread of its runtime.
 #[test]
 fn a_follower_outlives_heartbeat_streams_that_break() {
     let (done, ended) = std::sync::mpsc::sync_channel(1);
