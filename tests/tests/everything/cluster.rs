@@ -235,7 +235,7 @@ impl Cluster {
     /// Returns a page of the scheduler's API, or null unless it comes within a second.
     pub(crate) fn get(&self, path: &str) -> Value {
         thread_local! {
-            /// A handshake for each poll would take a fifth of a core.
+            /// Saves a handshake for each poll.
             static KEPT: Cell<Option<(SocketAddr, Http)>> = const { Cell::new(None) };
         }
         let (contact, kept) = (self.contact(), KEPT.take());
