@@ -257,9 +257,9 @@ fn heartbeat_of(report: RegionReport, tick: Duration, clock: &dyn Clock) -> Regi
         down_peers: down.collect(),
         pending_peers,
         // 0 would mean that the size is not known yet.
-        approximate_size: size.region_size.bytes.max(1),
-        approximate_keys: size.region_size.keys,
-        is_size_bound: size.is_bound,
+        approximate_size: size.map_or(0, |it| it.region_size.bytes.max(1)),
+        approximate_keys: size.map_or(0, |it| it.region_size.keys),
+        is_size_bound: size.is_some_and(|it| it.is_bound),
         bytes_written: written.bytes,
         keys_written: written.keys,
         bytes_read: read.bytes,

@@ -100,7 +100,7 @@ impl SplitCheck<'_> {
         let view = self.engine.view();
         let outlines = self.measure(view.as_ref())?;
         let total = total_of(&outlines);
-        let size = Estimate { region_size: total, is_bound: true };
+        let size = Estimate::measured(total);
         let config = self.config;
         if !total.is_large(config) && !halve {
             return Ok((Vec::new(), size));

@@ -116,7 +116,8 @@ pub struct RegionReport {
     /// Replicas that have been silent, and for how many ticks.
     pub down: Vec<(PeerId, u64)>,
     /// The region's approximate size.
-    pub size: Estimate,
+    /// `None` if the leader does not know it yet.
+    pub size: Option<Estimate>,
     /// Data written since the last report.
     pub written: RegionSize,
     /// Data read at the leader since the last report.

@@ -205,7 +205,7 @@ pub enum Origin {
         /// The parent's replica here led the region when it applied the split.
         campaign: bool,
         /// Its share of the parent's size.
-        region_size: RegionSize,
+        size: Estimate,
     },
 }
 
@@ -213,7 +213,7 @@ impl Origin {
     /// The initial estimate of the region's size.
     pub fn estimate(self) -> Estimate {
         match self {
-            Origin::Split { region_size, .. } => Estimate { region_size, is_bound: false },
+            Origin::Split { size, .. } => size,
             Origin::Disk | Origin::Message => Estimate::default(),
         }
     }

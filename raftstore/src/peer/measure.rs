@@ -2,6 +2,9 @@
 //!
 //! Writes only ever raise the estimate ([`super::split`]). So the leader has the region measured when its size is not
 //! known, after deletes, and once an hour, because pairs expire without any write.
+//!
+//! **Invariant.** A size that is not known is not reported. The balancer would move replicas for it, and each move
+//! makes another replica that does not know its size. Checked by `a_new_leader_reports_no_size_that_it_does_not_know`.
 
 use std::time::Duration;
 
@@ -21,17 +24,27 @@ pub(super) struct Measuring {
     pub(super) has_deletes: bool,
     /// When the last request was made.
     asked_at: Duration,
-    /// While a request is waiting: the estimate at that time.
-    before: Option<RegionSize>,
+    /// While a request is waiting: what was written since.
+    pub(super) written: Option<RegionSize>,
 }
 
 impl Peer {
-    /// A new leader needs a tenant's size at once: the limits of its log depend on it.
-    pub(super) fn measure_tenant(&mut self, effects: &mut Effects) {
-        if self.tenant().is_some() {
+    /// Called on a new leader. It needs a tenant's size at once, because the limits of its log depend on it.
+    pub(super) fn measure_if_unknown(&mut self, effects: &mut Effects) {
+        // A follower adds up all overwrites, and no split check corrects it.
+        self.size.is_known &= !self.size.region_size.is_large(&self.environment.config);
+        if !self.size.is_known || self.tenant().is_some() {
             self.size.is_bound = false;
             self.measure_if_due(effects);
         }
+    }
+
+    pub(super) fn size_to_report(&self) -> Option<Estimate> {
+        (self.size.is_known || !self.is_measuring_on()).then_some(self.size)
+    }
+
+    fn is_measuring_on(&self) -> bool {
+        self.environment.config.measure_bytes_per_second.bytes() > 0 || self.tenant().is_some()
     }
 
     /// Called once per report interval, and after a merge.
@@ -39,32 +52,26 @@ impl Peer {
         let now = self.environment.clock.monotonic();
         let is_old = now.saturating_sub(self.measuring.asked_at) > AGE_MAX;
         let is_due = !self.size.is_bound || self.measuring.has_deletes || is_old;
-        let is_on =
-            self.environment.config.measure_bytes_per_second.bytes() > 0 || self.tenant().is_some();
-        if is_on && is_due && self.is_leader() && self.measuring.before.is_none() {
-            let before = Some(self.size.region_size);
-            self.measuring = Measuring { has_deletes: false, asked_at: now, before };
+        if self.is_measuring_on() && is_due && self.is_leader() && self.measuring.written.is_none()
+        {
+            let written = Some(RegionSize::default());
+            self.measuring = Measuring { has_deletes: false, asked_at: now, written };
             effects.background.push(BackgroundTask::Measure(self.region().clone()));
         }
     }
 
     /// Handles the result of a measurement of `region`.
     pub fn measured(&mut self, region: &metapb::Region, size: RegionSize, effects: &mut Effects) {
-        let Some(before) = self.measuring.before.take() else { return };
+        let Some(written) = self.measuring.written.take() else { return };
         if !self.is_active() {
             return;
         }
         if region.bounds() != self.region().bounds() {
             return self.measure_if_due(effects);
         }
-        // The measurement may have missed what was written since the request.
-        let now = self.size.region_size;
-        let since = RegionSize {
-            bytes: now.bytes.saturating_sub(before.bytes),
-            keys: now.keys.saturating_sub(before.keys),
-            records: now.records.saturating_sub(before.records),
-        };
-        self.size = Estimate { region_size: size + since, is_bound: true };
+        // It may have missed the last writes, but not all those of the hours for which it may have waited.
+        let written = std::cmp::min_by_key(written, self.unchecked, |it| it.bytes);
+        self.size = Estimate::measured(size + written);
         self.report(effects);
     }
 }

@@ -292,7 +292,7 @@ impl Peer {
             return;
         }
         if kind == Kind::Absorb {
-            self.size = Estimate { is_bound: false, ..self.size };
+            self.size = Estimate { is_bound: false, is_known: false, ..self.size };
             self.measure_if_due(effects);
         }
         self.update_delegate();

@@ -487,7 +487,7 @@ impl Peer {
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
             self.change_proposed = self.raft_group.raft.raft_log.last_index();
             self.check_split_if_large(effects);
-            self.measure_tenant(effects);
+            self.measure_if_unknown(effects);
             self.forget_flow();
             self.report(effects);
         } else if led {

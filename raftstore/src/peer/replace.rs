@@ -72,7 +72,7 @@ impl Peer {
 /// The message that starts a new region whose states are on disk.
 pub(super) fn start(region: Arc<Region>) -> WorkerMessage {
     let (peer, origin) =
-        (region.peers[0], Origin::Split { campaign: true, region_size: Default::default() });
+        (region.peers[0], Origin::Split { campaign: true, size: Default::default() });
     WorkerMessage::Create(Box::new(NewPeer {
         region,
         peer,

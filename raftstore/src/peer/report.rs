@@ -57,7 +57,7 @@ impl Peer {
             term: self.raft_group.raft.term,
             pending,
             down,
-            size: self.size,
+            size: self.size_to_report(),
             written: std::mem::take(&mut self.unreported),
             read: self.read_tally.take(),
             interval: std::mem::replace(&mut self.reported_at, now)..now,

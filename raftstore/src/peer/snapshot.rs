@@ -33,7 +33,6 @@ use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::Effects;
 use crate::message::{ApplyMessage, BackgroundTask, StoreMessage, WorkerMessage};
 use crate::planted::planted;
-use crate::region::size::Estimate;
 use crate::region::state::{conf_state, gone, local_state, normal, put_region_state};
 use crate::snapshot::{Side, SnapshotId};
 
@@ -289,7 +288,7 @@ impl Peer {
         self.set_merge(merge);
         self.applied = state;
         self.applied_term = state.commit_term;
-        self.size = Estimate::default();
+        (self.size, self.measuring) = Default::default();
         self.handed = state.applied_index;
         self.peer = *region.peer_by_id(self.peer.peer_id()).expect("checked when it was accepted");
         effects.store.push(StoreMessage::Unpark(region.region_id()));

@@ -84,12 +84,14 @@ impl Peer {
         let leads = self.is_active() && self.is_leader();
         let campaign = leads && self.applied_term == self.raft_group.raft.term;
         let region_size = self.size.region_size / parts.len() as u64;
+        // Only a leader's share is soon corrected by a measurement.
+        let size = Estimate { region_size, is_bound: false, is_known: self.size.is_known && leads };
         for child in born {
             let peer = *child.peer_on_store(store).expect("looked at above");
             effects.workers.push(WorkerMessage::Create(Box::new(NewPeer {
                 region: child.clone(),
                 peer,
-                origin: Origin::Split { campaign, region_size },
+                origin: Origin::Split { campaign, size },
                 merge: None,
                 messages: Vec::new(),
             })));
@@ -97,8 +99,7 @@ impl Peer {
         for child in dead {
             effects.background.push(BackgroundTask::CleanRange { range: child.bounds().into() });
         }
-        (self.size, self.unchecked) =
-            (Estimate { region_size, is_bound: false }, RegionSize::default());
+        (self.size, self.unchecked) = (size, RegionSize::default());
         if self.is_active() {
             self.check_split_if_large(effects);
             self.update_delegate();
@@ -111,6 +112,7 @@ impl Peer {
         self.unchecked += written;
         self.size.region_size += written;
         self.unreported += written;
+        self.measuring.written = self.measuring.written.map(|earlier| earlier + written);
         let due = self.environment.config.split_check_size.bytes();
         if self.is_leader() && self.unchecked.bytes >= due {
             self.request_split_check(effects);
@@ -153,8 +155,10 @@ impl Peer {
         if !self.is_active() || epoch != self.region().epoch() {
             return;
         }
-        // The check may have missed data written while it ran.
-        self.size = Estimate { region_size: size.region_size + self.unchecked, ..size };
+        // A measurement may have arrived meanwhile, and the check may have missed data written while it ran.
+        if size.is_bound || !self.size.is_bound {
+            self.size = Estimate { region_size: size.region_size + self.unchecked, ..size };
+        }
         if self.is_leader() && !keys.is_empty() {
             let (region, peer) = (self.region().clone(), self.peer);
             effects.split_asks.push(SplitAsk { region, peer, keys });

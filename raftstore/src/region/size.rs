@@ -12,6 +12,14 @@ pub struct Estimate {
     pub region_size: RegionSize,
     /// Whether this is a measurement plus all later writes, and so an approximate upper bound.
     pub is_bound: bool,
+    /// Whether it says anything about the region. After a start or a snapshot it counts only the later writes.
+    pub is_known: bool,
+}
+
+impl Estimate {
+    pub fn measured(region_size: RegionSize) -> Estimate {
+        Estimate { region_size, is_bound: true, is_known: true }
+    }
 }
 
 /// An amount of data. For a region it is an estimate: writes are added as they happen, and split checks correct it.

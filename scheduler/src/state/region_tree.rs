@@ -66,8 +66,6 @@ pub struct RegionRecord {
     pub keys: u64,
     /// The bytes that the region has at most, if its leader has measured it.
     pub size_bound: Option<u64>,
-    /// The version of the region that a leader has last measured, with `size_mib` and `keys` as it last reported them.
-    measured: Option<(u64, (u64, u64))>,
     /// When the region last lost keys, or became known to this process.
     pub split_at: Moment,
     /// Reads and writes during the last heartbeat's interval.
@@ -107,7 +105,7 @@ impl RegionRecord {
         earlier: Option<&RegionRecord>,
         now: Moment,
     ) -> RegionRecord {
-        let size = match (report.approximate_size, report.approximate_keys) {
+        let (size_mib, keys) = match (report.approximate_size, report.approximate_keys) {
             (0, 0) => earlier.map_or((0, 0), |earlier| (earlier.size_mib, earlier.keys)),
             (size, keys) => {
                 ((size >> 20).clamp(u64::from(size > 0), AMOUNT_MAX), keys.min(AMOUNT_MAX))
@@ -124,14 +122,6 @@ impl RegionRecord {
             keys_read: report.keys_read,
         };
         let region = report.region.unwrap_or_default();
-        let version = region.epoch().version;
-        let measured = match report.is_size_bound {
-            true => Some((version, size)),
-            false => earlier.and_then(|it| it.measured).filter(|(of, _)| *of == version),
-        };
-        // Until a new leader has measured, it may count only the writes since its snapshot or its start. The balancer
-        // would move replicas for that, which makes more such leaders.
-        let (size_mib, keys) = measured.map_or(size, |(_, known)| known.max(size));
         let load = earlier.map(|earlier| earlier.load_as(&region)).unwrap_or_default();
         let since = |peer: &Peer| earlier.and_then(|it| it.pending_since(peer)).unwrap_or(now);
         let pending_since = report.pending_peers.iter().map(since).collect();
@@ -148,7 +138,6 @@ impl RegionRecord {
             size_mib,
             keys,
             size_bound: report.is_size_bound.then_some(report.approximate_size),
-            measured,
             split_at: now,
         }
     }
@@ -617,30 +606,6 @@ mod tests {
             record.rate()
         };
         assert_eq!((calm(5), calm(1)), (8_000 / 32, 8_000 / 32));
-    }
-
-    #[test]
-    fn only_a_measurement_or_a_split_lowers_a_measured_size() {
-        let mut known = None;
-        let reports = [
-            (1, 20, true),
-            (1, 1, false),
-            (1, 2, false),
-            (1, 30, false),
-            (1, 9, true),
-            (2, 4, false),
-        ];
-        let sizes = reports.map(|(version, mib, is_size_bound): (u64, u64, bool)| {
-            let report = RegionHeartbeatRequest {
-                region: Some(record(1, version, b"", b"", true).region),
-                approximate_size: mib << 20,
-                is_size_bound,
-                ..RegionHeartbeatRequest::default()
-            };
-            let record = RegionRecord::reported(report, known.as_ref(), NOW);
-            known.insert(record).size_mib
-        });
-        assert_eq!(sizes, [20, 20, 20, 30, 9, 4]);
     }
 
     #[test]

@@ -165,8 +165,8 @@ impl Scheduler {
             term: report.term,
             pending_peers: report.pending.iter().filter_map(|id| peer(*id)).collect(),
             down_peers: report.down.iter().map(stats).collect(),
-            approximate_size: report.size.region_size.bytes,
-            is_size_bound: report.size.is_bound,
+            approximate_size: report.size.map_or(0, |it| it.region_size.bytes.max(1)),
+            is_size_bound: report.size.is_some_and(|it| it.is_bound),
             region: Some(report.region.clone()),
             ..RegionHeartbeatRequest::default()
         };

@@ -90,7 +90,7 @@ fn report() -> RegionReport {
         term: 6,
         pending: vec![PeerId::new(73)],
         down: vec![(PeerId::new(74), 1_200)],
-        size: Estimate { region_size: region_size(1_000, 50), is_bound: false },
+        size: Some(Estimate::measured(region_size(1_000, 50))),
         written: region_size(100, 5),
         read: region_size(200, 8),
         interval: Duration::ZERO..Duration::from_secs(60),
@@ -102,7 +102,7 @@ fn report() -> RegionReport {
 async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     let (reporter, mut heartbeats) = reporter(&StandIn::default(), &[]).await;
     let report_to = ReportTo(reporter.clone());
-    let empty = RegionReport { size: Estimate::default(), ..report() };
+    let empty = RegionReport { size: Some(Estimate::default()), ..report() };
     report_to.report(vec![report(), empty]);
     let heartbeat = heartbeats.try_recv().expect("it is sent on");
     let report = report();

@@ -15,6 +15,8 @@ impl Cluster {
             region_size_max: size_max,
             split_keys: keys_max / 2,
             region_keys_max: keys_max,
+            // As while a store's measurements are behind.
+            measure_bytes_per_second: ByteSize(0),
             ..config()
         };
         self.reopen(1, limits);

@@ -228,7 +228,7 @@ fn a_tenant_reports_its_size_and_is_neither_scanned_nor_split() {
     cluster.run(40);
     let store = &mut cluster.machine(leader).store;
     let report = store.take_reports().into_iter().rfind(|it| it.region.id == REGION).unwrap();
-    assert_eq!(report.size.region_size.bytes as usize, 40 * (row(0).len() + ROW_BYTES));
+    assert_eq!(report.size.unwrap().region_size.bytes as usize, 40 * (row(0).len() + ROW_BYTES));
     assert_eq!(store.handle().counters().region_scans.load(Relaxed), 0);
     for (region_id, tenant) in [(REGION, TENANT), (1, TenantId(9))] {
         let split_key = [&tenant.start_key()[..], b"k"].concat().into();

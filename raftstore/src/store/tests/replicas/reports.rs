@@ -1,28 +1,60 @@
 //! A leader's reports to the scheduler, apart from read and write traffic.
 
+use skerry_base::config::ByteSize;
+
 use super::*;
 
-/// The size determines placement and splits, so a new leader must know it too.
+impl Cluster {
+    fn put_32_kib(&mut self) {
+        for number in 0..32 {
+            done(self.put(1, &format!("k{number}"), &"v".repeat(1 << 10)));
+        }
+        self.run(3);
+    }
+
+    /// Returns the regions and their KiB that a store has reported since the last call.
+    fn reported_kib(&mut self, store: u64) -> Vec<(u64, Option<u64>)> {
+        let reports = self.machine(store).store.take_reports().into_iter();
+        let mut sizes = Vec::from_iter(
+            reports.map(|it| (it.region.id, it.size.map(|it| it.region_size.bytes >> 10))),
+        );
+        sizes.dedup();
+        sizes
+    }
+}
+
 #[test]
-fn every_replica_knows_how_large_its_region_is_and_parts_share_it() {
+fn a_new_leader_reports_no_size_that_it_does_not_know() {
     let mut cluster = Cluster::led(3, 3);
-    for number in 0..32 {
-        done(cluster.put(1, &format!("k{number}"), &"v".repeat(1 << 10)));
-    }
-    let heir = cluster.leader(1).0 % 3 + 1;
-    cluster.run(3);
-    cluster.machine(heir).store.take_reports();
+    cluster.put_32_kib();
+    let former = cluster.leader(1).0;
+    let heir = former % 3 + 1;
     cluster.hand_over(1, heir);
-    let all: u64 = 32 << 10;
-    let size = cluster.machine(heir).store.take_reports()[0].size.region_size;
-    assert!((all..all + (1 << 10)).contains(&size.bytes) && size.keys == 32, "{size:?}");
+    assert_eq!(cluster.reported_kib(heir), [(1, None), (1, Some(32))]);
+
+    // One that has measured before knows it, and the parts of a split share it.
+    cluster.reported_kib(former);
+    cluster.hand_over(1, former);
+    assert_eq!(cluster.reported_kib(former), [(1, Some(32))]);
     cluster.split(1, "m", 2);
-    let reports = cluster.machine(heir).store.take_reports();
-    for region_id in [1, 2] {
-        let of_region = reports.iter().rfind(|report| report.region.id == region_id);
-        let bytes = of_region.expect("it leads both").size.region_size.bytes;
-        assert!((all / 2..all / 2 + (1 << 10)).contains(&bytes), "region {region_id}: {bytes}");
-    }
+    assert_eq!(cluster.reported_kib(former), [(1, Some(16)), (2, Some(16))]);
+
+    // A follower's share may be hours old, and all keys are in one part.
+    cluster.hand_over(1, heir);
+    assert_eq!(cluster.reported_kib(heir), [(1, None), (1, Some(0))]);
+}
+
+#[test]
+fn a_new_leader_does_not_report_the_sum_of_overwrites() {
+    let mut cluster = Cluster::led(3, 3);
+    let (split_size, region_size_max) = (ByteSize(40 << 10), ByteSize(60 << 10));
+    cluster.reopen_all(&RaftConfig { split_size, region_size_max, ..RaftConfig::default() });
+    let former = cluster.leader(1).0;
+    cluster.hand_over(1, former % 3 + 1);
+    (0..3).for_each(|_| cluster.put_32_kib());
+    cluster.reported_kib(former);
+    cluster.hand_over(1, former);
+    assert_eq!(cluster.reported_kib(former), [(1, None), (1, Some(32))]);
 }
 
 /// The scheduler waits for each step of a move, so reporting once a minute would make moves very slow.

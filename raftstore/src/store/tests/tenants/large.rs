@@ -149,7 +149,7 @@ fn the_limits_of_the_log_follow_the_size() {
         let (leader, before) = cluster.leader(REGION);
         let reports = cluster.machine(leader).store.take_reports();
         assert!(
-            reports.iter().any(|it| it.size.region_size.bytes > 100_000),
+            reports.iter().flat_map(|it| it.size).any(|it| it.region_size.bytes > 100_000),
             "a new leader measures it"
         );
         cluster.cut_off_only(&[leader % 3 + 1]);
