@@ -34,7 +34,7 @@ impl World {
             keys_read: all.keys_read / count,
             ..all
         });
-        truth.report.approximate_size /= count;
+        truth.report.approximate_size = (truth.report.approximate_size / count).max(1);
         for part in parts.into_iter().rev() {
             let id = part.region_id();
             truth.report.leader = part.peer_on_store(leader).copied();

@@ -8,6 +8,10 @@
 //!    than the source after the move. Here a region counts as at least an average one, as in PD. Otherwise the smallest
 //!    would go back and forth to even out what each write changes.
 //!
+//! **Unknown sizes.** After restarts of schedulers and stores, regions have no size until their leaders have measured
+//! them, which may take hours. They do not move, and count as average ones. Stores must then differ by more than the
+//! error of that guess. Checked by `balance_region_unknown`.
+//!
 //! **It never undoes the work of [`super::hot`].** In a region that stays hot it does not move the leader's replica,
 //! and moves another only if that does not widen the gap in write load.
 
@@ -34,7 +38,9 @@ pub(super) fn plan(
     rng: &mut Rng,
     report: &mut Report,
 ) -> Option<Plan> {
-    let scored = by_score(&stores_up(view), |id| view.region_score(id, 0));
+    let stores = stores_up(view);
+    let scores = Scores { view, average_mib: average_mib(view, &stores) };
+    let scored = by_score(&stores, |id| scores.with(id, 0, 0.0));
     let (Some(fullest), Some(emptiest)) = (scored.first(), scored.last()) else {
         report.summary = "no store is up".to_string();
         return None;
@@ -42,12 +48,15 @@ pub(super) fn plan(
     let tolerance = mean(&scored) * f64::from(view.settings.balance_tolerance_percent) / 100.0;
     let usual = usual_weight(view, &scored);
     let begins_above = tolerance.max(REGIONS_MIN * usual);
-    let difference = fullest.1 - emptiest.1;
+    let difference = scores.least(fullest.0, 0) - scores.most(emptiest.0, 0);
     if !hysteresis.is_worth(difference, begins_above, tolerance * REST) {
-        report.summary = balanced(view, &scored, difference, begins_above);
+        report.summary = match fullest.1 - emptiest.1 > begins_above {
+            true => "waits until leaders have measured more regions".to_string(),
+            false => balanced(view, &scored, fullest.1 - emptiest.1, begins_above),
+        };
         return None;
     }
-    let (mut is_possible, average_mib) = (false, average_mib(view, &scored));
+    let (mut is_possible, average_mib) = (false, scores.average_mib);
     for (place, (source, score)) in scored.iter().enumerate() {
         // The stores with a lower score, emptiest first.
         let targets: Vec<StoreId> =
@@ -58,12 +67,16 @@ pub(super) fn plan(
         }
         for id in candidates(view, *source, average_mib, rng) {
             let Some(record) = view.regions.get(id) else { continue };
+            if record.size_mib == 0 {
+                report.note(|| format!("{id} has not been measured yet"));
+                is_possible = true;
+                continue;
+            }
             let size = i64::try_from(record.weight().max(average_mib)).unwrap_or(i64::MAX);
             // Compare the scores after the move: if the target overtook the source, the replica would be moved back.
-            let after = view.region_score(*source, -size);
+            let after = scores.least(*source, -size);
             let improves = |target: &&StoreId| {
-                after > view.region_score(**target, size)
-                    && keeps_load(view, record, *source, **target)
+                after > scores.most(**target, size) && keeps_load(view, record, *source, **target)
             };
             let better: Vec<StoreId> = targets.iter().filter(improves).copied().collect();
             is_possible |= !better.is_empty();
@@ -117,10 +130,35 @@ fn usual_weight(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> f64 {
     scored.iter().map(|(_, score)| score).sum::<f64>() / count.max(1) as f64
 }
 
-/// The average size of a replica.
-fn average_mib(view: &ClusterView<'_>, scored: &[(StoreId, f64)]) -> u64 {
-    let count: usize = scored.iter().map(|(id, _)| view.regions.replicas_on(*id)).sum();
-    scored.iter().map(|(id, _)| view.regions.on(*id).size_mib).sum::<u64>() / count.max(1) as u64
+/// The average size of the replicas whose size is known.
+fn average_mib(view: &ClusterView<'_>, stores: &[StoreId]) -> u64 {
+    let tallies = || stores.iter().map(|id| view.regions.on(*id));
+    let count: u64 = tallies().map(|it| it.replicas.len() as u64 - it.unknown_sizes()).sum();
+    (tallies().map(|it| it.reported_mib).sum::<u64>() / count.max(1)).max(1)
+}
+
+/// Region scores in which a replica of unknown size counts as an average one.
+struct Scores<'a> {
+    view: &'a ClusterView<'a>,
+    average_mib: u64,
+}
+
+impl Scores<'_> {
+    fn least(&self, id: StoreId, more_mib: i64) -> f64 {
+        self.with(id, more_mib, -1.0)
+    }
+
+    fn most(&self, id: StoreId, more_mib: i64) -> f64 {
+        self.with(id, more_mib, 1.0)
+    }
+
+    /// Each guess errs by about its own size, and the errors of n guesses add up to √n times that.
+    fn with(&self, id: StoreId, more_mib: i64, errors: f64) -> f64 {
+        let unknown = self.view.regions.on(id).unknown_sizes() as f64;
+        let guess = (unknown + errors * unknown.sqrt()) * self.average_mib as f64;
+        // The region score already has 1 MiB for each.
+        self.view.region_score(id, more_mib.saturating_add((guess - unknown) as i64))
+    }
 }
 
 /// Samples regions with a replica on `source`, cheapest to move first, and small ones last.

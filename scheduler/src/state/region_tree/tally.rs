@@ -43,6 +43,11 @@ pub struct Tally {
 }
 
 impl Tally {
+    /// The number of replicas whose size is not known.
+    pub fn unknown_sizes(&self) -> u64 {
+        self.size_mib - self.reported_mib
+    }
+
     fn is_empty(&self) -> bool {
         self.replicas.is_empty() && self.leaders.is_empty() && self.pending.is_empty()
     }
