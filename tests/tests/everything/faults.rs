@@ -25,6 +25,8 @@ pub(crate) const LONG_LIVED: usize = 0;
 /// Added to the times of `docs/operate/faults.md`: for an election of schedulers, and for a poll that it holds up.
 const GRACE_SECONDS: f64 = 3.0;
 const CALM_SECONDS: f64 = 8.0;
+/// The longest backoff of gRPC, which JuiceFS keeps for a scheduler that was away for minutes.
+const REDIAL_SECONDS: f64 = 144.0;
 
 /// A name, whether it ends its victim's process, and its steps.
 type Fault = (&'static str, bool, fn(&mut Scene));
@@ -349,6 +351,7 @@ fn add_and_drain(scene: &mut Scene) {
     let Scene { cluster, machine, .. } = *scene;
     let spare = (0..=NODES).find(|it| !cluster.running().contains(it)).expect("five of six run");
     cluster.start(&cluster.machines[spare]);
+    let joined = now();
     cluster.until_repaired();
     // The node may exit once its store is removed.
     let process = cluster.take(&machine.name);
@@ -356,6 +359,8 @@ fn add_and_drain(scene: &mut Scene) {
     save_log(&machine.name, &process.stop().stderr);
     finish(&cluster.ctl("scheduler members remove").argument(&machine.name));
     scene.erase();
+    // The next fault may make the new member the leader.
+    sleep(joined + REDIAL_SECONDS - now());
 }
 
 /// Renews all certificates, and then revokes the victim's old one, which closes its connections.
