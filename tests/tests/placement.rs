@@ -303,8 +303,9 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let stores = all_up(&cluster);
     assert_eq!(stores.len(), STORES);
     until_quiet(&cluster, |placement| placement.is_whole(REPLICAS)).await;
-    let busy = WriteLoad { pause: Duration::ZERO, ..STEADY };
-    let writers = Writers::start(scheduler, busy, 2);
+    // Moves go at a fixed rate. Beside writers that fill the cores, their share would depend on the machine's speed.
+    let paced = WriteLoad { pause: Duration::from_millis(20), ..STEADY };
+    let writers = Writers::start(scheduler, paced, 2);
     let_pass_async(size.measured / 3).await;
     let rate_before = writers.rate_over(size.measured).await;
     let before = Placement::of(scheduler);
@@ -341,6 +342,7 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     // On a machine that runs other tests a rate means nothing.
     assert!(!size.is_full || rate >= 0.7 * rate_before, "{rate:.0} of {rate_before:.0}");
 
+    let busy = Writers::start(scheduler, WriteLoad { pause: Duration::ZERO, ..STEADY }, 9);
     let_pass_async(size.rest).await;
     let rested = Placement::of(scheduler);
     assert_eq!(
@@ -351,6 +353,7 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     );
     tell(&format!("then no replica moved for {:?}, under load", size.rest));
     assert_nothing_lost("a store filled", &writers.stop().await);
+    assert_nothing_lost("at rest", &busy.stop().await);
     cluster.stop();
 }
 
