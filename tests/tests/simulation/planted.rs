@@ -31,6 +31,8 @@ const RAFT_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(RAFT.settings
 const GOVERNED_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(GOVERNED.settings)(seed) };
 /// Every third seed has them. More transactions give them more commits to miss.
 const WITH_STALE_READS: Seeds = |seed| Settings { clients: 16, ..(WATCH.settings)(3 * seed) };
+/// More writes meet a split that is not applied yet.
+const BUSY_WATCHES: Seeds = |seed| Settings { clients: 24, ..(WATCH.settings)(seed) };
 const STALE_READS_WITH_MERGES: Seeds =
     |seed| Settings { merges: true, ..(TRANSACTIONAL.settings)(3 * seed) };
 
@@ -76,33 +78,33 @@ fn bugs_planted_in_stores_are_found() {
         (Store(SkipFsync), RAFT.settings, 1),
         (Store(AcknowledgeBeforePersist), RAFT.settings, 1),
         (Store(VoteNotPersisted), RAFT.settings, 1),
-        (Store(IgnoreEpochAtApply), RAFT.settings, 7),
-        (Store(StaleLease), RAFT.settings, 119),
+        (Store(IgnoreEpochAtApply), RAFT.settings, 8),
+        (Store(StaleLease), RAFT.settings, 24),
         (Store(ReusedReadContext), RAFT.settings, 2),
         (Store(ApplyTwice), RAFT.settings, 1),
         (Store(TruncatePastDurable), RAFT.settings, 1),
-        (Store(SnapshotOverRegion), RAFT.settings, 8),
+        (Store(SnapshotOverRegion), RAFT.settings, 1),
         (Store(TombstoneForgotten), RAFT.settings, 1),
         (Store(ConfChangeTwice), RAFT.settings, 1),
-        (Store(ChildForgetsVote), RAFT.settings, 2),
-        (Store(AnswersAtStepDown), RAFT.settings, 7),
+        (Store(ChildForgetsVote), RAFT.settings, 3),
+        (Store(AnswersAtStepDown), RAFT.settings, 1),
         (Store(JointLeftEarly), RAFT.settings, 2),
-        (Store(TicksMadeUp), RAFT.settings, 1),
-        (Store(VoteAfterRestart), RAFT.settings, 7),
+        (Store(TicksMadeUp), RAFT.settings, 7),
+        (Store(VoteAfterRestart), RAFT.settings, 5),
         (Store(ReadFloorIgnored), RAFT.settings, 7),
-        (Store(SnapshotUnchecked), RAFT.settings, 8),
+        (Store(SnapshotUnchecked), RAFT.settings, 7),
         (Store(WokenImpatient), RAFT.settings, 1),
         (Store(SilenceOverheard), RAFT.settings, 1),
         (Store(CommitForgotten), RAFT.settings, 1),
-        (Store(HangOverlooked), RAFT.settings, 13),
+        (Store(HangOverlooked), RAFT.settings, 19),
         (Store(DeferredResultLost), RAFT.settings, 1),
         (Store(PutInEmptyRange), TRANSACTIONAL.settings, 16),
-        (Store(EmptyRangeAtAnyTime), TRANSACTIONAL.settings, 1),
-        (Store(RangeDeletionNotLogged), BACKUP.settings, 1),
+        (Store(EmptyRangeAtAnyTime), TRANSACTIONAL.settings, 8),
+        (Store(RangeDeletionNotLogged), BACKUP.settings, 2),
         (Store(IngestOvertakesBatch), RAFT.settings, 4),
-        (Store(LogKept), LASTING.settings, 1),
+        (Store(LogKept), LASTING.settings, 4),
         (Store(CacheKept), LASTING.settings, 1),
-        (Store(HangOverlooked), LASTING.settings, 1),
+        (Store(HangOverlooked), LASTING.settings, 9),
     ]);
 }
 
@@ -113,16 +115,16 @@ fn bugs_planted_in_merges_and_recoveries_are_found() {
     use skerry_scheduler::planted::Planted::*;
     find_all(&[
         (Store(AbsorbBeforeAll), RAFT_WITH_MERGES, 1),
-        (Store(AbsorbAtAnyEpoch), RAFT_WITH_MERGES, 20),
+        (Store(AbsorbAtAnyEpoch), RAFT_WITH_MERGES, 35),
         (Store(ThawUnasked), RAFT_WITH_MERGES, 3),
         (Store(FreezeForgotten), RAFT_WITH_MERGES, 2),
         (Store(FrozenTakesWrites), RAFT_WITH_MERGES, 3),
         (Store(FrozenServesReads), RAFT_WITH_MERGES, 2),
         (Store(MergedVersionTooLow), RAFT_WITH_MERGES, 1),
         (Store(SourceDroppedEarly), RAFT_WITH_MERGES, 5),
-        (Store(MergedSnapshotRefused), RAFT_WITH_MERGES, 14),
-        (Store(SourceSurvivesSnapshot), RAFT_WITH_MERGES, 14),
-        (Scheduler(OldestReplicaChosen), RECOVERY.settings, 26),
+        (Store(MergedSnapshotRefused), RAFT_WITH_MERGES, 10),
+        (Store(SourceSurvivesSnapshot), RAFT_WITH_MERGES, 17),
+        (Scheduler(OldestReplicaChosen), RECOVERY.settings, 2),
     ]);
 }
 
@@ -136,7 +138,7 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(PromoteBeforeData), GOVERNED.settings, 1),
         (Scheduler(LearnerPromotedUnseen), GOVERNED.settings, 1),
         (Scheduler(DeadReplicaDropped), GOVERNED.settings, 1),
-        (Scheduler(TwoRemovals), GOVERNED.settings, 1),
+        (Scheduler(TwoRemovals), GOVERNED.settings, 8),
         (Scheduler(ForeignChangeIgnored), GOVERNED.settings, 9),
         (Scheduler(CancelledGoesOn), GOVERNED.settings, 1),
         (Scheduler(DoneStays), GOVERNED.settings, 1),
@@ -148,7 +150,7 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(WindowForgotten), GOVERNED.settings, 1),
         (Scheduler(WallClockBelieved), GOVERNED.settings, 1),
         (Scheduler(OldCopyBelieved), GOVERNED.settings, 1),
-        (Scheduler(LostLeaderOverlooked), LASTING.settings, 6),
+        (Scheduler(LostLeaderOverlooked), LASTING.settings, 22),
         (Scheduler(FormatIgnored), GOVERNED_WITH_MERGES, 2),
     ]);
 }
@@ -161,7 +163,7 @@ fn bugs_planted_in_backups_are_found() {
     find_all(&[
         (Scheduler(RangeDeletionForgotten), BACKUP.settings, 2),
         (Backup(BarrierBeforeSegment), BACKUP.settings, 3),
-        (Backup(LostFileOverlooked), BACKUP.settings, 2),
+        (Backup(LostFileOverlooked), BACKUP.settings, 1),
     ]);
 }
 
@@ -174,19 +176,19 @@ fn bugs_planted_in_watches_are_found() {
     find_all(&[
         (Store(PublishedAfterAnswer), WATCH.settings, 1),
         (Store(LockTableUnscanned), WATCH.settings, 1),
-        (Store(RefusedEntryDelivered), WATCH.settings, 6),
-        (Store(NewestCommitLostInMerge), WATCH.settings, 1),
-        (Executor(NewTermOverlooked), WITH_STALE_READS, 18),
-        (Executor(RemovalForgotten), WATCH.settings, 1),
+        (Store(RefusedEntryDelivered), BUSY_WATCHES, 1),
+        (Store(NewestCommitLostInMerge), WATCH.settings, 7),
+        (Executor(NewTermOverlooked), WITH_STALE_READS, 20),
+        (Executor(RemovalForgotten), WATCH.settings, 3),
         (Executor(EntryAfterPageSkipped), WATCH.settings, 1),
-        (Executor(ResolvedPastDeletion), WATCH.settings, 1),
+        (Executor(ResolvedPastDeletion), WATCH.settings, 72),
         (Client(ScanEndsAtReadState), WATCH.settings, 1),
         (Client(SkippedDeletionOverlooked), WATCH.settings, 1),
         (Client(LossOfHistoryOverlooked), WATCH.settings, 1),
         (Client(SafePointCheckedOnce), WATCH.settings, 1),
         (Client(FrontierIgnoresGap), WATCH.settings, 1),
         (Client(OldLocksNotPushed), WATCH.settings, 1),
-        (Client(LockDroppedOnAnswer), WATCH.settings, 8),
+        (Client(LockDroppedOnAnswer), WATCH.settings, 1),
         (Client(DroppedCommitsNotReread), WATCH.settings, 1),
     ]);
 }
@@ -203,7 +205,7 @@ fn bugs_planted_in_members_are_found() {
         (Scheduler(HintCountsAsReport), MEMBER.settings, 1),
         (Scheduler(MemberIdReused), MEMBER.settings, 1),
         (Scheduler(VoteBeforeData), MEMBER.settings, 1),
-        (Scheduler(FoundedTwice), MEMBER.settings, 1),
+        (Scheduler(FoundedTwice), MEMBER.settings, 2),
         (Scheduler(WallClockBelieved), MEMBER.settings, 1),
     ]);
 }
@@ -218,27 +220,27 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(MaxTsNotRaised), TRANSACTIONAL.settings, 1),
         (Executor(CommitAtRead), TRANSACTIONAL.settings, 3),
         (Executor(HorizonForgotten), TRANSACTIONAL.settings, 1),
-        (Executor(MaxTsNotFresh), TRANSACTIONAL.settings, 100),
-        (Executor(OnePhaseIgnoresLock), TRANSACTIONAL.settings, 2),
+        (Executor(MaxTsNotFresh), TRANSACTIONAL.settings, 9),
+        (Executor(OnePhaseIgnoresLock), TRANSACTIONAL.settings, 3),
         (Executor(LatchReleasedEarly), TRANSACTIONAL.settings, 1),
         (Executor(StaleTerm), TRANSACTIONAL.settings, 10),
-        (Executor(DeadlockEdgeForgotten), TRANSACTIONAL.settings, 9),
+        (Executor(DeadlockEdgeForgotten), TRANSACTIONAL.settings, 2),
         (Executor(DetectorEdgeForgotten), TRANSACTIONAL.settings, 10),
-        (Executor(ResolveUnasked), TRANSACTIONAL.settings, 3),
+        (Executor(ResolveUnasked), TRANSACTIONAL.settings, 5),
         (Executor(CollectAboveSafePoint), TRANSACTIONAL.settings, 1),
-        (Executor(LaterGarbageOverlooked), TRANSACTIONAL.settings, 29),
+        (Executor(LaterGarbageOverlooked), TRANSACTIONAL.settings, 3),
         (Executor(WriteAfterSearchOverlooked), TRANSACTIONAL.settings, 1),
         (Executor(GenerationIgnored), TRANSACTIONAL.settings, 3),
         (Executor(SharersForgotten), TRANSACTIONAL.settings, 3),
         (Executor(ResolvedPastLocks), WATCH.settings, 1),
         (Executor(ResolvedUnconfirmed), WITH_STALE_READS, 1),
         (Executor(ResolvedUnapplied), TRANSACTIONAL.settings, 3),
-        (Executor(ExportIgnoresLocks), BACKUP.settings, 18),
+        (Executor(ExportIgnoresLocks), BACKUP.settings, 13),
         (Executor(NewerVersionSkipped), BACKUP.settings, 2),
-        (Executor(CutTakesLateView), BACKUP.settings, 5),
-        (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 5),
-        (Executor(FaultyLockStays), HOSTILE.settings, 2),
-        (Executor(OutcomeBelieved), HOSTILE.settings, 3),
+        (Executor(CutTakesLateView), BACKUP.settings, 16),
+        (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 1),
+        (Executor(FaultyLockStays), HOSTILE.settings, 6),
+        (Executor(OutcomeBelieved), HOSTILE.settings, 7),
         (Executor(ReadAheadAllowed), HOSTILE.settings, 1),
     ]);
 }
@@ -254,17 +256,17 @@ fn bugs_planted_in_etcd_are_found() {
         (Etcd(ViewOlderThanRequests), ETCD.settings, 2),
         (Etcd(FailedCompareAnsweredEarly), ETCD.settings, 1),
         (Etcd(UnknownWriteRetried), ETCD.settings, 1),
-        (Etcd(StateRowIgnored), ETCD.settings, 2),
+        (Etcd(StateRowIgnored), ETCD.settings, 1),
         (Etcd(PendingStepsForgotten), ETCD.settings, 1),
         (Etcd(ProgressOvertakesEvents), ETCD.settings, 1),
         (Etcd(WatcherRejoinsLate), ETCD.settings, 1),
         (Etcd(DeleteAtCompactionRemoved), ETCD.settings, 1),
         (Etcd(NewerHeadRemoved), ETCD.settings, 1),
-        (Etcd(KeepAliveAtDeposedLeader), ETCD.settings, 1),
-        (Etcd(DeadlinesSurviveTerm), ETCD.settings, 1),
+        (Etcd(KeepAliveAtDeposedLeader), ETCD.settings, 6),
+        (Etcd(DeadlinesSurviveTerm), ETCD.settings, 3),
         (Etcd(LeaseDeadlineNotSaved), ETCD.settings, 1),
         (Etcd(LongKeepAliveNotSaved), ETCD.settings, 1),
         (Etcd(KeyStaysAttached), ETCD.settings, 1),
-        (Store(ReadFloorIgnored), ETCD.settings, 8),
+        (Store(ReadFloorIgnored), ETCD.settings, 7),
     ]);
 }
