@@ -57,6 +57,23 @@ fn a_new_leader_does_not_report_the_sum_of_overwrites() {
     assert_eq!(cluster.reported_kib(former), [(1, None), (1, Some(32))]);
 }
 
+#[test]
+fn a_late_measurement_is_spoilt_neither_by_the_overwrites_nor_by_the_split_checks_meanwhile() {
+    let mut cluster = Cluster::led(3, 3);
+    let heir = cluster.leader(1).0 % 3 + 1;
+    cluster.reopen(heir, RaftConfig { split_check_size: ByteSize::kib(8), ..config() });
+    cluster.run(60);
+    cluster.hang(heir, |actor| matches!(actor, Actor::Background));
+    cluster.hand_over(1, heir);
+    (0..3).for_each(|_| cluster.put_32_kib());
+    cluster.hanging = None;
+    cluster.settle();
+    let order = WorkerMessage::Report { sleepers: true };
+    cluster.machine(heir).store.handle.router.workers[0].push([order]);
+    cluster.settle();
+    assert_eq!(cluster.reported_kib(heir), [(1, None), (1, Some(32))]);
+}
+
 /// The scheduler waits for each step of a move, so reporting once a minute would make moves very slow.
 #[test]
 fn a_region_whose_members_change_is_reported_every_second() {
