@@ -109,8 +109,6 @@ pub enum Planted {
     PublishedAfterAnswer,
     /// A lock table lacks the locks from before its creation.
     LockTableUnscanned,
-    /// A watch gets the writes of an entry that apply has refused.
-    RefusedEntryDelivered,
     /// A merged region has only its target's newest commit.
     NewestCommitLostInMerge,
 }

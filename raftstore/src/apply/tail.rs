@@ -13,7 +13,6 @@ use super::applier::put_request;
 use super::decode::decode;
 use crate::Result;
 use crate::engine::WriteBatch;
-use crate::planted::planted;
 
 /// `region` has the id and the version from before `entries`.
 pub(crate) fn writes_of(region: &Region, entries: &[Entry]) -> Result<WriteBatch> {
@@ -25,7 +24,6 @@ pub(crate) fn writes_of(region: &Region, entries: &[Entry]) -> Result<WriteBatch
             break;
         }
         let epoch = command.header.and_then(|header| header.region_epoch).unwrap_or_default();
-        planted!(RefusedEntryDelivered, let epoch = region.epoch());
         if epoch.version == region.epoch().version {
             for request in command.requests {
                 put_request(&mut batch, request);

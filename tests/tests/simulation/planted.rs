@@ -31,8 +31,6 @@ const RAFT_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(RAFT.settings
 const GOVERNED_WITH_MERGES: Seeds = |seed| Settings { merges: true, ..(GOVERNED.settings)(seed) };
 /// Every third seed has them. More transactions give them more commits to miss.
 const WITH_STALE_READS: Seeds = |seed| Settings { clients: 16, ..(WATCH.settings)(3 * seed) };
-/// More writes meet a split that is not applied yet.
-const BUSY_WATCHES: Seeds = |seed| Settings { clients: 24, ..(WATCH.settings)(seed) };
 const STALE_READS_WITH_MERGES: Seeds =
     |seed| Settings { merges: true, ..(TRANSACTIONAL.settings)(3 * seed) };
 
@@ -176,7 +174,6 @@ fn bugs_planted_in_watches_are_found() {
     find_all(&[
         (Store(PublishedAfterAnswer), WATCH.settings, 1),
         (Store(LockTableUnscanned), WATCH.settings, 1),
-        (Store(RefusedEntryDelivered), BUSY_WATCHES, 1),
         (Store(NewestCommitLostInMerge), WATCH.settings, 7),
         (Executor(NewTermOverlooked), WITH_STALE_READS, 20),
         (Executor(RemovalForgotten), WATCH.settings, 3),

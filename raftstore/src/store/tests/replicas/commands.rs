@@ -2,10 +2,12 @@
 
 use skerry_base::config::ByteSize;
 use skerry_proto::types::Term;
+use skerry_proto::watchpb::Position;
 
 use super::*;
 use crate::engine::keys::DataSpace;
 use crate::engine::{Durability, KeyRange};
+use crate::store::stored::StoredReplicas as _;
 
 impl Cluster {
     /// Writes with the given, possibly stale, context.
@@ -168,6 +170,29 @@ fn a_write_that_was_checked_before_its_region_was_cut_is_not_proposed_afterwards
     let told = written.try_recv();
     let is_refused = matches!(told, Ok(Outcome::Refused(Refusal::EpochNotMatch(_))));
     assert!(is_refused && cluster.value_on(leader, "a").is_none(), "{told:?}");
+}
+
+#[test]
+fn a_watch_gets_no_write_from_an_entry_that_apply_has_refused() {
+    let mut cluster = Cluster::led(3, 3);
+    let (leader, version) = (cluster.leader(1).0, cluster.context(1).epoch.version);
+    cluster.stop_applying(leader, 1);
+    let _split = cluster.begin_admin(1, cut("m", 2));
+    cluster.settle();
+    let refused = cluster.begin_put(1, "x", "1");
+    cluster.settle();
+    cluster.hanging = None;
+    cluster.settle();
+    assert!(matches!(refused.try_recv(), Ok(Outcome::Refused(Refusal::EpochNotMatch(_)))));
+    done(cluster.put(1, "x", "2"));
+
+    let stored = cluster.machine(leader).store.environment();
+    let last = stored.replica(RegionId::new(1)).unwrap().unwrap().applied_index;
+    let writes = [last - 1, last].map(|index| {
+        let position = Position { region_id: 1, version: version + 1, index, offset: 0 };
+        stored.operations(&position).unwrap().expect("the log has it").len()
+    });
+    assert_eq!(writes, [0, 1]);
 }
 
 #[test]
