@@ -260,8 +260,7 @@ async fn balancers_are_turned_on_and_off_and_rest() {
     let pause = |seconds: u64| json!({ "delay": seconds });
     assert_done(&served, "POST", "/schedulers/balance-leader-scheduler", pause(30)).await;
     assert_eq!(get(&served, "/schedulers?status=paused").await, json!(usual[..1]));
-    served.clock.advance_ms(30_000);
-    // Else it depends on the next tick whether they count as silent.
+    served.run_for_seconds(30);
     for id in 1..=4 {
         served.store_beat(id).await;
     }

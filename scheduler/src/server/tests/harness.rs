@@ -127,6 +127,15 @@ impl Served {
         assert_eq!(answer.header.expect("always").error, None);
     }
 
+    /// Lets time pass while the scheduler runs. It would take one long step of the clock for a pause of its own,
+    /// which is not silence of the stores, and only from its next tick on.
+    pub(super) fn run_for_seconds(&self, seconds: u64) {
+        for _ in 0..seconds {
+            self.clock.advance_ms(1_000);
+            self.leader_state.cluster().wake(self.leader_state.now());
+        }
+    }
+
     /// Sends a store heartbeat.
     pub(super) async fn store_beat(&self, id: u64) {
         let stats = StoreStats { store_id: id, ..StoreStats::default() };

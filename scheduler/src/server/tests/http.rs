@@ -292,7 +292,7 @@ async fn stores_have_the_shape_that_tools_read() {
     assert_eq!(status["start_ts"], "2023-11-14T21:56:40.000Z");
     assert_eq!(status["last_heartbeat_ts"], "2023-11-14T22:13:20.000Z");
     assert_eq!(status["uptime"], "16m40s");
-    served.clock.advance_ms(21_000);
+    served.run_for_seconds(21);
     assert_eq!(get(&served, "/store/1").await["store"]["state_name"], "Disconnected");
     assert_eq!(get(&served, "/stores").await["stores"][0]["store"]["state_name"], "Disconnected");
 }

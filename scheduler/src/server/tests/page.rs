@@ -63,11 +63,7 @@ async fn findings_follow_the_cluster_and_the_worst_comes_first() {
     tell(&served, "POST", "/config", r#"{"halt-scheduling":true}"#).await;
     until_findings(&served, &["Scheduling is halted"]).await;
 
-    // In small steps, with a tick after each: the scheduler takes a long one for a pause of its own.
-    for _ in 0..11 {
-        served.clock.advance_ms(1_000);
-        served.leader_state.cluster().wake(served.leader_state.now());
-    }
+    served.run_for_seconds(11);
     let silent = ["2 regions have no leader", "Store 1 is not responding", "Scheduling is halted"];
     until_findings(&served, &silent).await;
     let regions = get(&served, "/page/regions").await;
