@@ -188,7 +188,8 @@ pub(crate) fn client_lines(folder: &Folder, scheduler: &str) -> String {
     let [admin_ca, admin_cert, admin_key] = files(ADMIN.file).map(|path| quoted(&path));
     let as_admin = format!("--cacert {admin_ca} --cert {admin_cert} --key {admin_key}");
     let [ca, cert, key] = files(CLIENT.file);
-    let juicefs = quoted(&format!("tikv://{scheduler}/jfs?ca={ca}&cert={cert}&key={key}"));
+    let query = format!("ca={}&cert={}&key={}", in_query(&ca), in_query(&cert), in_query(&key));
+    let juicefs = quoted(&format!("tikv://{scheduler}/jfs?{query}"));
     format!(
         "  curl {as_admin} https://{scheduler}/pd/api/v1/stores\n  \
          pd-ctl -u https://{scheduler} {as_admin} store\n  \
@@ -199,6 +200,12 @@ pub(crate) fn client_lines(folder: &Folder, scheduler: &str) -> String {
     )
 }
 
+/// Escapes what has a meaning in the query of a URL, and leaves the rest of a path readable.
+fn in_query(path: &str) -> String {
+    let escape = |text: String, it: char| text.replace(it, &format!("%{:02X}", u32::from(it)));
+    "%+&#;".chars().fold(path.to_string(), escape)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -207,5 +214,11 @@ mod tests {
     fn a_host_may_be_written_as_an_address() {
         let hosts = ["pd", "pd:2379", "https://pd:1/", "::1", "[::1]", "[::1]:1", "10.0.0.1:1"];
         assert_eq!(hosts.map(bare_host), ["pd", "pd", "pd", "::1", "::1", "::1", "10.0.0.1"]);
+    }
+
+    #[test]
+    fn a_path_in_the_url_for_juicefs_is_escaped() {
+        let lines = client_lines(&Folder::at("/c++/r&d/100%".as_ref()), "pd:2379");
+        assert!(lines.contains("/jfs?ca=/c%2B%2B/r%26d/100%25/ca.crt&cert=/c%2B"), "{lines}");
     }
 }

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
 use skerry_tests::chaos::Mirror;
+use skerry_tests::http;
 use skerry_tests::process::{Launch, target_directory};
 use skerry_tests::wait::until;
 
@@ -30,7 +31,7 @@ pub(crate) fn tool(program: impl AsRef<Path>, words: &str) -> Launch {
 
 /// `URL` among the words stands for the file system in the cluster of these schedulers.
 pub(crate) fn juicefs(cluster: &Cluster, schedulers: &str, words: &str) -> Launch {
-    let certs = cluster.path("certs");
+    let certs = http::escaped(cluster.path("certs").as_bytes());
     let url = format!(
         "tikv://{schedulers}/files?ca={certs}/ca.crt&cert={certs}/client.crt&key={certs}/client.key"
     );
