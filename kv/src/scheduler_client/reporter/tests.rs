@@ -103,7 +103,7 @@ async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     let (reporter, mut heartbeats) = reporter(&StandIn::default(), &[]).await;
     let report_to = ReportTo(reporter.clone());
     let empty = RegionReport { size: Some(Estimate::default()), ..report() };
-    report_to.report(vec![report(), empty]);
+    report_to.report(vec![report(), empty, RegionReport { size: None, ..report() }]);
     let heartbeat = heartbeats.try_recv().expect("it is sent on");
     let report = report();
     assert_eq!(
@@ -120,10 +120,11 @@ async fn what_the_leader_of_a_region_knows_the_scheduler_is_told() {
     assert_eq!(interval.end_timestamp - interval.start_timestamp, 60);
     let heartbeat = heartbeats.try_recv().expect("it is sent on");
     assert!(heartbeat.approximate_size > 0, "0 is a size that is not known");
+    assert_eq!(heartbeats.try_recv().expect("it is sent on").approximate_size, 0);
 
     let flow = reporter.take_flow();
-    assert_eq!((flow.written.bytes, flow.written.keys), (200, 10), "of both regions");
-    assert_eq!((flow.read.bytes, flow.read.keys), (400, 16));
+    assert_eq!((flow.written.bytes, flow.written.keys), (300, 15), "of all regions");
+    assert_eq!((flow.read.bytes, flow.read.keys), (600, 24));
     assert_eq!(reporter.take_flow().written, RegionSize::default(), "it is told once");
 }
 

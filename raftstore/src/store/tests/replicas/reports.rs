@@ -1,6 +1,7 @@
 //! A leader's reports to the scheduler, apart from read and write traffic.
 
 use skerry_base::config::ByteSize;
+use skerry_proto::mergepb::{Step, step};
 
 use super::*;
 
@@ -55,6 +56,21 @@ fn a_new_leader_does_not_report_the_sum_of_overwrites() {
     cluster.reported_kib(former);
     cluster.hand_over(1, former);
     assert_eq!(cluster.reported_kib(former), [(1, None), (1, Some(32))]);
+}
+
+#[test]
+fn a_merged_region_does_not_report_the_size_of_one_part() {
+    let mut cluster = Cluster::led(3, 3);
+    cluster.put_32_kib();
+    cluster.split(1, "k2", 2);
+    let (leader, target) = cluster.leader(1);
+    cluster.reported_kib(leader);
+    let freeze = Step::new(step::Kind::Freeze, (*target.region).clone());
+    done(cluster.admin(2, admin_request::Command::Merge(freeze)));
+    cluster.run(10);
+    let mut reported = cluster.reported_kib(leader);
+    reported.retain(|(region_id, _)| *region_id == 1);
+    assert_eq!(reported, [(1, None), (1, Some(32))]);
 }
 
 #[test]
