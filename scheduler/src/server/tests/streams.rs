@@ -404,7 +404,8 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     // The old leader may be frozen, and would never end it.
     let elsewhere = Channel::from_static("http://127.0.0.1:1").connect_lazy();
     follower.follow(2, "another", elsewhere);
-    assert!(!matches!(within_patience(answers.message()).await, Ok(Some(_))));
+    // Answers that were on their way may come before the end.
+    within_patience(async { while let Ok(Some(_)) = answers.message().await {} }).await;
 }
 
 /// Regression: the body of a broken stream repeats its error for ever, without yielding. A follower that read on
