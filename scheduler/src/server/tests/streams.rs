@@ -152,13 +152,7 @@ async fn a_heartbeat_is_seen_at_once_and_a_stale_one_is_refused_on_the_stream() 
     let stale = served.report(region(2, 2, "", ""));
     let speaker = stale.leader;
     beats.send(stale).await.expect("open");
-    // Skips messages that only keep the stream open.
-    let refused = loop {
-        let answer = within_patience(answers.message()).await.expect("good").expect("open");
-        if answer.target_peer.is_some() {
-            break answer;
-        }
-    };
+    let refused = told(&mut answers).await;
     assert_eq!((refused.region_id, refused.target_peer), (0, speaker));
     let header = refused.header.expect("always");
     assert_eq!(header.cluster_id, served.cluster_id);
@@ -392,7 +386,7 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     for version in [3, 2] {
         reports.send(served.report(region(2, version, "", "m"))).await.expect("open");
     }
-    let answer = within_patience(answers.message()).await.expect("good").expect("open");
+    let answer = told(&mut answers).await;
     assert!(answer.header.is_some_and(|it| it.error.is_some()), "the second is stale");
     assert_eq!(served.region("a").await.region.expect("it is known").end_key, "m");
 
@@ -404,7 +398,7 @@ async fn a_follower_passes_heartbeats_on_until_the_leader_changes() {
     // The old leader may be frozen, and would never end it.
     let elsewhere = Channel::from_static("http://127.0.0.1:1").connect_lazy();
     follower.follow(2, "another", elsewhere);
-    // Answers that were on their way may come before the end.
+    // Keep-alives that were on their way may come before the end.
     within_patience(async { while let Ok(Some(_)) = answers.message().await {} }).await;
 }
 
@@ -437,7 +431,9 @@ fn a_follower_outlives_heartbeat_streams_that_break() {
                 opened = client.region_heartbeat(tokio_stream::pending()) => opened.unwrap(),
                 ended = link => panic!("{ended:?}"),
             };
-            answers.get_mut().message().await.expect_err("it is broken");
+            while let Ok(keep_alive) = answers.get_mut().message().await {
+                keep_alive.expect("it ends with an error");
+            }
         }
         done.send(())
     });
