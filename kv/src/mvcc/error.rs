@@ -185,7 +185,7 @@ impl Error {
 
     /// Like [`Error::locked`], for one or more `locks`. The request waits for the first.
     pub fn locked_by(key: &Key, locks: &[Lock]) -> Error {
-        let lock = Box::new(locks[0].clone());
+        let lock = Box::new(locks[0].clone().abridged());
         let shared = if lock.is_shared { locks.to_vec() } else { Vec::new() };
         Error::about(key, |key| Error::Locked { key, lock, shared })
     }

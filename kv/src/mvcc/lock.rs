@@ -57,9 +57,23 @@ impl Lock {
         }
     }
 
-    /// The most that the secondary keys of a lock may take, and the holders of a shared one. Every request for the key
-    /// decodes its locks, and garbage collection has hundreds of them in memory.
+    /// The most that the holders of a shared lock may take, and the secondary keys of an [abridged](Lock::abridged) one.
+    /// Scans and garbage collection have hundreds of locks in memory.
     pub const BYTES_MAX: usize = 256 << 10;
+
+    /// The most that the secondary keys of a stored lock may take. The Rust client names all keys of a transaction,
+    /// however many. They come back in one response, and gRPC's clients accept 4 MiB by default.
+    pub const SECONDARIES_BYTES_MAX: usize = 4_000_000;
+
+    /// Drops a long list of secondary keys, for a lock that is reported but not written back. Clients take the list
+    /// from CheckTxnStatus, because the lock that they have met is rarely the primary one.
+    #[must_use]
+    pub fn abridged(mut self) -> Lock {
+        if Lock::secondaries_bytes(&self.secondaries) > Lock::BYTES_MAX {
+            self.secondaries = Vec::new();
+        }
+        self
+    }
 
     /// Returns the memory that a list of secondary keys takes.
     pub fn secondaries_bytes(keys: &[Bytes]) -> usize {
@@ -127,23 +141,36 @@ impl Lock {
         bytes.into()
     }
 
-    /// Decodes an entry's only lock, or one of its shared locks. That is enough for a read, which shared locks never
-    /// block.
+    /// Decodes an entry's only lock, [abridged](Lock::abridged), or one of its shared locks. That is enough for a read,
+    /// which shared locks never block.
     pub fn decode(bytes: &[u8]) -> Result<Lock> {
-        Lock::decode_with(bytes, Some(&mut Vec::new()))
+        Lock::decode_with(bytes, Lock::BYTES_MAX, Some(&mut Vec::new()))
     }
 
     /// Decodes all locks of an entry, the oldest transaction first.
     pub fn decode_all(bytes: &[u8]) -> Result<Vec<Lock>> {
+        Lock::decode_entry(bytes, usize::MAX)
+    }
+
+    /// Like [`Lock::decode_all`], but [abridged](Lock::abridged).
+    pub fn decode_abridged(bytes: &[u8]) -> Result<Vec<Lock>> {
+        Lock::decode_entry(bytes, Lock::BYTES_MAX)
+    }
+
+    fn decode_entry(bytes: &[u8], list_bytes_max: usize) -> Result<Vec<Lock>> {
         let mut locks = Vec::with_capacity(1);
-        let first = Lock::decode_with(bytes, Some(&mut locks))?;
+        let first = Lock::decode_with(bytes, list_bytes_max, Some(&mut locks))?;
         locks.push(first);
         locks.sort_by_key(|lock| lock.start_ts);
         Ok(locks)
     }
 
     /// Only the outer lock has `others`, so corrupted bytes cannot exhaust the stack.
-    fn decode_with(bytes: &[u8], mut others: Option<&mut Vec<Lock>>) -> Result<Lock> {
+    fn decode_with(
+        bytes: &[u8],
+        list_bytes_max: usize,
+        mut others: Option<&mut Vec<Lock>>,
+    ) -> Result<Lock> {
         let mut fields = Fields::of("a lock", bytes)?;
         let letter = fields.byte()?;
         let kind = LockKind::of_letter(letter).ok_or_else(|| fields.unknown("kind", letter))?;
@@ -154,8 +181,14 @@ impl Lock {
             match fields.byte()? {
                 b'a' => {
                     lock.use_async_commit = true;
+                    let mut list_bytes = 0;
                     for _ in 0..fields.number()? {
-                        lock.secondaries.push(fields.owned()?);
+                        let key = fields.bytes()?;
+                        list_bytes += size_of::<Bytes>() + key.len();
+                        match list_bytes <= list_bytes_max {
+                            true => lock.secondaries.push(Bytes::copy_from_slice(key)),
+                            false => lock.secondaries = Vec::new(),
+                        }
                     }
                 }
                 b'c' => lock.min_commit_ts = fields.ts()?,
@@ -168,7 +201,7 @@ impl Lock {
                             others.as_mut().ok_or_else(|| fields.unknown("field", b's'))?;
                         others.push(Lock {
                             is_shared: true,
-                            ..Lock::decode_with(fields.bytes()?, None)?
+                            ..Lock::decode_with(fields.bytes()?, list_bytes_max, None)?
                         });
                     }
                 }

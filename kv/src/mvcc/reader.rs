@@ -43,11 +43,26 @@ impl<'view> Reader<'view> {
 
     /// Returns the locks on `key`, the oldest transaction first.
     pub fn locks(&self, key: &Key) -> Result<Vec<Lock>> {
+        self.read_locks(key, Lock::decode_all, usize::MAX)
+    }
+
+    /// Like [`Reader::locks`], but [abridged](Lock::abridged) and charged as such. Resolving reads hundreds of locks at
+    /// once, and must not fail for their size.
+    pub fn abridged_locks(&self, key: &Key) -> Result<Vec<Lock>> {
+        self.read_locks(key, Lock::decode_abridged, Lock::BYTES_MAX)
+    }
+
+    fn read_locks(
+        &self,
+        key: &Key,
+        decode: fn(&[u8]) -> Result<Vec<Lock>>,
+        charged_bytes_max: usize,
+    ) -> Result<Vec<Lock>> {
         let bytes = self.view.get(ColumnFamily::Lock, key.as_bytes())?;
         let Some(bytes) = bytes else { return Ok(Vec::new()) };
-        let locks = Lock::decode_all(&bytes)?;
+        let locks = decode(&bytes)?;
         // Whether or not the command keeps it: that also bounds the time of a request that names the key many times.
-        let size = bytes.len().max(locks[0].key_bytes());
+        let size = bytes.len().max(locks[0].key_bytes()).min(charged_bytes_max);
         if size > UNCHARGED_BYTES_MAX {
             account::charge(size)?;
         }

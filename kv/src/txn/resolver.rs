@@ -194,7 +194,7 @@ fn locks_on(
     let mut found = Vec::new();
     for key in BTreeSet::from_iter(keys) {
         check_key(&view.region, key.as_bytes())?;
-        for lock in Reader::new(&*view.view).locks(key)?.into_iter().filter(&wanted) {
+        for lock in Reader::new(&*view.view).abridged_locks(key)?.into_iter().filter(&wanted) {
             found.push((key.clone(), Lock { secondaries: Vec::new(), ..lock }));
         }
     }

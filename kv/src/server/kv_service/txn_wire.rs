@@ -189,7 +189,7 @@ fn primary(keys: TxnKeys, primary: Bytes) -> Result<Bytes> {
 
 /// Validates the secondary keys of an async commit, which are queried likewise.
 fn secondaries(keys: TxnKeys, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
-    let (bytes, limit) = (Lock::secondaries_bytes(&secondaries), Lock::BYTES_MAX);
+    let (bytes, limit) = (Lock::secondaries_bytes(&secondaries), Lock::SECONDARIES_BYTES_MAX);
     if bytes > limit {
         // Not every client would notice a fallback to two phases.
         return Err(Error::Invalid(format!(

@@ -68,7 +68,8 @@ impl WriteCommand for CheckSecondaryLocks {
             if let State::Committed(commit_ts) = mvcc.recorded_state(key, self.start_ts)? {
                 return Effect::of(mvcc, SecondaryLocks::Committed(commit_ts));
             }
-            match mvcc.reader.lock_of(key, self.start_ts)? {
+            let held = mvcc.reader.abridged_locks(key)?;
+            match held.into_iter().find(|lock| lock.start_ts == self.start_ts) {
                 // Only a faulty client's secondary lock lists keys, and those lists could exceed any response.
                 Some(lock) if !lock.is_pessimistic() => {
                     account::charge(account::LOCK_BYTES + key.as_bytes().len())?;

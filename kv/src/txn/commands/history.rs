@@ -39,7 +39,7 @@ pub(crate) fn of_transaction(view: &RegionView, start_ts: Ts) -> Result<Option<(
     let mut touched = BTreeSet::new();
     let mut locks = view.view.cursor(ColumnFamily::Lock, &range)?;
     find(&mut *locks, |key, value| {
-        let found = Lock::decode_all(value)?.iter().any(|lock| lock.start_ts == start_ts);
+        let found = Lock::decode_abridged(value)?.iter().any(|lock| lock.start_ts == start_ts);
         touched.extend(found.then(|| Key::from_engine(key)));
         Ok(found)
     })?;

@@ -23,6 +23,8 @@ use crate::txn::{Effect, Steps, WriteCommand, range_in};
 pub(crate) const LOCKS_IN_A_COMMAND: usize = 256;
 /// The most locks that a search examines with one view.
 const LOCKS_IN_A_SEARCH: usize = 4_096;
+/// The same for the keys that they name. The command reads each lock a few times, and is charged each time.
+const BYTES_IN_A_SEARCH: usize = 4 << 20;
 
 /// Maps each transaction's start timestamp to its commit timestamp, or to 0 if it was rolled back.
 pub type Outcomes = BTreeMap<Ts, Ts>;
@@ -217,7 +219,7 @@ impl LockSearch {
         let (mut keys, mut taken) = (Vec::new(), 0);
         if !range.is_empty() {
             let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
-            let (mut valid, mut looked) = (cursor.seek_to_first()?, 0);
+            let (mut valid, mut looked, mut bytes) = (cursor.seek_to_first()?, 0, 0);
             while valid {
                 let key = Key::from_engine(cursor.key());
                 self.last_key = Some(key.clone());
@@ -227,7 +229,11 @@ impl LockSearch {
                     keys.push(key);
                 }
                 looked += 1;
-                if taken >= LOCKS_IN_A_COMMAND || looked >= LOCKS_IN_A_SEARCH {
+                bytes += holders.iter().map(Lock::key_bytes).sum::<usize>();
+                if taken >= LOCKS_IN_A_COMMAND
+                    || looked >= LOCKS_IN_A_SEARCH
+                    || bytes >= BYTES_IN_A_SEARCH
+                {
                     return Ok(Some(keys));
                 }
                 valid = cursor.next()?;

@@ -64,7 +64,7 @@ impl ReadCommand for ScanLock {
         let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
         let (mut valid, mut taken) = (cursor.seek_to_first()?, 0);
         while valid && taken < limit {
-            for lock in Lock::decode_all(cursor.value())?.into_iter().filter(wanted) {
+            for lock in Lock::decode_abridged(cursor.value())?.into_iter().filter(wanted) {
                 account::charge(3 * size_of::<Lock>() + cursor.key().len() + lock.key_bytes())?;
                 found.insert((Key::from_engine(cursor.key()), lock.start_ts), lock);
                 taken += 1;

@@ -1,10 +1,13 @@
 //! Commands are charged for all that they build, and long reads give the same in slices as at once.
 
+use skerry_proto::kvrpcpb::CheckTxnStatusRequest;
+
 use super::requests::{prewrite, reserve};
 use super::*;
 use crate::mvcc::Lock;
 use crate::storage::account::as_tenant;
 use crate::storage::read_pool::{SLICE_BYTES, SLICE_KEYS, SLICE_PAIRS};
+use crate::txn::commands::export::Export;
 
 fn numbered(count: usize) -> Vec<Key> {
     (0..count).map(|number| key(&format!("{number:05}"))).collect()
@@ -70,6 +73,55 @@ fn locks_are_charged_be_they_many_or_large() {
             world.decide(&CheckSecondaryLocks { keys: keys.clone(), start_ts: Ts::from(5) })
         });
     }
+}
+
+/// Returns an async commit of `key` whose list of secondary keys takes about 1 MiB.
+fn with_long_list(key: &Key) -> Prewrite {
+    let way = CommitMode::Async(vec![vec![7; 1 << 10].into(); 1_000]);
+    change(std::slice::from_ref(key), &Change::Delete, 5, way)
+}
+
+#[test]
+fn a_long_list_of_secondary_keys_is_only_in_the_status_of_its_transaction() {
+    let (world, key) = (World::new(), key("k"));
+    let assert_is_abridged = || {
+        let Err(Error::Locked { lock, .. }) =
+            world.read(Get { key: key.clone(), rules: ReadRules::at(Ts::from(20)) })
+        else {
+            panic!("the key is locked")
+        };
+        assert_eq!((lock.use_async_commit, lock.secondaries.len()), (true, 0));
+        let found = world.read(ScanLock::new(Ts::from(20), Bytes::new(), Bytes::new(), 0)).unwrap();
+        assert_eq!(found[0].1.secondaries.len(), 0);
+        let export = Export { rules: ReadRules::at(Ts::from(20)), ..Export::default() };
+        assert_eq!(world.read(export).unwrap().locks[0].secondaries.len(), 0);
+    };
+    // First in memory, then stored.
+    let mut effect = world.decide(&with_long_list(&key)).unwrap();
+    assert_is_abridged();
+    world.apply(std::mem::take(&mut effect.batch));
+    drop(effect);
+    assert_is_abridged();
+
+    // Without the list, whoever resolves the lock would commit a transaction that may have failed.
+    let (primary, start_ts) = (key.clone(), Ts::from(5));
+    world.write(&HeartBeat { primary, start_ts, ttl_ms: 9_000, min_commit_ts: Ts::ZERO }).unwrap();
+    let request = CheckTxnStatusRequest { lock_ts: 5, current_ts: 20, ..Default::default() };
+    let (status, _) = world.write(&CheckTxnStatus::asked(key, &request)).unwrap();
+    assert_eq!(status.to_wire(&"k".into()).lock_info.unwrap().secondaries.len(), 1_000);
+}
+
+#[test]
+fn locks_with_long_lists_are_resolved_a_few_at_a_time() {
+    let world = World::new();
+    for key in numbered(12) {
+        world.write(&with_long_list(&key)).unwrap();
+    }
+    // A faulty client's secondary locks have lists too, which must not keep them from being checked.
+    let check = CheckSecondaryLocks { keys: numbered(12), start_ts: Ts::from(5) };
+    assert!(as_tenant(1, 4 << 20, || world.decide(&check)).is_ok());
+    let search = ResolveRegion::new([(Ts::from(5), Ts::ZERO)].into());
+    assert_eq!(world.walk(search).unwrap(), 3);
 }
 
 #[test]

@@ -120,7 +120,7 @@ impl Concurrency {
         }
         let mut keys = Vec::with_capacity(locks.len());
         for (key, lock) in locks {
-            let lock = Arc::new(Lock { min_commit_ts, ..lock });
+            let lock = Arc::new(Lock { min_commit_ts, ..lock.abridged() });
             let earlier = table.insert(key.clone(), lock);
             assert!(earlier.is_none(), "{key:?} is published twice: its latch is not held");
             keys.push(key);

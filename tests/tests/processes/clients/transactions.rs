@@ -130,6 +130,20 @@ async fn the_shortcuts_commit_as_two_phases_do() {
     .await;
 }
 
+/// This client uses async commit for any number of keys, and SurrealDB asks for it by default.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_async_commit_may_have_ten_thousand_keys() {
+    on_both_versions(async |cluster| {
+        let client = client(cluster).await;
+        let names = Vec::from_iter((0..10_000).map(|number| format!("record/{number:05}")));
+        let pairs = Vec::from_iter(names.iter().map(|name| (&name[..], "v")));
+        put_all(&client, TransactionOptions::new_optimistic().use_async_commit(), &pairs).await;
+        let found = snapshot(&client).await.scan_keys(key("record/")..key("record0"), 10_001).await;
+        assert_eq!(found.expect("a scan").count(), 10_000);
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_key_is_waited_for() {
     on_both_versions(async |cluster| {

@@ -126,7 +126,7 @@ async fn a_small_request_that_would_take_much_memory_is_refused_by_the_name_of_a
 
     let long = Bytes::from(vec![b'p'; 8_000]);
     for (keys, secondaries, words) in
-        [(50_000, 0, "storage.response-size-max"), (1, 500, "without async commit")]
+        [(50_000, 0, "storage.response-size-max"), (1, 600, "without async commit")]
     {
         let prewrite = PrewriteRequest {
             context: site.context(),
