@@ -107,8 +107,11 @@ class Chart:
         def watch():
             while not is_over.wait(0.05):
                 if len(ready := set(self.ready())) < ready_min:
-                    # The kubelet's last probe may be older than the next pod's turn.
-                    ready |= {it for it, pod in self.cluster.running().items() if pod.probe("readinessProbe")}
+                    # The kubelet's last probe may be older than the next pod's turn. The newest pod comes first,
+                    # because the probe of one that is leaving can hang until all the others are gone too.
+                    for it, pod in reversed(self.cluster.running().items()):
+                        if len(ready) < ready_min and it not in ready and pod.probe("readinessProbe"):
+                            ready.add(it)
                     assert len(ready) >= ready_min, f"{name}: only {ready} are ready"
 
         background(watch)
