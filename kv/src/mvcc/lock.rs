@@ -57,8 +57,8 @@ impl Lock {
         }
     }
 
-    /// The most that the holders of a shared lock may take, and the secondary keys of an [abridged](Lock::abridged) one.
-    /// Scans and garbage collection have hundreds of locks in memory.
+    /// The most that the holders of a shared lock may take, and the secondary keys of an [abridged](Lock::abridged)
+    /// one. Scans and garbage collection have hundreds of locks in memory.
     pub const BYTES_MAX: usize = 256 << 10;
 
     /// The most that the secondary keys of a stored lock may take. The Rust client names all keys of a transaction,
