@@ -45,11 +45,6 @@ use crate::txn::{TxnStore, WriteCommand};
 
 mod pipelined;
 
-/// Go clients poll the safe point every ten seconds. When a scan below it returns, they fail the scan themselves, with
-/// an error that lets JuiceFS resume at a new timestamp. The store's own error would be fatal, so it is delayed until
-/// clients must know the safe point.
-const CLIENTS_KNOW_AFTER: Duration = Duration::from_secs(12);
-
 /// What a key counts for in a write permit, besides its bytes: its latch, reads and lock take as long as these would.
 const KEY_COST: usize = 1 << 10;
 
@@ -144,11 +139,12 @@ impl TxnCalls {
             pairs(call.read_by(&self.store, command.rules.clone(), scan).await?.found, false)
         };
         let scanned = call.read(read).await;
-        if let Err(Error::TooOld { .. }) = &scanned
+        // When a scan below the safe point returns, a Go client fails it itself, with an error that lets JuiceFS resume
+        // at a new timestamp. The store's own error would be fatal, so it waits until clients know the safe point.
+        if let Err(Error::TooOld { ts, .. }) = &scanned
             && !is_own_client
         {
-            let unknown = CLIENTS_KNOW_AFTER.saturating_sub(self.store.safe_points().age());
-            call.sleep(unknown).await;
+            call.sleep(self.store.safe_points().until_clients_know(*ts)).await;
         }
         finish_txn(
             scanned,

@@ -14,6 +14,7 @@
 //!
 //! What it does not do: it sends no requests and knows no regions.
 
+use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -27,13 +28,14 @@ use crate::txn::error::{Error, Result};
 /// The `lease_end` of a lease that never expires.
 const NEVER: u64 = u64::MAX;
 
+/// Go clients poll the safe point every ten seconds.
+const CLIENTS_KNOW_AFTER: Duration = Duration::from_secs(12);
+
 /// The safe point and its lease. One per store.
 pub struct SafePoints {
     clock: Arc<dyn Clock>,
     /// The highest safe point received.
     announced: AtomicU64,
-    /// When `announced` last rose, in milliseconds of the monotonic clock.
-    announced_at: AtomicU64,
     /// In milliseconds of the monotonic clock.
     lease_end: AtomicU64,
     /// Never held across an await.
@@ -48,6 +50,8 @@ struct State {
     earlier: Vec<Weak<()>>,
     /// The highest safe point that was enforced so far.
     enforced: Ts,
+    /// Recent safe points, each with the time by which all clients know it. Oldest first; at most one is known.
+    recent: VecDeque<(Ts, Duration)>,
     /// Requests waiting for the lease to be renewed.
     waiting: Vec<oneshot::Sender<()>>,
 }
@@ -61,10 +65,8 @@ pub struct Admission(
 impl SafePoints {
     /// Starts without a lease, so requests wait for the first [`SafePoints::update`].
     pub fn new(clock: Arc<dyn Clock>) -> Arc<SafePoints> {
-        let zero = AtomicU64::default;
-        let (announced, announced_at, lease_end) = (zero(), zero(), zero());
-        let state = Mutex::default();
-        Arc::new(SafePoints { clock, announced, announced_at, lease_end, state })
+        let (announced, lease_end, state) = Default::default();
+        Arc::new(SafePoints { clock, announced, lease_end, state })
     }
 
     /// For a store without garbage collection: admits every request, forever.
@@ -81,7 +83,12 @@ impl SafePoints {
         if safe_point > self.announced() {
             let former = std::mem::take(&mut state.present);
             state.earlier.push(Arc::downgrade(&former));
-            self.announced_at.store(milliseconds(self.clock.monotonic()), Ordering::Relaxed);
+            let now = self.clock.monotonic();
+            // The newest of those that clients know answers for the older ones.
+            while state.recent.get(1).is_some_and(|&(_, known_at)| known_at <= now) {
+                state.recent.pop_front();
+            }
+            state.recent.push_back((safe_point, now + CLIENTS_KNOW_AFTER));
             // Stored before the lease is extended: see `admits_read`.
             self.announced.store(safe_point.get(), Ordering::SeqCst);
         }
@@ -98,10 +105,12 @@ impl SafePoints {
         Ts::from(self.announced.load(Ordering::SeqCst))
     }
 
-    /// Returns the time since the safe point last rose.
-    pub fn age(&self) -> Duration {
-        let since = Duration::from_millis(self.announced_at.load(Ordering::Relaxed));
-        self.clock.monotonic().saturating_sub(since)
+    /// Returns how long it may take until all clients know that the safe point has passed `ts`. Zero if it has not.
+    pub fn until_clients_know(&self, ts: Ts) -> Duration {
+        let state = self.lock();
+        let first = state.recent.iter().find(|&&(safe_point, _)| safe_point > ts);
+        first
+            .map_or(Duration::ZERO, |(_, known_at)| known_at.saturating_sub(self.clock.monotonic()))
     }
 
     /// Returns the safe point below which no admitted write is still in flight.
@@ -194,7 +203,29 @@ mod tests {
         assert!(points.admit_lock(ts(50)).is_err(), "its rollback record may be gone");
         points.update(ts(40), Duration::ZERO, LEASE);
         assert_eq!(points.announced(), ts(50), "it does not fall");
-        assert_eq!(points.age(), Duration::ZERO, "the clock of a store without collection stands");
+    }
+
+    #[test]
+    fn later_safe_points_do_not_prolong_the_wait_for_clients() {
+        let clock = ManualClock::default();
+        let points = SafePoints::new(Arc::new(clock.clone()));
+        let waits = || [9, 10, 29, 30].map(|it| points.until_clients_know(ts(it)).as_secs());
+        let mut seen = Vec::new();
+        for safe_point in [10, 20, 30, 30, 40, 50] {
+            points.update(ts(safe_point), clock.monotonic(), LEASE);
+            seen.push(waits());
+            clock.advance_ms(5_000);
+        }
+        let expected = [
+            [12, 0, 0, 0],
+            [7, 12, 0, 0],
+            [2, 7, 12, 0],
+            [0, 2, 7, 0],
+            [0, 0, 2, 12],
+            [0, 0, 0, 7],
+        ];
+        assert_eq!(seen, expected);
+        assert_eq!(points.lock().recent.len(), 3, "the first two are forgotten");
     }
 
     #[test]
@@ -233,7 +264,6 @@ mod tests {
         assert!(points.admits_read(ts(40)).is_err(), "that is certain");
         points.update(ts(50), clock.monotonic(), LEASE);
         assert!(points.admits_read(ts(60)).unwrap());
-        assert_eq!(points.age(), Duration::from_secs(60), "it was heard again, and did not rise");
         // The next response is slow, and the lease counts from the request.
         let asked_at = clock.monotonic();
         clock.advance_ms(59_000);
