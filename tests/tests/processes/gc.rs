@@ -257,6 +257,33 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
     process.stop().assert_clean();
 }
 
+/// Scans drop a list of secondary keys this long. Without it, the second transaction would seem to have all its locks.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
+    let ground = Ground::new();
+    let process = launch(&ground, BY_HAND).start();
+    let address = process.addresses().scheduler;
+    let client = transactions(&process).await;
+    cut(address, &["m"]).await.expect("two regions");
+    let (mut left, mut right) = (leader(address, "a").await, leader(address, "z").await);
+    for (primary, locked, expected) in [("z1", 100, Some("new")), ("z2", 99, None)] {
+        let keys = Vec::from_iter((0..100).map(|number| format!("a{primary}{number:04000}")));
+        let keys = Vec::from_iter(keys.iter().map(String::as_str));
+        let start = now(&client).await;
+        right.prewrite(primary, primary, start, &keys).await;
+        for key in &keys[..locked] {
+            left.prewrite(key, primary, start, &[key]).await;
+        }
+        collect(address, start);
+        assert_eq!((left.locks(start).await, right.locks(start).await), (0, 0));
+        let after = now(&client).await;
+        for key in [primary, keys[0], keys[99]] {
+            assert_eq!(get(&client, key, after).await.as_deref(), expected, "{primary}");
+        }
+    }
+    process.stop().assert_clean();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_needs_old_versions_keeps_them() {
     let ground = Ground::new();
