@@ -27,15 +27,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use skerry_base::time::cores;
 use skerry_tests::wait::Stopwatch;
-use skerry_tests::{SKIPPED, number_from_environment, text_from_environment};
+use skerry_tests::{SKIPPED, text_from_environment};
 
 /// The programs whose tests start processes.
 const WAITING: [&str; 8] =
     ["everything", "drills", "chaos", "placement", "soak", "fuzz", "processes", "smoke"];
 /// How many of their tests run at once, for each core.
 const WAITING_PER_CORE: usize = 2;
-/// Ends a job that hangs. `DRILL_MINUTES` is added.
-const TIME_MAX: Duration = Duration::from_secs(40 * 60);
 
 #[derive(Parser)]
 #[command(args_override_self = true)]
@@ -60,6 +58,9 @@ struct Arguments {
     /// How many tests with processes run at once
     #[arg(long, default_value_t = WAITING_PER_CORE * cores())]
     waiting: usize,
+    /// End a job that takes longer
+    #[arg(long, default_value_t = 40)]
+    minutes: u64,
     /// A line to print before the totals
     #[arg(long)]
     hint: Option<String>,
@@ -149,8 +150,7 @@ impl Job {
             command.env("CARGO_MANIFEST_DIR", &self.folder);
         }
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file.try_clone()?);
-        let time = TIME_MAX
-            + Duration::from_secs(60 * number_from_environment("DRILL_MINUTES").unwrap_or(0));
+        let time = Duration::from_secs(60 * arguments.minutes);
         let (status, mut output) = (wait_at_most(command.spawn()?, time)?, Vec::new());
         file.rewind().and_then(|()| file.read_to_end(&mut output))?;
         Ok((status.success(), format!("{}{status}\n", String::from_utf8_lossy(&output))))
@@ -333,7 +333,7 @@ mod tests {
             let child = Command::new("sleep").arg(seconds).spawn().unwrap();
             wait_at_most(child, time).unwrap().success()
         };
-        assert!(succeeds("0", TIME_MAX));
+        assert!(succeeds("0", skerry_tests::wait::PATIENCE));
         assert!(!succeeds("600", Duration::ZERO));
     }
 
