@@ -353,7 +353,8 @@ const MERGE: Kind = Kind {
     },
     usual: 32,
     // False alarms: a hang that a restart had ended, and replicas that were absorbed or counted right after a restart.
-    kept: &[64, 427, 1_227_256],
+    // The last: after a restart, a target applied its absorb before the source had started.
+    kept: &[64, 427, 1_227_256, 17_985_966_770_011],
     is_thin: |_| false,
     events: &[
         "merge",

@@ -71,6 +71,9 @@ pub(crate) fn recover(environment: &Environment) -> Result<Vec<NewPeer>> {
     let mut meta = environment.meta.lock().expect("no holder panics");
     for new in &found {
         meta.set_region(new.region.clone(), new.peer.peer_id());
+        // Replicas start in any order, so a target may apply its absorb before the source has started.
+        let target = new.merge.as_ref().and_then(mergepb::Step::target);
+        meta.set_frozen(new.region.region_id(), target.map(metapb::Region::region_id));
     }
     drop(meta);
     clean_range(environment, &KeyRange::default())?;

@@ -3,6 +3,7 @@
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
+use skerry_proto::mergepb::{Step, step};
 use skerry_proto::raft_serverpb::{PeerState, RegionLocalState};
 
 use super::*;
@@ -164,5 +165,44 @@ fn a_snapshot_that_was_accepted_before_a_power_loss_is_installed_by_the_start() 
         done(cluster.put(1, "new", "v"));
         cluster.run(5);
         assert_eq!(cluster.value_on(away, "new").as_deref(), Some("v"));
+    }
+}
+
+#[test]
+fn a_target_may_absorb_its_source_before_that_has_started() {
+    for by_snapshot in [false, true] {
+        let mut cluster = Cluster::led(3, 3);
+        let late = cluster.leader(1).0 % 3 + 1;
+        let config = RaftConfig { workers: 2, hang_ticks: 1_000, hang_ticks_max: 0, ..config() };
+        cluster.reopen(late, config.clone());
+        let environment = cluster.machines[&late].store.environment().clone();
+        let worker_of = |region_id| environment.worker_of(RegionId::new(region_id));
+        let source = (2..).find(|id| worker_of(*id) != worker_of(1)).expect("there are two");
+        done(cluster.put(1, "a", "of the source"));
+        cluster.split(1, "m", source);
+        cluster.run(40);
+
+        cluster.muted_to = Some((1, late));
+        let freeze = Step::new(step::Kind::Freeze, (*cluster.leader(1).1.region).clone());
+        done(cluster.admin(source, admin_request::Command::Merge(freeze)));
+        cluster.run(10);
+        if by_snapshot {
+            cluster.put_twenty("k");
+            cluster.cut_log(1);
+        }
+        let merged = cluster.replicas(cluster.leader(1).0);
+        assert_eq!((merged.len(), cluster.replicas(late).len()), (1, 2));
+
+        cluster.reopen(late, config);
+        cluster.hang(late, |it| matches!(it, Actor::Worker(number) if number == worker_of(source)));
+        cluster.muted_to = None;
+        cluster.run(40);
+        assert_eq!(cluster.replicas(late), merged, "the source has not started");
+        cluster.hanging = None;
+        cluster.run(40);
+        assert_eq!(cluster.replicas(late), merged, "it has ended");
+        assert_eq!(cluster.value_on(late, "a").as_deref(), Some("of the source"));
+        let left = region_after_power_loss(&cluster.machines[&late], source).expect("a tombstone");
+        assert!(left.is_region_gone, "{left:?}");
     }
 }
