@@ -50,7 +50,7 @@ struct State {
     earlier: Vec<Weak<()>>,
     /// The highest safe point that was enforced so far.
     enforced: Ts,
-    /// Recent safe points, each with the time by which all clients know it. Oldest first; at most one is known.
+    /// Recent safe points, each with the time by which all clients know it. Oldest first.
     recent: VecDeque<(Ts, Duration)>,
     /// Requests waiting for the lease to be renewed.
     waiting: Vec<oneshot::Sender<()>>,
