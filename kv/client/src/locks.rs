@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | has committed or rolled back | finishes the lock the same way | the same |
 //! | has expired | rolls it back at the primary key, then as above | the same |
-//! | has expired, with async commit | checks all its keys: it has committed if all are locked | the same |
+//! | has expired, with async commit | checks all its keys, and commits the primary if all are locked | the same |
 //! | is alive | pushes its commit above the read, and ignores the lock; or else waits | waits |
 //!
 //! Garbage collection uses the same [`txn_status`], with a clock at which every lock has expired.
@@ -57,7 +57,7 @@ impl Resolution<'_> {
     }
 }
 
-/// The two requests that [`txn_status`] needs, sent to whichever stores lead the keys.
+/// The requests that [`txn_status`] needs, sent to whichever stores lead the keys.
 pub trait TxnStatusClient: Send + Sync {
     /// Checks a transaction's primary key.
     fn check_txn_status(
@@ -71,6 +71,9 @@ pub trait TxnStatusClient: Send + Sync {
         start_ts: Ts,
         keys: Vec<Bytes>,
     ) -> BoxFuture<'_, Result<(usize, CheckSecondaryLocksResponse)>>;
+
+    /// Commits a primary key, which is the only key of `request`.
+    fn commit_primary(&self, request: CommitRequest) -> BoxFuture<'_, Result<CommitResponse>>;
 }
 
 /// Returns the status of the transaction that holds `lock`, and ends it if it has expired at `now`. `read_ts` is the
@@ -92,6 +95,7 @@ pub async fn txn_status(
         verify_is_primary: true,
         ..Default::default()
     };
+    let mut decided = None;
     loop {
         let status = client.check_txn_status(request.clone()).await?;
         let is_pushed = status.action() == Action::MinCommitTsPushed;
@@ -102,8 +106,14 @@ pub async fn txn_status(
                     && is_expired(&primary, now)
                     && !request.force_sync_commit =>
             {
-                match async_commit_ts(client, primary).await? {
-                    Some(commit_ts) => return Ok(TxnStatus::Ended(commit_ts)),
+                // The primary lock has outlasted its commit, which only a faulty client can bring about.
+                if let Some(commit_ts) = decided {
+                    return Ok(TxnStatus::Ended(commit_ts));
+                }
+                // Record the outcome at the primary key, and read it back: the owner may be rolling back right now.
+                decided = async_commit_ts(client, primary).await?;
+                match decided {
+                    Some(commit_ts) => drop(client.commit_primary(commit(lock, commit_ts)).await?),
                     None => request.force_sync_commit = true,
                 }
             }
@@ -122,8 +132,8 @@ pub async fn txn_status(
     }
 }
 
-/// Decides an async commit by its secondary keys. Returns its commit timestamp, 0 if it rolled back, or `None` if it
-/// fell back to two phases, where the primary key decides.
+/// Decides an async commit by its secondary keys. Returns its commit timestamp, or `None` if it lacks a lock or fell
+/// back to two phases.
 async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Result<Option<Ts>> {
     let (mut keys, mut commit_ts) = (primary.secondaries, primary.min_commit_ts);
     keys.sort();
@@ -136,7 +146,7 @@ async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Res
         check(response.error)?;
         if response.locks.len() < count {
             // That key is committed, or the check has just made sure that it never will be.
-            return Ok(Some(response.commit_ts.into()));
+            return Ok((response.commit_ts != 0).then(|| response.commit_ts.into()));
         }
         if response.locks.iter().any(|lock| !lock.use_async_commit) {
             return Ok(None);
@@ -145,6 +155,16 @@ async fn async_commit_ts(client: &dyn TxnStatusClient, primary: LockInfo) -> Res
         keys.drain(..count);
     }
     Ok(Some(commit_ts.into()))
+}
+
+/// Returns the request that commits the primary key of `lock`.
+fn commit(lock: &LockInfo, commit_ts: Ts) -> CommitRequest {
+    CommitRequest {
+        keys: vec![lock.primary_lock.clone()],
+        start_version: lock.lock_version,
+        commit_version: commit_ts.get(),
+        ..Default::default()
+    }
 }
 
 impl Client {
@@ -265,6 +285,10 @@ impl TxnStatusClient for Client {
             let (checked, reply) = self.call_first(self.txn_keys(), &keys, &build).await?;
             Ok((checked.len(), reply.response))
         })
+    }
+
+    fn commit_primary(&self, request: CommitRequest) -> BoxFuture<'_, Result<CommitResponse>> {
+        Box::pin(async move { self.call_at(self.txn_keys(), &request.keys[0], &request).await })
     }
 }
 

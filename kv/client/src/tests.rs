@@ -261,18 +261,26 @@ fn an_expired_async_commit_is_decided_by_its_secondary_keys() {
     };
     let primary = LockInfo { secondaries: vec!["z".into(), "b".into()], ..lock(14, true) };
     let cases = [
-        (keys(vec![lock(15, true)], 0), 15),
-        (keys(vec![lock(13, true)], 0), 14),
-        (keys(vec![], 21), 21),
-        (keys(vec![], 0), 0),
-        // It fell back to two phases, so the primary key is rolled back.
-        (keys(vec![lock(15, false)], 0), 0),
+        (keys(vec![lock(15, true)], 0), Some(15)),
+        (keys(vec![lock(13, true)], 0), Some(14)),
+        (keys(vec![], 21), Some(21)),
+        (keys(vec![], 0), None),
+        // It fell back to two phases.
+        (keys(vec![lock(15, false)], 0), None),
     ];
-    for (last, expected) in cases {
-        let first = keys(vec![lock(12, true)], 0);
-        let (client, _) = scripted([status(Some(primary.clone())), first, last, status(None)]);
+    for (last, commit_ts) in cases {
+        let mut responses =
+            vec![status(Some(primary.clone())), keys(vec![lock(12, true)], 0), last];
+        responses.extend(commit_ts.map(|_| Ok(Response::Commit(Box::default()))));
+        // The primary key has the last word. Here its owner has rolled it back meanwhile.
+        let (client, script) = scripted(responses.into_iter().chain([status(None)]));
         let found = block_on(txn_status(&client, &primary, Ts::ZERO, Ts::MAX));
-        assert_eq!(found, Ok(TxnStatus::Ended(expected.into())));
+        assert_eq!(found, Ok(TxnStatus::Ended(Ts::ZERO)));
+        match &script.state().sent[3].1 {
+            Request::Commit(commit) => assert_eq!(Some(commit.commit_version), commit_ts),
+            Request::Status(status) => assert!(status.force_sync_commit && commit_ts.is_none()),
+            other => panic!("{other:?}"),
+        }
     }
 }
 

@@ -13,13 +13,13 @@ use skerry_client::locks::TxnStatusClient;
 use skerry_client::transport::BoxFuture;
 use skerry_proto::kvrpcpb::{
     self, CheckSecondaryLocksResponse, CheckTxnStatusRequest, CheckTxnStatusResponse,
+    CommitRequest, CommitResponse,
 };
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::memory::MemoryEngine;
 
 use super::*;
-use crate::gc::resolve::resolve_region;
 use crate::mvcc::ReadRules;
 use crate::storage::tests::{LocalStorage, Writer, two_regions};
 use crate::txn::commands::check_secondary_locks::CheckSecondaryLocks;
@@ -619,54 +619,6 @@ fn a_client_of_the_other_version_is_refused() {
     let mut going = begin(async move { store.read(&of_two, get).await });
     let Some(Err(Error::Other(error))) = poll(&mut going) else { panic!("it is refused") };
     assert!(error.to_string().contains("API V1"), "{error}");
-}
-
-/// Reports every transaction but one as rolled back.
-struct AllButOne(u64);
-
-impl TxnStatusClient for AllButOne {
-    fn check_txn_status(
-        &self,
-        request: CheckTxnStatusRequest,
-    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
-        let is_away = request.lock_ts == self.0;
-        let away = skerry_client::Error::Busy("its primary key has no leader".into());
-        let answer = if is_away { Err(away) } else { Ok(Default::default()) };
-        Box::pin(async { answer })
-    }
-
-    fn check_secondary_locks(
-        &self,
-        _: Ts,
-        _: Vec<Bytes>,
-    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
-        panic!("none of them commits asynchronously")
-    }
-}
-
-#[test]
-fn locks_of_unknown_status_keep_no_others_from_being_resolved() {
-    let mut world = World::new();
-    for (user, start_ts) in [("a", 10), ("b", 11), ("c", 10), ("d", 12)] {
-        world.write(put(user, start_ts, CommitMode::TwoPhases)).unwrap();
-    }
-    let store = world.store.clone();
-    store.safe_points().update(Ts::from(20), Duration::ZERO, None);
-    let mut freeing =
-        begin(
-            async move { resolve_region(&store, &context(), Ts::from(20), &AllButOne(10)).await },
-        );
-    let failure = loop {
-        world.writer.flush();
-        if let Some(done) = poll(&mut freeing) {
-            break done.expect_err("two locks are left");
-        }
-    };
-    assert!(failure.to_string().contains("no leader"), "{failure}");
-    for (user, is_locked) in [("a", true), ("b", false), ("c", true), ("d", false)] {
-        let met = matches!(world.get(user, 30), Err(Error::Locked { .. }));
-        assert_eq!(met, is_locked, "{user}");
-    }
 }
 
 #[test]

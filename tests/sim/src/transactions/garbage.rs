@@ -25,7 +25,7 @@ use skerry_kv::storage::answer::{Answer, Sender};
 use skerry_proto::gcpb::ReportResponse;
 use skerry_proto::kvrpcpb::{
     CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
-    CheckTxnStatusResponse, Context,
+    CheckTxnStatusResponse, CommitRequest, CommitResponse, Context,
 };
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::{data_range, region_key};
@@ -56,6 +56,8 @@ pub(crate) enum Question {
     Status(Box<CheckTxnStatusRequest>, Sender<CheckTxnStatusResponse>),
     /// Whether its other keys are locked.
     Secondaries(Ts, Vec<Bytes>, Sender<(usize, CheckSecondaryLocksResponse)>),
+    /// The commit of its primary key.
+    Commit(Box<CommitRequest>, Sender<CommitResponse>),
 }
 
 impl Question {
@@ -64,17 +66,16 @@ impl Question {
         match self {
             Question::Status(request, _) => Key::of(&request.primary_key),
             Question::Secondaries(_, keys, _) => Key::of(&keys[0]),
+            Question::Commit(request, _) => Key::of(&request.keys[0]),
         }
     }
 
     fn refuse(self, why: &'static str) {
+        let refusal = Refused::Refused(Refusal::Busy(why));
         match self {
-            Question::Status(_, reply) => {
-                drop(reply.send(Err(Refused::Refused(Refusal::Busy(why)))))
-            }
-            Question::Secondaries(.., reply) => {
-                drop(reply.send(Err(Refused::Refused(Refusal::Busy(why)))))
-            }
+            Question::Status(_, reply) => drop(reply.send(Err(refusal))),
+            Question::Secondaries(.., reply) => drop(reply.send(Err(refusal))),
+            Question::Commit(_, reply) => drop(reply.send(Err(refusal))),
         }
     }
 }
@@ -115,6 +116,15 @@ impl TxnStatusClient for Questions {
     ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
         let (reply, answer) = Answer::channel();
         self.ask(Question::Secondaries(start_ts, keys, reply));
+        Box::pin(async { Ok(answer.await?) })
+    }
+
+    fn commit_primary(
+        &self,
+        request: CommitRequest,
+    ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
+        let (reply, answer) = Answer::channel();
+        self.ask(Question::Commit(Box::new(request), reply));
         Box::pin(async { Ok(answer.await?) })
     }
 }
@@ -312,6 +322,13 @@ fn answer(server: &Server, context: Context, question: Question) -> TaskFuture {
     match question {
         Question::Status(request, reply) => {
             let served = serve(server, context, Request::Status(request));
+            Box::pin(async move {
+                let response = served.await;
+                Box::new(move || drop(reply.send(response))) as Delivery
+            })
+        }
+        Question::Commit(request, reply) => {
+            let served = serve(server, context, Request::Commit(request));
             Box::pin(async move {
                 let response = served.await;
                 Box::new(move || drop(reply.send(response))) as Delivery

@@ -83,7 +83,10 @@ impl Link {
                     _ => "txn: prewritten for two phases",
                 });
             }
-            (Request::Commit(request), Response::Commit(response)) => {
+            // A resolver commits the primary key of a forged async commit too, which says nothing about the victim.
+            (Request::Commit(request), Response::Commit(response))
+                if !hostile::owns(&request.keys[0]) =>
+            {
                 self.inspect_commit(request, response)
             }
             (_, Response::Status(it)) if it.action() == Action::MinCommitTsPushed => {

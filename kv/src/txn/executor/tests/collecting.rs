@@ -8,6 +8,7 @@ use skerry_proto::metapb::Region;
 use skerry_raftstore::engine::{Durability, Engine};
 
 use super::*;
+use crate::gc::resolve::resolve_region;
 use crate::gc::worker::{GcDeps, GcWorker};
 use crate::mvcc::tests::drawing::{locks, records};
 use crate::mvcc::{Changes, Lock, LockKind, RecordKind, WriteRecord};
@@ -48,6 +49,19 @@ impl TxnStatusClient for Here {
             let check = CheckSecondaryLocks { keys: vec![Key::of(&keys[0])], start_ts };
             let locks = self.ask(check).await.expect("it is asked of any transaction");
             Ok((1, locks.to_wire().expect("keys are whole")))
+        })
+    }
+
+    fn commit_primary(
+        &self,
+        request: CommitRequest,
+    ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
+        Box::pin(async move {
+            let (start_ts, commit_ts) =
+                (request.start_version.into(), request.commit_version.into());
+            let commit = Commit { keys: vec![Key::of(&request.keys[0])], start_ts, commit_ts };
+            let error = self.ask(commit).await.err().and_then(|error| error.to_wire().ok());
+            Ok(CommitResponse { error, ..Default::default() })
         })
     }
 }
@@ -310,4 +324,59 @@ fn the_region_of_an_etcd_tenant_is_done_without_a_visit() {
     round.pass(&mut world);
     let report = round.part.report();
     assert_eq!((report.free_of_locks.len(), report.regions_left, &*report.obstacle), (1, 0, ""));
+}
+
+/// Reports every transaction but one as rolled back.
+struct AllButOne(u64);
+
+impl TxnStatusClient for AllButOne {
+    fn check_txn_status(
+        &self,
+        request: CheckTxnStatusRequest,
+    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
+        let is_away = request.lock_ts == self.0;
+        let away = skerry_client::Error::Busy("its primary key has no leader".into());
+        let answer = if is_away { Err(away) } else { Ok(Default::default()) };
+        Box::pin(async { answer })
+    }
+
+    fn check_secondary_locks(
+        &self,
+        _: Ts,
+        _: Vec<Bytes>,
+    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
+        panic!("none of them commits asynchronously")
+    }
+
+    fn commit_primary(
+        &self,
+        _: CommitRequest,
+    ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
+        panic!("none of them commits asynchronously")
+    }
+}
+
+#[test]
+fn locks_of_unknown_status_keep_no_others_from_being_resolved() {
+    let mut world = World::new();
+    for (user, start_ts) in [("a", 10), ("b", 11), ("c", 10), ("d", 12)] {
+        world.write(put(user, start_ts, CommitMode::TwoPhases)).unwrap();
+    }
+    let store = world.store.clone();
+    store.safe_points().update(Ts::from(20), Duration::ZERO, None);
+    let mut freeing =
+        begin(
+            async move { resolve_region(&store, &context(), Ts::from(20), &AllButOne(10)).await },
+        );
+    let failure = loop {
+        world.writer.flush();
+        if let Some(done) = poll(&mut freeing) {
+            break done.expect_err("two locks are left");
+        }
+    };
+    assert!(failure.to_string().contains("no leader"), "{failure}");
+    for (user, is_locked) in [("a", true), ("b", false), ("c", true), ("d", false)] {
+        let met = matches!(world.get(user, 30), Err(Error::Locked { .. }));
+        assert_eq!(met, is_locked, "{user}");
+    }
 }
