@@ -31,6 +31,7 @@ use crate::batch::Keyed;
 use crate::client::{Client, CommitMode};
 use crate::error::{Error, Result};
 use crate::locks::{TxnStatus, is_pessimistic, locked, locks_in};
+use crate::message::REQUEST_SOURCE;
 
 /// How long locks outlive the last heartbeat of their client.
 const LOCK_TTL: Duration = Duration::from_secs(3);
@@ -372,10 +373,12 @@ impl Committer {
         // A rollback leaves a record that older transactions conflict with, so keys without a lock are left alone.
         self.changes.retain(|(key, entry)| entry.is_locked || !self.refused.contains(key));
         let (client, start_version) = (self.owner.cleanup_client(), self.owner.start_ts.get());
+        // A store checks the rollbacks of other clients at the primary key, which may be out of reach.
+        let context = Context { request_source: REQUEST_SOURCE.into(), ..Default::default() };
         let build = |batch: &[Change]| BatchRollbackRequest {
+            context: Some(context.clone()),
             keys: keys(batch),
             start_version,
-            ..Default::default()
         };
         let _ = client.call_all(client.txn_keys(), &self.changes, build).await;
     }

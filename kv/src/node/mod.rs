@@ -301,7 +301,8 @@ impl Node {
         let options = Options { timeout: TXN_STATUS_TIMEOUT, ..Options::default() };
         let client = Arc::new(client.with_options(options));
         if let Link::Ports(listeners) = link {
-            txn.set_limited_clients(listeners.security.scopes(), client.clone());
+            txn.set_status_client(client.clone());
+            txn.set_limited_clients(listeners.security.scopes());
         }
         let advancer = Advancer {
             cluster_id,

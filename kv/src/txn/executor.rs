@@ -45,6 +45,7 @@
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
 
 use std::borrow::Cow;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -105,8 +106,11 @@ pub struct TxnStore {
     /// Detects deadlocks that span several stores. `None` if there are no other stores.
     watcher: Option<Arc<dyn DeadlockWatcher>>,
     resolved: Option<Arc<ResolvedTs>>,
-    /// Reaches the primary keys of locks. Set only in a cluster with limited clients.
-    status_client: OnceLock<Arc<dyn TxnStatusClient>>,
+    /// Reaches the primary keys of locks. Not set in a store without ports, whose only client is our own.
+    pub(super) status_client: OnceLock<Arc<dyn TxnStatusClient>>,
+    /// A resolver holds one of these while it decides an async commit.
+    pub(super) async_commits: [futures_util::lock::Mutex<()>; super::resolver::ASYNC_COMMITS_MAX],
+    has_limited_clients: AtomicBool,
     pub(super) reads: Arc<ReadPool>,
 }
 
@@ -160,6 +164,8 @@ impl TxnStore {
             watcher: None,
             resolved: None,
             status_client: OnceLock::new(),
+            async_commits: Default::default(),
+            has_limited_clients: AtomicBool::new(false),
             reads,
         }
     }

@@ -5,7 +5,8 @@
 //!
 //! Clients do not know that. One that has met a forged lock applies its outcome to all locks of that start timestamp,
 //! by ResolveLock or by the lists in a read's context. So in a cluster with limited clients, such requests only select
-//! locks, and a [`Resolver`] decides. Garbage collection always uses one.
+//! locks, and a [`Resolver`] decides. Garbage collection always uses one, and so do the requests whose outcomes some
+//! clients get wrong (`kv/src/server/kv_service/txn/outcomes.rs`).
 //!
 //! 1. Find the wanted locks, a few at a time and without latches.
 //! 2. Look up the status of each transaction ([`txn_status`]), which ends it if it has expired.
@@ -15,9 +16,12 @@
 //! leaders. Checked by `no_commands_leave_a_lock_that_cannot_be_resolved`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use skerry_base::time::splitmix64;
 use skerry_client::locks::{TxnStatus, TxnStatusClient, txn_status};
+use skerry_proto::kvrpcpb::CheckTxnStatusRequest;
 use skerry_proto::types::Ts;
 
 use super::TxnStore;
@@ -32,6 +36,9 @@ use crate::txn::commands::resolve_lock::{LOCKS_IN_A_COMMAND, LockSearch, Resolve
 /// Give up after this many failed status checks, because each may last a whole timeout.
 const FAILED_LOOKUPS_MAX: usize = 8;
 
+/// How many async commits a store decides at a time. Each takes the memory of its secondary keys, up to 4 MB.
+pub(crate) const ASYNC_COMMITS_MAX: usize = 8;
+
 /// Selects locks, possibly on the read pool.
 pub trait Wanted: Fn(&Lock) -> bool + Clone + Send + 'static {}
 
@@ -45,6 +52,18 @@ pub struct Resolver<'a> {
     now: Option<Ts>,
     /// Why a status is unknown. All locks with that start timestamp are left for the next attempt.
     failures: BTreeMap<Ts, String>,
+}
+
+impl TxnStore {
+    /// Gives the store a way to the keys of other regions. Call it before the first request.
+    pub fn set_status_client(&self, client: Arc<dyn TxnStatusClient>) {
+        self.status_client.get_or_init(|| client);
+    }
+
+    /// Returns a resolver for one request, if the store has a status client.
+    pub fn resolver(&self) -> Option<Resolver<'_>> {
+        self.status_client.get().map(|client| Resolver::new(self, &**client))
+    }
 }
 
 impl<'a> Resolver<'a> {
@@ -115,6 +134,28 @@ impl<'a> Resolver<'a> {
         is_visible != rules.resolved.contains(&lock.start_ts)
     }
 
+    /// Rolls back the transaction of `lock` at its primary key, even an async commit. Fails if it has committed there.
+    pub async fn roll_back_primary(&self, lock: &Lock) -> Result<()> {
+        let request = CheckTxnStatusRequest {
+            primary_key: lock.primary.clone(),
+            lock_ts: lock.start_ts.get(),
+            current_ts: Ts::MAX.get(),
+            rollback_if_not_exist: true,
+            force_sync_commit: true,
+            ..Default::default()
+        };
+        let status = self.client.check_txn_status(request).await;
+        match status.ok().filter(|it| it.error.is_none()).map(|it| Ts::from(it.commit_version)) {
+            Some(Ts::ZERO) => Ok(()),
+            Some(commit_ts) => Err(Error::Committed {
+                key: lock.primary.clone(),
+                start_ts: lock.start_ts,
+                commit_ts,
+            }),
+            None => Err(primary_unreachable()),
+        }
+    }
+
     /// Steps 2 and 3.
     async fn resolve(&mut self, context: &RequestContext, locks: Vec<(Key, Lock)>) -> Result<()> {
         let (mut known, mut ended) = (BTreeMap::new(), Vec::new());
@@ -164,6 +205,12 @@ impl<'a> Resolver<'a> {
         if self.failures.len() == FAILED_LOOKUPS_MAX || self.failures.contains_key(&lock.start_ts) {
             return TxnStatus::Alive;
         }
+        // Requests for the same async commit take turns, so that all but the first find it decided.
+        let turn = splitmix64(lock.start_ts.get()) as usize % ASYNC_COMMITS_MAX;
+        let _turn = match lock.use_async_commit {
+            true => Some(self.store.async_commits[turn].lock().await),
+            false => None,
+        };
         let reason =
             match txn_status(self.client, &lock_info(&Bytes::new(), lock), read_ts, now).await {
                 Ok(TxnStatus::Alive | TxnStatus::Pushed) if now == Ts::MAX => {
@@ -183,6 +230,11 @@ impl<'a> Resolver<'a> {
         let permit = self.store.permits().acquire(STEP_BYTES).await;
         self.store.write(context, &ResolveChecked { locks: locks.to_vec() }, permit).await
     }
+}
+
+/// Returns the error for a request that needs the status of a transaction, and did not get it.
+pub(crate) fn primary_unreachable() -> Error {
+    crate::Error::ServerIsBusy("the primary key of a lock cannot be reached").into()
 }
 
 /// Returns the `wanted` locks on `keys`, without their lists of secondary keys, which may be huge.

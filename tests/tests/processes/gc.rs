@@ -16,6 +16,8 @@ use skerry_tests::process::{self, Ended, Ground, Launch, Process};
 use skerry_tests::wait;
 use tikv_client::{Config, Snapshot, TimestampExt, TransactionClient, TransactionOptions};
 
+mod outcomes;
+
 /// A cluster that collects only on request, and then up to the present.
 const BY_HAND: &str =
     "[scheduler]\nleader-schedule-limit = 0\ngc-life-time-ms = 0\n\n[gc]\npoll-interval-ms = 100\n";
@@ -95,7 +97,15 @@ impl ByHand {
         found.info.expect("an answer").writes.len()
     }
 
-    async fn prewrite(&mut self, key: &str, primary: &str, start: u64, secondaries: &[&str]) {
+    async fn prewrite(&mut self, key: &str, primary: &str, start: u64) {
+        self.prewrite_as(key, primary, start, None).await;
+    }
+
+    async fn prewrite_async(&mut self, key: &str, primary: &str, start: u64, secondaries: &[&str]) {
+        self.prewrite_as(key, primary, start, Some(secondaries)).await;
+    }
+
+    async fn prewrite_as(&mut self, key: &str, primary: &str, start: u64, others: Option<&[&str]>) {
         let mutation =
             Mutation { key: key.to_string().into(), value: "new".into(), ..Default::default() };
         let request = PrewriteRequest {
@@ -105,8 +115,12 @@ impl ByHand {
             start_version: start,
             // It would live for an hour.
             lock_ttl: 3_600_000,
-            use_async_commit: !secondaries.is_empty(),
-            secondaries: secondaries.iter().map(|key| Bytes::from(key.to_string())).collect(),
+            use_async_commit: others.is_some(),
+            secondaries: others
+                .unwrap_or_default()
+                .iter()
+                .map(|it| it.to_string().into())
+                .collect(),
             ..Default::default()
         };
         let answer = self.0.store.kv_prewrite(request).await.expect("an answer").into_inner();
@@ -215,20 +229,20 @@ async fn what_dead_clients_have_left_is_ended_wherever_their_primary_keys_are() 
     }
     // One transaction committed its primary key in the other region, and died.
     let start = now(&client).await;
-    right.prewrite("z1", "z1", start, &[]).await;
-    left.prewrite("committed", "z1", start, &[]).await;
+    right.prewrite("z1", "z1", start).await;
+    left.prewrite("committed", "z1", start).await;
     right.commit("z1", start, now(&client).await).await;
     // One did not commit its primary key, and one never locked it.
     let start = now(&client).await;
-    right.prewrite("z2", "z2", start, &[]).await;
-    left.prewrite("a1", "z2", start, &[]).await;
-    left.prewrite("a2", "z3", now(&client).await, &[]).await;
+    right.prewrite("z2", "z2", start).await;
+    left.prewrite("a1", "z2", start).await;
+    left.prewrite("a2", "z3", now(&client).await).await;
     // One had all the locks of an async commit, so it is committed; one lacks a lock, so it is not.
     let start = now(&client).await;
-    right.prewrite("z4", "z4", start, &["async"]).await;
-    left.prewrite("async", "z4", start, &["async"]).await;
+    right.prewrite_async("z4", "z4", start, &["async"]).await;
+    left.prewrite_async("async", "z4", start, &["async"]).await;
     let start = now(&client).await;
-    right.prewrite("z5", "z5", start, &["never"]).await;
+    right.prewrite_async("z5", "z5", start, &["never"]).await;
     // One held a pessimistic lock.
     let start = now(&client).await;
     left.reserve("a3", start).await;
@@ -270,9 +284,9 @@ async fn a_large_async_commit_is_resolved_by_all_of_its_secondary_keys() {
         let keys = Vec::from_iter((0..100).map(|number| format!("a{primary}{number:04000}")));
         let keys = Vec::from_iter(keys.iter().map(String::as_str));
         let start = now(&client).await;
-        right.prewrite(primary, primary, start, &keys).await;
+        right.prewrite_async(primary, primary, start, &keys).await;
         for key in &keys[..locked] {
-            left.prewrite(key, primary, start, &[key]).await;
+            left.prewrite_async(key, primary, start, &[key]).await;
         }
         collect(address, start);
         assert_eq!((left.locks(start).await, right.locks(start).await), (0, 0));

@@ -8,7 +8,7 @@
 //! | a huge TTL | block backups long after the client has gone | it is shortened |
 //!
 //! What it does not do: it does not separate clients that may write the same keys. So the outcomes that a limited
-//! client names are believed: it has met only locks in its own scope.
+//! client names for its keys are believed: it has met only locks in its own scope.
 
 use skerry_proto::types::Ts;
 
@@ -16,7 +16,7 @@ use super::call::Call;
 use crate::mvcc::rules::PassedLocks;
 use crate::mvcc::{Key, ReadRules};
 use crate::txn::contention::Blocked;
-use crate::txn::resolver::{Resolver, Wanted};
+use crate::txn::resolver::{Resolver, Wanted, primary_unreachable};
 use crate::txn::{Result, TxnStore, WriteCommand};
 
 /// How long a limited client's lock may outlive its request. TiKV's clients ask for no more, and then send heartbeats.
@@ -56,7 +56,7 @@ impl Call<'_> {
 
     /// Returns a resolver if the caller may have learned the outcomes that it names from forged locks.
     pub(super) fn resolver<'a>(&self, store: &'a TxnStore) -> Option<Resolver<'a>> {
-        store.resolver().filter(|_| self.limited.is_none())
+        store.resolver().filter(|_| store.has_limited_clients() && self.limited.is_none())
     }
 
     /// Runs `read` by `rules`. If it has passed a lock by a wrong outcome, runs it again so that it reports the lock.
@@ -103,10 +103,7 @@ impl Call<'_> {
         };
         self.read(Box::pin(resolve)).await?;
         match resolver.failure() {
-            Some(_) => {
-                Err(crate::Error::ServerIsBusy("the primary key of a lock cannot be reached")
-                    .into())
-            }
+            Some(_) => Err(primary_unreachable()),
             None => Ok(()),
         }
     }

@@ -78,7 +78,7 @@ keys! {
     CheckSecondaryLocksRequest: keys;
     MvccGetByKeyRequest: key;
     ReadIndexRequest: ranges;
-    // Without keys, these two search the region, through `InScope`.
+    // Without keys, these two search the region, and leave out the locks of others.
     ResolveLockRequest: keys;
     PessimisticRollbackRequest: keys;
 }

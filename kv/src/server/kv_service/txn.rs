@@ -34,8 +34,6 @@ use crate::txn::commands::heartbeat::HeartBeat;
 use crate::txn::commands::pessimistic_lock::{KeyLocked, PessimisticLock};
 use crate::txn::commands::pessimistic_rollback::{PessimisticRollback, PessimisticRollbackRegion};
 use crate::txn::commands::prewrite::{Prewrite, Prewritten};
-use crate::txn::commands::resolve_lock::{Outcomes, ResolveLite, ResolveRegion};
-use crate::txn::commands::rollback::{Cleanup, Rollback};
 use crate::txn::commands::scan_lock::ScanLock;
 use crate::txn::error::{Error, Result, lock_infos};
 use crate::txn::form::TxnKeys;
@@ -43,6 +41,7 @@ use crate::txn::lock_retry::until_locked;
 use crate::txn::lock_waits::Turn;
 use crate::txn::{TxnStore, WriteCommand};
 
+mod outcomes;
 mod pipelined;
 
 /// What a key counts for in a write permit, besides its bytes: its latch, reads and lock take as long as these would.
@@ -127,8 +126,7 @@ impl TxnCalls {
 
     pub(super) async fn scan(&self, request: Request<ScanRequest>) -> Reply<ScanResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
-        let is_own_client =
-            request.context.as_ref().is_some_and(|it| it.request_source == REQUEST_SOURCE);
+        let is_own_client = is_own_client(&request.context);
         let read = async {
             let command = wire::scan(request, self.store.reply_bytes_max())?;
             let scan = |rules| {
@@ -319,44 +317,6 @@ impl TxnCalls {
         )
     }
 
-    pub(super) async fn batch_rollback(
-        &self,
-        request: Request<BatchRollbackRequest>,
-    ) -> Reply<BatchRollbackResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let start_ts = Ts::from(request.start_version);
-        let keys = self.store.keys().keys(&request.keys);
-        let command = keys.map(|keys| Rollback { keys, start_ts });
-        finish_txn(
-            self.write(&call, sizes(&request.keys), command).await,
-            |()| BatchRollbackResponse::default(),
-            |region_error, error| BatchRollbackResponse {
-                region_error,
-                error,
-                ..Default::default()
-            },
-        )
-    }
-
-    pub(super) async fn cleanup(&self, request: Request<CleanupRequest>) -> Reply<CleanupResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let (start_ts, current_ts) =
-            (Ts::from(request.start_version), Ts::from(request.current_ts));
-        let key = self.store.keys().key(&request.key);
-        let command = key.map(|key| Cleanup { key, start_ts, current_ts });
-        let cleaned = match self.write(&call, request.key.len(), command).await {
-            Ok(()) => Ok(Ts::ZERO),
-            // For cleanup, "already committed" is a result, not an error.
-            Err(Error::Committed { commit_ts, .. }) => Ok(commit_ts),
-            Err(other) => Err(other),
-        };
-        finish_txn(
-            cleaned,
-            |at| CleanupResponse { commit_version: at.get(), ..Default::default() },
-            |region_error, error| CleanupResponse { region_error, error, ..Default::default() },
-        )
-    }
-
     pub(super) async fn txn_heart_beat(
         &self,
         request: Request<TxnHeartBeatRequest>,
@@ -421,41 +381,6 @@ impl TxnCalls {
                 let region_error = region_error.or(error.map(as_region_error));
                 CheckSecondaryLocksResponse { region_error, ..Default::default() }
             },
-        )
-    }
-
-    pub(super) async fn resolve_lock(
-        &self,
-        request: Request<ResolveLockRequest>,
-    ) -> Reply<ResolveLockResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let (start_ts, commit_ts) =
-            (Ts::from(request.start_version), Ts::from(request.commit_version));
-        let many = request.txn_infos.iter().filter(|_| request.keys.is_empty());
-        let mut outcomes: Outcomes =
-            many.map(|info| (Ts::from(info.txn), Ts::from(info.status))).collect();
-        if outcomes.is_empty() {
-            outcomes.insert(start_ts, commit_ts);
-        }
-        let done = if let Some(resolver) = call.resolver(&self.store) {
-            let keys = self.store.keys().keys(&request.keys);
-            let outcomes = Arc::new(outcomes);
-            let wanted = move |lock: &Lock| outcomes.contains_key(&lock.start_ts);
-            call.resolve_checked(resolver, keys, wanted).await
-        } else if request.keys.is_empty() {
-            let search = ResolveRegion::new(outcomes);
-            let steps =
-                InScope { search, caller: call.limited.clone(), keys_of: |it| &mut it.keys };
-            call.read(self.store.walk(&call.context, steps)).await
-        } else {
-            let keys = self.store.keys().keys(&request.keys);
-            let command = keys.map(|keys| ResolveLite { keys, start_ts, commit_ts });
-            self.write(&call, sizes(&request.keys), command).await
-        };
-        finish_txn(
-            done,
-            |()| ResolveLockResponse::default(),
-            |region_error, error| ResolveLockResponse { region_error, error, ..Default::default() },
         )
     }
 
@@ -580,6 +505,10 @@ pub(super) fn into_text(error: Error) -> crate::Error {
         Error::Other(error) => *error,
         about_key => Refusal::Admin(about_key.to_string()).into(),
     }
+}
+
+fn is_own_client(context: &Option<Context>) -> bool {
+    context.as_ref().is_some_and(|it| it.request_source == REQUEST_SOURCE)
 }
 
 fn sizes(keys: &[bytes::Bytes]) -> usize {

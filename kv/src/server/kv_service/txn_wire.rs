@@ -101,6 +101,12 @@ pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Resu
         (false, true) => CommitMode::Async(secondaries(keys, request.secondaries)?),
         (false, false) => CommitMode::TwoPhases,
     };
+    // The Rust clients, which send no `min_commit_ts`, count a key that is only checked among the keys of an async
+    // commit. Without a lock there, a resolver would roll back what they have acknowledged.
+    if matches!(way, CommitMode::Async(_)) && request.min_commit_ts == 0 {
+        let checks = mutations.iter_mut().filter(|it| it.change == Change::CheckNotExists);
+        checks.for_each(|it| it.change = Change::LockIfAbsent);
+    }
     Ok(Prewrite {
         mutations,
         primary: primary(keys, request.primary_lock)?,

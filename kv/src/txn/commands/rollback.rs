@@ -3,11 +3,12 @@
 //! Both leave a rollback record even where the transaction has no lock, so that a delayed prewrite fails. Cleanup is
 //! the predecessor of [`super::check_txn_status`], and handles one key.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use skerry_proto::types::Ts;
 
-use crate::mvcc::{Key, Mvcc, Reader, Retention};
+use crate::mvcc::{Key, Lock, Mvcc, Reader, Retention};
 use crate::storage::RegionView;
 use crate::txn::error::{Error, Result};
 use crate::txn::timestamps::concurrency::Concurrency;
@@ -44,13 +45,55 @@ impl WriteCommand for Rollback {
     }
 }
 
-/// Rolls back one key, on behalf of a client that the transaction blocks. Fails if the lock has not expired.
+/// A [`Rollback`] that fails with a prewritten lock whose primary key is not among its keys. That transaction may have
+/// committed.
+#[derive(Clone, Debug)]
+pub struct RollbackWithPrimary(pub Rollback);
+
+impl WriteCommand for RollbackWithPrimary {
+    type Answer = ();
+
+    fn name(&self) -> &'static str {
+        self.0.name()
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        self.0.keys()
+    }
+
+    fn highest_ts(&self) -> Ts {
+        self.0.highest_ts()
+    }
+
+    fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
+        let (reader, keys) = (Reader::new(&*view.view), BTreeSet::from_iter(&self.0.keys));
+        for key in &keys {
+            if let Some(lock) = reader.lock_of(key, self.0.start_ts)?
+                && !lock.is_pessimistic()
+                && !keys.contains(&Key::of(&lock.primary))
+            {
+                return Err(Error::locked(key, &lock));
+            }
+        }
+        self.0.decide(view, concurrency)
+    }
+}
+
+/// Rolls back one key, on behalf of a client that the transaction blocks. Fails if the lock has not expired, or
+/// belongs to an async commit: that may have been acknowledged, and only all of its keys together can tell.
 #[derive(Clone, Debug)]
 pub struct Cleanup {
     pub key: Key,
     pub start_ts: Ts,
     /// The time against which the lock's TTL is checked. 0 forces expiry.
     pub current_ts: Ts,
+}
+
+impl Cleanup {
+    /// Whether `lock` counts as expired for this request.
+    pub fn has_expired(&self, lock: &Lock) -> bool {
+        self.current_ts == Ts::ZERO || lock.is_expired(self.current_ts)
+    }
 }
 
 impl WriteCommand for Cleanup {
@@ -71,8 +114,7 @@ impl WriteCommand for Cleanup {
     fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
         let mut mvcc = Mvcc::new(Reader::new(&*view.view));
         if let Some(lock) = mvcc.reader.lock_of(&self.key, self.start_ts)?
-            && self.current_ts != Ts::ZERO
-            && !lock.is_expired(self.current_ts)
+            && (lock.use_async_commit || !self.has_expired(&lock))
         {
             return Err(Error::locked(&self.key, &lock));
         }

@@ -37,7 +37,8 @@ pub(super) struct Dialect {
     pub(super) flushes: bool,
     /// Reads single keys by Get instead of BatchGet.
     pub(super) gets_singly: bool,
-    /// Resolves all locks of a transaction in the region, instead of naming keys.
+    /// Resolves all locks of a transaction in the region, instead of naming keys. Its rollbacks do not show that
+    /// they come from the shipped client. So the stores check both at the primary key.
     pub(super) resolves_regions: bool,
     /// Reads through the locks of committed transactions, instead of resolving them.
     pub(super) reads_through: bool,
@@ -104,6 +105,9 @@ impl Dialect {
             Request::Prewrite(prewrite) => self.rewrite_prewrite(prewrite),
             Request::Status(status) => {
                 status.rollback_if_not_exist |= self.doomed.contains(&status.lock_ts);
+            }
+            Request::Rollback(_) if self.resolves_regions => {
+                request.context().request_source.clear()
             }
             Request::Resolve(resolve) => {
                 // A read needs no resolution now. A write would, so only the first is left out.

@@ -245,7 +245,8 @@ impl Server {
             .with_deletion_log(stamps.clone())
             .with_deadlock_watcher(Arc::new(reporter));
         let (store, questions) = (Arc::new(executor), Questions::new());
-        store.set_limited_clients(scopes, questions.clone());
+        store.set_status_client(questions.clone());
+        store.set_limited_clients(scopes);
         let led: Arc<Mutex<Vec<Arc<Region>>>> = Arc::default();
         let looked_at = led.clone();
         let part = GcWorker::new(GcDeps {

@@ -123,6 +123,34 @@ fn mutation(op: Op, key: &'static str) -> Mutation {
 }
 
 #[tokio::test]
+async fn a_limited_client_has_the_store_decide_only_its_own_async_commits() {
+    let cluster = Cluster::start(LIMITS).await;
+    let Cluster { a, b, unlimited, .. } = &cluster;
+    let start_version = cluster.now().await;
+    // That of `a` is complete. That of `b` is still locking its keys.
+    for (caller, key, secondaries) in [(a, "a/1", vec![]), (b, "b/1", vec!["b/2".into()])] {
+        let (mutations, primary_lock) = (vec![mutation(Op::Put, key)], key.into());
+        let prewritten = send!(
+            caller,
+            kv_prewrite,
+            PrewriteRequest {
+                mutations,
+                primary_lock,
+                start_version,
+                secondaries,
+                use_async_commit: true
+            }
+        );
+        assert_eq!(prewritten.errors, []);
+    }
+    let txn_infos = vec![TxnInfo { txn: start_version, status: 0 }];
+    assert_eq!(send!(a, kv_resolve_lock, ResolveLockRequest { txn_infos }).error, None);
+    assert_eq!(Vec::from_iter(cluster.locks().await.into_iter().map(|lock| lock.key)), ["b/1"]);
+    let (key, version) = ("a/1".into(), cluster.now().await);
+    assert_eq!(send!(unlimited, kv_get, GetRequest { key, version }).value, "new");
+}
+
+#[tokio::test]
 async fn a_misled_client_resolves_each_lock_by_its_own_primary_key() {
     let cluster = Cluster::start(LIMITS).await;
     let Cluster { b, unlimited, .. } = &cluster;

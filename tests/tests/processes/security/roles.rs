@@ -156,7 +156,7 @@ async fn a_limited_client_stays_in_its_range_in_calls_and_in_streams() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_limited_client_resolves_only_its_own_locks_of_a_region() {
+async fn a_limited_client_ends_no_transaction_at_a_foreign_primary_key() {
     let ground = Ground::new();
     let certs = Certs::create(&ground, "certs");
     let shop = issue(&certs, "shop");
@@ -182,6 +182,10 @@ async fn a_limited_client_resolves_only_its_own_locks_of_a_region() {
         ResolveLockRequest { context: context.clone(), start_version, ..Default::default() };
     let mut limited = TikvClient::new(channel(&shop, process.addresses().store));
     limited.kv_resolve_lock(resolve).await.expect("it names no key");
+    // It may end the lock at its own key, but the store does not go to the primary key for it.
+    let keys = vec!["shop/a".into()];
+    let rollback = BatchRollbackRequest { context: context.clone(), start_version, keys };
+    limited.kv_batch_rollback(rollback).await.expect("the key is its own");
     let scan = ScanLockRequest { context, max_version: 9, ..Default::default() };
     let locks = store.kv_scan_lock(scan).await.expect("a scan").into_inner().locks;
     assert_eq!(Vec::from_iter(locks.into_iter().map(|lock| lock.key)), ["bank/a"]);

@@ -1,13 +1,19 @@
 //! Tests the responses to writes that time out, and the effects of acknowledged writes.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock};
+use skerry_client::locks::TxnStatusClient;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd as Command;
 use skerry_raftstore::engine::keys::data_key;
-use skerry_raftstore::engine::{ColumnFamily, Engine};
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine};
 
 use super::super::commands::{self, UnknownOutcome};
 use super::*;
+use crate::mvcc::{Changes, Key, Lock, LockKind};
+use crate::txn::resolver::ASYNC_COMMITS_MAX;
 
 /// Runs a call to completion, driving the writer as needed.
 async fn served<T>(world: &mut World, call: impl Future<Output = Reply<T>>) -> T {
@@ -192,6 +198,67 @@ async fn transactions_that_are_in_the_way_are_found_and_each_ends_in_its_own_way
     assert_eq!(read("a").await.value, "v", "it has committed elsewhere");
     assert!(read("b").await.not_found, "it was rolled back");
     assert!(read("c").await.error.is_some(), "nothing is known of this one");
+}
+
+/// Counts status checks, and answers none.
+#[derive(Default)]
+struct Silent(AtomicUsize);
+
+impl TxnStatusClient for Silent {
+    fn check_txn_status(
+        &self,
+        _: CheckTxnStatusRequest,
+    ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
+        self.0.fetch_add(1, Ordering::Relaxed);
+        Box::pin(std::future::pending())
+    }
+
+    fn check_secondary_locks(
+        &self,
+        _: Ts,
+        _: Vec<Bytes>,
+    ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
+        panic!("the primary key comes first")
+    }
+
+    fn commit_primary(
+        &self,
+        _: CommitRequest,
+    ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
+        panic!("the primary key comes first")
+    }
+}
+
+/// Sends a Cleanup for each start timestamp of an async commit, all at once. Returns how many of them get a turn.
+async fn decided_at_once(start_versions: Vec<u64>) -> usize {
+    let (world, client) = (World::with(Duration::ZERO, 1_000), Arc::new(Silent::default()));
+    world.txn.set_status_client(client.clone());
+    let cleanups = start_versions.into_iter().enumerate().map(|(index, start_version)| {
+        let key = Bytes::from(format!("k{index}"));
+        let lock = Lock::new(LockKind::Lock, key.clone(), start_version.into(), 1);
+        let mut changes = Changes::default();
+        changes.put_lock(&Key::of(&key), &Lock { use_async_commit: true, ..lock });
+        world.engine.write(changes.into_batch(), Durability::Synced).expect("memory");
+        let request = CleanupRequest { context: context(), key, start_version, current_ts: 0 };
+        world.service.kv_cleanup(Request::new(request))
+    });
+    let checks = || client.0.load(Ordering::Relaxed);
+    let settled = async {
+        while checks() == 0 {
+            tokio::task::yield_now().await;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    };
+    tokio::select! {
+        replies = futures_util::future::join_all(cleanups) => panic!("{replies:?}"),
+        () = settled => checks(),
+    }
+}
+
+#[tokio::test]
+async fn an_async_commit_is_decided_once_and_few_at_a_time() {
+    assert_eq!(decided_at_once(vec![10; 20]).await, 1);
+    assert!(decided_at_once((10..30).collect()).await <= ASYNC_COMMITS_MAX);
 }
 
 /// If the swap missed a write in flight, one of the two would be lost.

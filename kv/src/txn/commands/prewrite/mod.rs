@@ -104,6 +104,8 @@ pub enum Change {
     SharedLock,
     /// Writes nothing. Fails if the key exists.
     CheckNotExists,
+    /// Like `Lock`. Fails if the key exists.
+    LockIfAbsent,
 }
 
 /// The result of a [`Prewrite`]. If both timestamps are 0, the client must commit in two phases.
@@ -138,13 +140,13 @@ impl Change {
         match self {
             Change::Put(_) | Change::Insert(_) => Some(LockKind::Put),
             Change::Delete => Some(LockKind::Delete),
-            Change::Lock | Change::SharedLock => Some(LockKind::Lock),
+            Change::Lock | Change::SharedLock | Change::LockIfAbsent => Some(LockKind::Lock),
             Change::CheckNotExists => None,
         }
     }
 
     fn must_not_exist(&self) -> bool {
-        matches!(self, Change::Insert(_) | Change::CheckNotExists)
+        matches!(self, Change::Insert(_) | Change::CheckNotExists | Change::LockIfAbsent)
     }
 
     fn value(&self) -> Option<&Bytes> {
