@@ -284,6 +284,17 @@ fn an_expired_async_commit_is_decided_by_its_secondary_keys() {
     }
 }
 
+#[test]
+fn a_primary_lock_that_cannot_be_committed_is_not_tried_forever() {
+    let primary = LockInfo { min_commit_ts: 14, use_async_commit: true, ..Default::default() };
+    let status = CheckTxnStatusResponse { lock_info: Some(primary.clone()), ..Default::default() };
+    let status = || Ok(Response::Status(status.clone().into()));
+    let refusal = CommitResponse { error: Some(KeyError::default()), ..Default::default() };
+    let (client, _) = scripted([status(), Ok(Response::Commit(refusal.into())), status()]);
+    let found = block_on(txn_status(&client, &primary, Ts::ZERO, Ts::MAX));
+    assert_eq!(found, Ok(TxnStatus::Ended(14.into())));
+}
+
 /// Found by the simulator: garbage collection removed a committed transaction's records while a client was checking
 /// them. That client's own transaction failed as `Invalid`.
 #[test]

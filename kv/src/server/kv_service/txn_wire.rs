@@ -230,6 +230,25 @@ mod tests {
 
     const KEYS: TxnKeys = TxnKeys { version: ApiVersion::V1, key_bytes_max: 100 };
 
+    /// The Go client sends a `min_commit_ts`, and neither lists nor commits such a key.
+    #[test]
+    fn a_checked_key_is_locked_only_for_an_async_commit_of_a_rust_client() {
+        let change = |use_async_commit, min_commit_ts| {
+            let op = Op::CheckNotExists.into();
+            let request = kvrpcpb::PrewriteRequest {
+                mutations: vec![kvrpcpb::Mutation { op, key: "a".into(), ..Default::default() }],
+                primary_lock: "p".into(),
+                use_async_commit,
+                min_commit_ts,
+                ..Default::default()
+            };
+            prewrite(KEYS, request).expect("it is served").mutations.remove(0).change
+        };
+        assert_eq!(change(true, 0), Change::LockIfAbsent);
+        assert_eq!(change(true, 5), Change::CheckNotExists);
+        assert_eq!(change(false, 0), Change::CheckNotExists);
+    }
+
     /// Sets every request field, each to a distinct value.
     #[test]
     fn what_a_client_says_about_its_locks_is_what_they_become() {
