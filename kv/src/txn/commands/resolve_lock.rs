@@ -4,8 +4,8 @@
 //! search ([`ResolveRegion`]) runs without latches and yields [`ResolveLocks`] commands for a few keys each. Each
 //! command rechecks its keys under their latches, and skips locks that were resolved meanwhile.
 //!
-//! Where the store has looked the outcomes up itself ([`crate::txn::resolver`]), it uses [`ResolveChecked`]. A store with
-//! ports does that for every search.
+//! Where the store has looked the outcomes up itself ([`crate::txn::resolver`]), it uses [`ResolveChecked`]. A store
+//! with ports does that for every search.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
