@@ -260,6 +260,8 @@ fn check_standby(method: &str, named: u64, writer: u64) -> Result<(), Status> {
         ["KvScanLock", "KvCheckTxnStatus", "KvCheckSecondaryLocks", "KvResolveLock", "SplitRegion"];
     Err(Status::permission_denied(match named {
         _ if named == writer || FOR_ALL.contains(&method) => return Ok(()),
+        // The store itself sends this to resolve an async commit. A former writer must not commit.
+        0 if method == "KvCommit" => return Ok(()),
         0 => "this cluster is a standby; `skerry ctl backup promote` opens it",
         _ => "this command is not the writer of a standby",
     }))

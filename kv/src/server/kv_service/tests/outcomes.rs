@@ -142,6 +142,26 @@ async fn a_request_for_another_cluster_changes_nothing_here() {
     }
 }
 
+/// The store's own client is not the writer, and must be able to record the outcome of an async commit.
+#[tokio::test]
+async fn a_standby_takes_a_commit_from_anybody_but_a_former_writer() {
+    let mut world = World::new();
+    let service = world.service.clone();
+    served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
+    let standby = world.service_in(|store| store.standby_writer = Arc::new(7.into()));
+    let commit = |standby_writer| {
+        let context = context().map(|it| Context { standby_writer, ..it });
+        let keys = vec!["k".into()];
+        let request = CommitRequest { context, keys, start_version: 10, ..Default::default() };
+        standby.kv_commit(Request::new(CommitRequest { commit_version: 20, ..request }))
+    };
+    let stranger = standby.kv_prewrite(prewrite("new", "v", 10)).await.expect_err("refused");
+    let former = commit(6).now_or_never().expect("it is not written").expect_err("refused");
+    assert_eq!([stranger.code(), former.code()], [Code::PermissionDenied; 2]);
+    served(&mut world, commit(0)).await;
+    assert_eq!(served(&mut world, service.kv_get(get_at("k", 30))).await.value, "v");
+}
+
 /// Callers rely on this, because the keys may be reused.
 #[tokio::test]
 async fn a_destroyed_range_does_not_come_back_after_a_power_cut() {
