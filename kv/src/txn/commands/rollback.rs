@@ -45,37 +45,42 @@ impl WriteCommand for Rollback {
     }
 }
 
-/// A [`Rollback`] that fails with a prewritten lock whose primary key is not among its keys. That transaction may have
-/// committed.
+/// A [`Rollback`] that fails with a prewritten lock whose primary key is neither among its keys nor rolled back. That
+/// transaction may have committed.
 #[derive(Clone, Debug)]
-pub struct RollbackWithPrimary(pub Rollback);
+pub struct RollbackWithPrimary {
+    pub rollback: Rollback,
+    /// A primary key at which the transaction is known to be rolled back.
+    pub rolled_back: Option<Key>,
+}
 
 impl WriteCommand for RollbackWithPrimary {
     type Answer = ();
 
     fn name(&self) -> &'static str {
-        self.0.name()
+        self.rollback.name()
     }
 
     fn keys(&self) -> Vec<Key> {
-        self.0.keys()
+        self.rollback.keys()
     }
 
     fn highest_ts(&self) -> Ts {
-        self.0.highest_ts()
+        self.rollback.highest_ts()
     }
 
     fn decide(&self, view: &RegionView, concurrency: &Arc<Concurrency>) -> Result<Effect<()>> {
-        let (reader, keys) = (Reader::new(&*view.view), BTreeSet::from_iter(&self.0.keys));
-        for key in &keys {
-            if let Some(lock) = reader.lock_of(key, self.0.start_ts)?
+        let (reader, keys) = (Reader::new(&*view.view), &self.rollback.keys);
+        let primaries = BTreeSet::from_iter(keys.iter().chain(&self.rolled_back));
+        for key in BTreeSet::from_iter(keys) {
+            if let Some(lock) = reader.lock_of(key, self.rollback.start_ts)?
                 && !lock.is_pessimistic()
-                && !keys.contains(&Key::of(&lock.primary))
+                && !primaries.contains(&Key::of(&lock.primary))
             {
                 return Err(Error::locked(key, &lock));
             }
         }
-        self.0.decide(view, concurrency)
+        self.rollback.decide(view, concurrency)
     }
 }
 

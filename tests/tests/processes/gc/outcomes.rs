@@ -16,9 +16,9 @@ impl ByHand {
     }
 
     /// Returns whether the store has agreed.
-    async fn roll_back(&mut self, key: &str, start_version: u64, source: &str) -> bool {
+    async fn roll_back(&mut self, keys: &[&str], start_version: u64, source: &str) -> bool {
         let context = self.context().map(|it| Context { request_source: source.into(), ..it });
-        let keys = vec![key.to_string().into()];
+        let keys = keys.iter().map(|key| key.to_string().into()).collect();
         let request = BatchRollbackRequest { context, keys, start_version };
         let answer = self.0.store.kv_batch_rollback(request).await.expect("an answer").into_inner();
         assert_eq!(answer.region_error, None);
@@ -163,11 +163,19 @@ async fn a_rollback_after_a_commit_of_unknown_outcome_undoes_all_or_nothing() {
             (true, true) => left.resolve(start, 0).await,
             (false, _) => {}
         }
-        assert_eq!(left.roll_back(a, start, "").await, !is_committed, "{a}");
+        assert_eq!(left.roll_back(&[a], start, "").await, !is_committed, "{a}");
         assert_eq!(right.locks(start).await, 0, "{z} has ended");
         left.resolve(start, 0).await;
     }
-    cluster.ends_with(&["a1", "a3", "z1", "z3"]).await;
+    // A faulty client has two primary keys, and only the second has committed.
+    let start = now(client).await;
+    left.prewrite("a5", "z5", start).await;
+    left.prewrite("a6", "z6", start).await;
+    right.prewrite("z6", "z6", start).await;
+    right.commit("z6", start, now(client).await).await;
+    assert!(!left.roll_back(&["a5", "a6"], start, "").await);
+    left.resolve(start, 0).await;
+    cluster.ends_with(&["a1", "a3", "a6", "z1", "z3", "z6"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -176,7 +184,7 @@ async fn our_own_client_rolls_back_without_the_primary_key() {
     let start = now(&cluster.client).await;
     cluster.left.prewrite("a", "z", start).await;
     cluster.right.prewrite("z", "z", start).await;
-    assert!(cluster.left.roll_back("a", start, REQUEST_SOURCE).await);
+    assert!(cluster.left.roll_back(&["a"], start, REQUEST_SOURCE).await);
     assert_eq!(cluster.locks().await, (0, 1));
 }
 

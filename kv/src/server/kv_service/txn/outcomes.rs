@@ -104,19 +104,25 @@ impl TxnCalls {
         let (start_ts, bytes) = (Ts::from(request.start_version), sizes(&request.keys));
         let roll_back = async {
             let keys = call.region_first(self.store.keys().keys(&request.keys)).await?;
-            let command = Rollback { keys, start_ts };
+            let rollback = Rollback { keys, start_ts };
             if let Some(resolver) = self.store.resolver()
                 && !is_own_client(&request.context)
             {
-                match self.write(&call, bytes, Ok(RollbackWithPrimary(command.clone()))).await {
+                let write = |rolled_back| {
+                    let command = RollbackWithPrimary { rollback: rollback.clone(), rolled_back };
+                    self.write(&call, bytes, Ok(command))
+                };
+                match write(None).await {
                     Err(Error::Locked { lock, .. }) if may_end(call.limited.as_ref(), &lock) => {
                         call.read(Box::pin(resolver.roll_back_primary(&lock))).await?;
+                        // A transaction has one primary key. A lock that names another fails the request.
+                        return write(Some(Key::of(&lock.primary))).await;
                     }
                     Err(Error::Locked { .. }) => {}
                     result => return result,
                 }
             }
-            self.write(&call, bytes, Ok(command)).await
+            self.write(&call, bytes, Ok(rollback)).await
         };
         finish_txn(
             roll_back.await,
