@@ -15,7 +15,7 @@ use skerry_proto::types::{StoreId, Ts};
 
 use crate::backoff::Backoff;
 use crate::locks::{TxnStatus, txn_status};
-use crate::message::{Request, Response};
+use crate::message::{REQUEST_SOURCE, Request, Response};
 use crate::regions::{RegionCache, Route};
 use crate::transport::BoxFuture;
 use crate::{Client, CommitMode, Error, Options, Result, Transport};
@@ -210,6 +210,12 @@ fn a_transaction_is_rolled_back_only_if_it_cannot_have_committed() {
         let error = write(&client, mode, keys).unwrap_err();
         assert_eq!(matches!(error, Error::Unknown(_)), is_unknown, "case {case}: {error}");
         assert_eq!(script.steps().contains(&"kv_batch_rollback"), !is_unknown, "case {case}");
+        // That is why the stores believe it.
+        for (_, request) in &mut script.state().sent {
+            if matches!(request, Request::Rollback(_)) {
+                assert_eq!(request.context().request_source, REQUEST_SOURCE, "case {case}");
+            }
+        }
     }
 }
 

@@ -232,7 +232,8 @@ impl<'a> Resolver<'a> {
     }
 }
 
-/// Returns the error for a request that needs the status of a transaction, and did not get it.
+/// Returns the error for a request that needs the status of a transaction, and did not get it. It leaves out the
+/// reason, which may name a key outside the caller's scope. Garbage collection reports that, if the lock stays.
 pub(crate) fn primary_unreachable() -> Error {
     crate::Error::ServerIsBusy("the primary key of a lock cannot be reached").into()
 }

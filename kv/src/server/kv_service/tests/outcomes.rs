@@ -222,15 +222,22 @@ async fn transactions_that_are_in_the_way_are_found_and_each_ends_in_its_own_way
 
 /// Counts status checks, and answers none.
 #[derive(Default)]
-struct Silent(AtomicUsize);
+struct NoPrimary {
+    checks: AtomicUsize,
+    /// Otherwise they fail at once.
+    hangs: bool,
+}
 
-impl TxnStatusClient for Silent {
+impl TxnStatusClient for NoPrimary {
     fn check_txn_status(
         &self,
         _: CheckTxnStatusRequest,
     ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
-        self.0.fetch_add(1, Ordering::Relaxed);
-        Box::pin(std::future::pending())
+        self.checks.fetch_add(1, Ordering::Relaxed);
+        match self.hangs {
+            true => Box::pin(std::future::pending()),
+            false => Box::pin(async { Err(skerry_client::Error::Busy("no leader".into())) }),
+        }
     }
 
     fn check_secondary_locks(
@@ -249,9 +256,46 @@ impl TxnStatusClient for Silent {
     }
 }
 
+#[tokio::test]
+async fn without_its_primary_key_only_a_pessimistic_lock_is_ended() {
+    let mut world = World::new();
+    world.txn.set_status_client(Arc::new(NoPrimary::default()));
+    let service = world.service.clone();
+    let (mut written, mut reserved) = (prewrite("k", "v", 10), early_lock("p"));
+    written.get_mut().primary_lock = "z".into();
+    reserved.get_mut().primary_lock = "z".into();
+    served(&mut world, service.kv_prewrite(written)).await;
+    served(&mut world, service.kv_pessimistic_lock(reserved)).await;
+    let mut changes = Changes::default();
+    let primary = Lock::new(LockKind::Lock, "z".into(), 10.into(), 1);
+    changes.put_lock(&Key::of(b"z"), &Lock { use_async_commit: true, ..primary });
+    world.engine.write(changes.into_batch(), Durability::Synced).expect("memory");
+
+    let mut roll_back = async |key: &'static str| {
+        let request =
+            BatchRollbackRequest { context: context(), keys: vec![key.into()], start_version: 10 };
+        served(&mut world, service.kv_batch_rollback(Request::new(request))).await
+    };
+    assert_eq!(roll_back("p").await, BatchRollbackResponse::default());
+    let rolled_back = roll_back("k").await;
+    let cleanup =
+        CleanupRequest { context: context(), key: "z".into(), start_version: 10, current_ts: 0 };
+    let cleaned = served(&mut world, service.kv_cleanup(Request::new(cleanup))).await;
+    let resolve =
+        ResolveLockRequest { context: context(), start_version: 10, ..Default::default() };
+    let resolved = served(&mut world, service.kv_resolve_lock(Request::new(resolve))).await;
+    for error in [rolled_back.region_error, cleaned.region_error, resolved.region_error] {
+        assert!(error.expect("the client has to try again").server_is_busy.is_some());
+    }
+    let scan = ScanLockRequest { context: context(), max_version: 10, ..Default::default() };
+    let left = served(&mut world, service.kv_scan_lock(Request::new(scan))).await.locks;
+    assert_eq!(Vec::from_iter(left.into_iter().map(|lock| lock.key)), ["k", "z"]);
+}
+
 /// Sends a Cleanup for each start timestamp of an async commit, all at once. Returns how many of them get a turn.
 async fn decided_at_once(start_versions: Vec<u64>) -> usize {
-    let (world, client) = (World::with(Duration::ZERO, 1_000), Arc::new(Silent::default()));
+    let world = World::with(Duration::ZERO, 1_000);
+    let client = Arc::new(NoPrimary { hangs: true, ..Default::default() });
     world.txn.set_status_client(client.clone());
     let cleanups = start_versions.into_iter().enumerate().map(|(index, start_version)| {
         let key = Bytes::from(format!("k{index}"));
@@ -262,7 +306,7 @@ async fn decided_at_once(start_versions: Vec<u64>) -> usize {
         let request = CleanupRequest { context: context(), key, start_version, current_ts: 0 };
         world.service.kv_cleanup(Request::new(request))
     });
-    let checks = || client.0.load(Ordering::Relaxed);
+    let checks = || client.checks.load(Ordering::Relaxed);
     let settled = async {
         while checks() == 0 {
             tokio::task::yield_now().await;
