@@ -183,6 +183,21 @@ impl Cluster {
         self.assert_alive();
     }
 
+    /// Clients write until `health` reports a full disk. A store may still be clearing old logs when they first give
+    /// up, and then rightly has space again.
+    async fn fill_until_reported(&mut self) {
+        self.fill().await;
+        let watch = Stopwatch::start();
+        loop {
+            let health = ctl(self.address(), "health");
+            if health.stdout.contains("has a full disk") && !health.status.success() {
+                return;
+            }
+            assert!(watch.elapsed() < wait::PATIENCE, "writes are refused, yet: {}", health.stdout);
+            self.fill().await;
+        }
+    }
+
     /// Every fourth pair is deleted, so that no table loses all that it has. That is never refused.
     async fn delete_a_quarter(&mut self) {
         let mut client = Client::of(self.address());
@@ -248,16 +263,10 @@ async fn clients_fill_three_disks_and_every_store_lives_on() {
         not_tested("full disks of stores", "mounting is not allowed");
         return;
     };
-    let address = cluster.address();
     for round in 1..=rounds {
         let watch = Stopwatch::start();
-        cluster.fill().await;
+        cluster.fill_until_reported().await;
         let (filled, pairs) = (watch.elapsed(), cluster.present.len());
-        wait::until("a person is told", || {
-            let health = ctl(address, "health");
-            let told = health.stdout.contains("has a full disk");
-            (told && !health.status.success()).then_some(())
-        });
         cluster.assert_kept().await;
         cluster.delete_a_quarter().await;
         let relief = cluster.until_writable().await;
