@@ -35,6 +35,8 @@ pub enum Planted {
     TwoRemovals,
     /// An operator continues although something else has changed the peers.
     ForeignChangeIgnored,
+    /// An operator adds its learner again after something else has removed it.
+    LearnerAddedTwice,
     /// An operator that was cancelled goes on.
     CancelledGoesOn,
     /// An operator whose steps are all done never ends.

@@ -353,8 +353,9 @@ const MERGE: Kind = Kind {
     },
     usual: 32,
     // False alarms: a hang that a restart had ended, and replicas that were absorbed or counted right after a restart.
-    // The last: after a restart, a target applied its absorb before the source had started.
-    kept: &[64, 427, 1_227_256, 17_985_966_770_011],
+    // Then: after a restart, a target applied its absorb before the source had started; a false alarm when a merge
+    // lowered the share of reported regions; a region lost its majority to learners that were added twice.
+    kept: &[64, 427, 1_227_256, 17_985_966_770_011, 17_986_554_230_208, 17_986_554_230_388],
     is_thin: |_| false,
     events: &[
         "merge",

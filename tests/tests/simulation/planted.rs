@@ -138,6 +138,7 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(DeadReplicaDropped), GOVERNED.settings, 1),
         (Scheduler(TwoRemovals), GOVERNED.settings, 8),
         (Scheduler(ForeignChangeIgnored), GOVERNED.settings, 9),
+        (Scheduler(LearnerAddedTwice), GOVERNED.settings, 9),
         (Scheduler(CancelledGoesOn), GOVERNED.settings, 1),
         (Scheduler(DoneStays), GOVERNED.settings, 1),
         (Scheduler(JointNeverLeft), GOVERNED.settings, 3),

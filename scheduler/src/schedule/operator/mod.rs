@@ -19,6 +19,8 @@
 //! 1. A region has at most one operator. Asserted in `start`.
 //! 2. Operators are in memory only: a scheduler restart drops them, and half-finished work is detected from the
 //!    regions' state. Checked by `replicas_restart`.
+//! 3. A peer id is added once. Otherwise the replica would apply its earlier removal and be destroyed, while its leader
+//!    takes it for caught up. Checked by `operator_learner_removed`.
 
 use std::fmt;
 use std::time::Duration;
@@ -187,6 +189,8 @@ pub struct Operator {
     pub sent_at: Option<Moment>,
     /// Peers before the current step, by id.
     peers: Vec<Peer>,
+    /// The region's `conf_ver` before the current step.
+    conf_ver: u64,
     /// Peers at the end.
     peers_at_end: Vec<Peer>,
     /// The region's epoch version when the operator began.
@@ -219,6 +223,7 @@ impl Operator {
             is_waiting: false,
             sent_at: None,
             peers,
+            conf_ver: record.region.epoch().conf_ver,
             peers_at_end,
             version: record.region.epoch().version,
             effects: Vec::new(),
@@ -248,7 +253,18 @@ impl Operator {
         let step = self.step().filter(|step| !self.is_waiting_for(step, record))?;
         // The source has accepted the merge, and the stores finish it without further orders.
         let is_frozen = matches!(step, Step::Merge(_)) && self.versions_passed(record) > 0;
-        (!is_frozen).then(|| step.order())
+        // A report of a split may show a foreign change before a heartbeat cancels the operator.
+        (!is_frozen && !self.sees_foreign_change(step, record)).then(|| step.order())
+    }
+
+    /// Whether the region's peers are neither those from before `step` nor those from after it.
+    fn sees_foreign_change(&self, step: &Step, record: &RegionRecord) -> bool {
+        planted!(ForeignChangeIgnored, return false);
+        let current = ordered(&record.region.peers);
+        // Equal peers are not enough: a deposed scheduler may have removed the learner that the step added.
+        let is_untouched = record.region.epoch().conf_ver == self.conf_ver;
+        planted!(LearnerAddedTwice, let is_untouched = true);
+        !(is_untouched && current == self.peers) && current != step.applied(&self.peers)
     }
 
     /// The neighbour that the operator merges its region into.
@@ -278,6 +294,7 @@ impl Operator {
                 break;
             }
             self.peers = step.applied(&self.peers);
+            self.conf_ver = record.region.epoch().conf_ver;
             self.done += 1;
             self.step_since = now;
             self.is_waiting = false;
@@ -292,11 +309,7 @@ impl Operator {
             self.is_waiting = true;
             self.step_since = now;
         }
-        // The peers must be those from before or after the current step.
-        let current = ordered(&record.region.peers);
-        let is_foreign = current != self.peers && current != step.applied(&self.peers);
-        planted!(ForeignChangeIgnored, let is_foreign = false);
-        if is_foreign {
+        if self.sees_foreign_change(step, record) {
             let reason = format!("the peers were changed outside this operator: {}", record.region);
             return Progress::Over(Ending::Cancelled(reason));
         }

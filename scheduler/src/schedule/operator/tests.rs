@@ -1,4 +1,4 @@
-//! Property tests of the steps built for arbitrary goals.
+//! Tests of operators: mainly of the steps built for arbitrary goals.
 
 use proptest::prelude::*;
 use skerry_proto::metapb::{PeerRole, Region};
@@ -35,6 +35,20 @@ fn goals() -> impl Strategy<Value = Goal> {
 fn voters(peers: &[Peer]) -> usize {
     let roles = peers.iter().map(Peer::role);
     roles.filter(|role| matches!(role, PeerRole::Voter | PeerRole::IncomingVoter)).count()
+}
+
+/// The report of a split changes a record without advancing its operator.
+#[test]
+fn a_learner_is_ordered_only_at_the_conf_ver_at_which_its_step_began() {
+    let peers = vec![Peer { id: 3, store_id: 1, ..Peer::default() }];
+    let mut record = RegionRecord::silent(Region { id: 2, peers, ..Region::default() });
+    let step = Step::AddLearner(Peer { id: 4, store_id: 2, role: PeerRole::Learner.into() });
+    let (kind, priority, task) = (Kind::Admin, Priority::Admin, Task::Do(step.clone()));
+    let plan = Plan { region: record.id(), name: "add", kind, priority, task };
+    let operator = Operator::new(plan, vec![step.clone()], &record, Moment::default());
+    assert_eq!(operator.order(&record), Some(step.order()));
+    record.region.region_epoch.get_or_insert_default().conf_ver += 2;
+    assert_eq!(operator.order(&record), None);
 }
 
 proptest! {

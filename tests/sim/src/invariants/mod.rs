@@ -108,6 +108,7 @@ invariants! {
     EPOCH_KNOWN_GROWS = "the scheduler's view of a region never gets older";
     TERM_KNOWN_GROWS = "the leader that the scheduler knows of is never an older one";
     ID_ONCE = "the scheduler gives an id once";
+    ADDED_ONCE = "a peer is added to its region once";
     BALANCE_KNOWS = "stores are compared when most regions have reported";
     ONE_OPERATOR = "a region has one operator at a time";
     VOTERS_STAY = "the scheduler removes no voter that is needed";

@@ -15,8 +15,8 @@ use skerry_scheduler::schedule::operator::{Kind, Order};
 use skerry_scheduler::state::region_tree::RegionRecord;
 
 use super::{
-    BALANCE_KNOWS, Broken, EPOCH_KNOWN_GROWS, ID_ONCE, ONE_OPERATOR, STAMPS_GROW, TERM_KNOWN_GROWS,
-    VOTERS_STAY, VOTES_HAVE_DATA, hold,
+    ADDED_ONCE, BALANCE_KNOWS, Broken, EPOCH_KNOWN_GROWS, ID_ONCE, ONE_OPERATOR, STAMPS_GROW,
+    TERM_KNOWN_GROWS, VOTERS_STAY, VOTES_HAVE_DATA, hold,
 };
 
 /// Voters that a region should have. It begins with one.
@@ -45,6 +45,8 @@ pub struct SchedulerInvariants {
     most_have_reported: bool,
     /// The region or replica that each id was allocated for.
     named: BTreeMap<u64, (RegionId, Option<StoreId>)>,
+    /// The `conf_ver` at which each replica was to be added.
+    added_at: BTreeMap<PeerId, u64>,
     /// Replicas that a leader has reported as caught up. They get any later entries from its log.
     caught_up: BTreeSet<PeerId>,
     /// Replicas that their stores have asked to be released from. They may go without a replacement.
@@ -81,6 +83,10 @@ impl SchedulerInvariants {
 
     /// A leader has reported `region`, whether or not that was accepted.
     pub fn heard(&mut self, cluster: &Cluster, region: &Region) {
+        // Not only at ticks: a merge may lower the share again before the next.
+        if !self.most_have_reported {
+            self.count_reports(cluster);
+        }
         let Ok(Some(record)) = cluster.region_by_id(region.region_id()) else { return };
         let follows = record.region.peers.iter().filter(|peer| record.is_well(peer));
         self.caught_up.extend(follows.map(Peer::peer_id));
@@ -100,11 +106,17 @@ impl SchedulerInvariants {
         self.keep(hold(voters + given_up >= known.voters, VOTERS_STAY, what));
     }
 
-    /// Checks the running operators after a tick.
-    pub fn looks_at(&mut self, cluster: &Cluster) {
+    /// Returns how many regions have reported, and how many there are.
+    fn count_reports(&mut self, cluster: &Cluster) -> (usize, usize) {
         let regions = cluster.scan(KeyBounds::ALL, usize::MAX).expect("it is bootstrapped");
         let spoken = regions.iter().filter(|record| record.leader.is_some()).count();
         self.most_have_reported |= spoken * 100 >= regions.len() * MOST;
+        (spoken, regions.len())
+    }
+
+    /// Checks the running operators after a tick.
+    pub fn looks_at(&mut self, cluster: &Cluster) {
+        let (spoken, all) = self.count_reports(cluster);
         let Ok(running) = cluster.operators() else { return };
         for operator in running {
             let mut ended = cluster.ended_operators().expect("it is bootstrapped").take(RECENT);
@@ -115,7 +127,7 @@ impl SchedulerInvariants {
                 format!("{operator} and {}", other.expect("it was found").operator)
             }));
             let compares = matches!(operator.kind, Kind::Region | Kind::Leader | Kind::HotRegion);
-            let what = || format!("{operator}, when {spoken} of {} have", regions.len());
+            let what = || format!("{operator}, when {spoken} of {all} have");
             self.keep(hold(!compares || self.most_have_reported, BALANCE_KNOWS, what));
         }
     }
@@ -133,6 +145,12 @@ impl SchedulerInvariants {
             let Some(peer) = change.peer else { continue };
             self.name(peer.id, record.id(), Some(peer.store()));
             let known = record.region.peer_by_id(peer.peer_id());
+            if known.is_none() {
+                let conf_ver = instruction.epoch.conf_ver;
+                let first = *self.added_at.entry(peer.peer_id()).or_insert(conf_ver);
+                let what = || format!("{peer} at conf_ver {first}, and to {}", record.region);
+                self.keep(hold(first == conf_ver, ADDED_ONCE, what));
+            }
             let votes = known.is_some_and(|known| !known.is_learner());
             match change.change_type() {
                 ConfChangeType::AddNode => {
