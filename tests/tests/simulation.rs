@@ -127,7 +127,8 @@ const TRANSACTIONAL: Kind = Kind {
     // A snapshot for a replica that a split had just replaced.
     // 49,153: a reported lock wait ended before the checker saw it.
     // 2,000,000 and 2,000,002 use the empty key.
-    kept: &[49_153, 439, 2_000_000, 2_000_002],
+    // The last: a lock changed hands twice before the checker saw the wait that was reported in between.
+    kept: &[49_153, 439, 2_000_000, 2_000_002, 17_986_606_300_146],
     is_thin: |summary| summary.isolated.committed < 25 || summary.faults < 10,
     events: &[
         "txn: flushed again",

@@ -118,11 +118,12 @@ impl Deadlocks {
 pub(super) struct Outgoing {
     messages: Vec<DeadlockRequest>,
     pauses: Vec<(Duration, Sender<()>)>,
-    /// The waits that have begun. One may be reported and end before the world next looks at the queues.
-    pub(super) begun: Vec<Edge>,
+    /// The edge of each wait whenever it could have been reported. The wait may end, or the lock change hands, before
+    /// the world next looks at the queues.
+    pub(super) edges: Vec<Edge>,
 }
 
-/// Fills [`Outgoing::begun`].
+/// Fills [`Outgoing::edges`].
 struct RecordingWatcher {
     reporter: DeadlockReporter,
     messages: Arc<SimTransport>,
@@ -130,10 +131,14 @@ struct RecordingWatcher {
 
 impl DeadlockWatcher for RecordingWatcher {
     fn watch(&self, waiting: Waiting) -> Watch {
-        let Waiting { waiter, key, tag, .. } = waiting.clone();
-        let edge = waiting.holder().map(|holder| Edge { waiter, holder, key, tag, waited_ms: 0 });
-        self.messages.said.lock().expect("no holder panics").begun.extend(edge);
-        self.reporter.watch(waiting)
+        let (mut watch, messages) = (self.reporter.watch(waiting.clone()), self.messages.clone());
+        Box::pin(std::future::poll_fn(move |task| {
+            let Waiting { waiter, key, tag, .. } = waiting.clone();
+            let edge = |holder| Edge { waiter, holder, key, tag, waited_ms: 0 };
+            let edge = waiting.holder().map(edge);
+            messages.said.lock().expect("no holder panics").edges.extend(edge);
+            watch.as_mut().poll(task)
+        }))
     }
 }
 

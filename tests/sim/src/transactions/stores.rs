@@ -94,7 +94,7 @@ impl World {
             self.check_observation(node, observation)?;
         }
         let now = self.now;
-        self.txns().cycles.saw(&outgoing.begun, now);
+        self.txns().cycles.saw(&outgoing.edges, now);
         self.note_waits(node);
         self.send_outgoing(node, outgoing);
         for (client, delivery) in ended {
