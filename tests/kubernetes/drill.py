@@ -26,6 +26,8 @@ IS_FULL_SIZE = os.environ.get("TIER") == "nightly"
 KUBECTL = 'kubectl() { if [ "$1" = exec ]; then sh "exec/$2" "${@:4}"; else command kubectl "$@"; fi; }\n'
 TEMPLATE = "helm template skerry packaging/chart --set image.repository=skerry"
 UPGRADE = "helm upgrade skerry packaging/chart --reset-then-reuse-values --wait --set"
+# kubectl waits for ever if it mistakes a StatefulSet's new pod for the old one (kubernetes/kubernetes#135562).
+DELETE_PODS = "kubectl delete pods --wait=false"
 BEGUN = time.monotonic()
 
 
@@ -211,7 +213,7 @@ class Chart:
     def fail(self):
         with self.step("all pods deleted at once, for new addresses", 5, ready_min=4):
             old = self.ready()
-            sh("kubectl delete pods --all")
+            sh(f"{DELETE_PODS} --all")
             self.until_replaced(old)
         with self.step("a machine is down, and a restart waits for it", 5, ready_min=4):
             def can_evict():
@@ -229,14 +231,14 @@ class Chart:
             before = len(log.read_text())
             sh("kubectl rollout restart statefulset skerry-node")
             until("the first pod waits", lambda: re.search("waiting to stop.*healthy", log.read_text()[before:]))
-            sh("kubectl delete pod skerry-node-1")
+            sh(f"{DELETE_PODS} skerry-node-1")
             self.until_replaced(old)
             sh("kubectl rollout status statefulset skerry-node")
         with self.step("all machines lose power, and get new addresses; the client pauses", 5, 0), self.writer.pause:
             old = self.ready()
             for pod in old.values():
                 pod.cut_power()
-            sh("kubectl delete pods --all")
+            sh(f"{DELETE_PODS} --all")
             self.until_replaced(old)
 
     def operate(self):
