@@ -62,22 +62,49 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the root").to_path_buf()
 }
 
-/// Every file that git tracks or would track.
-fn files(ending: &str) -> Vec<Source> {
+/// Lists the files that git tracks or would track: none without git, or outside a checkout.
+fn known_to_git() -> Vec<String> {
     let listed = Command::new("git")
         .args(["ls-files", "--cached", "--others", "--exclude-standard"])
         .current_dir(root())
         .output()
-        .expect("git lists the files");
-    let listed = String::from_utf8(listed.stdout).expect("paths are UTF-8");
-    let mut sources = Vec::new();
-    for path in listed.lines().filter(|path| path.ends_with(ending)) {
-        // A file deleted but not yet committed is listed and not there.
-        if let Ok(text) = fs::read_to_string(root().join(path)) {
-            sources.push(Source { path: path.to_string(), text });
+        .map_or(Vec::new(), |output| output.stdout);
+    String::from_utf8(listed).expect("paths are UTF-8").lines().map(String::from).collect()
+}
+
+/// Lists the files below `folder`, which is empty or ends in a slash, without the folders that `.gitignore` names.
+fn on_disk(folder: &str) -> Vec<String> {
+    let ignored: Vec<_> = include_str!("../../.gitignore").lines().chain([".git/"]).collect();
+    let mut paths = Vec::new();
+    for entry in fs::read_dir(root().join(folder)).expect("a readable folder").flatten() {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if !entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            paths.push(format!("{folder}{name}"));
+            continue;
+        }
+        let patterns = [format!("{name}/"), format!("/{folder}{name}/")];
+        if !patterns.iter().any(|pattern| ignored.contains(&pattern.as_str())) {
+            paths.extend(on_disk(&format!("{folder}{name}/")));
         }
     }
-    assert!(!sources.is_empty(), "no {ending} file was found: is this a git checkout?");
+    paths
+}
+
+/// Every file of the project with this ending.
+fn files(ending: &str) -> Vec<Source> {
+    // `make test` must pass in a source archive too. Git comes first, because it knows a developer's own ignore rules.
+    let mut listed = known_to_git();
+    if listed.is_empty() {
+        listed = on_disk("");
+    }
+    let mut sources = Vec::new();
+    for path in listed.into_iter().filter(|path| path.ends_with(ending)) {
+        // A file deleted but not yet committed is listed and not there.
+        if let Ok(text) = fs::read_to_string(root().join(&path)) {
+            sources.push(Source { path, text });
+        }
+    }
+    assert!(!sources.is_empty(), "no {ending} file was found");
     sources
 }
 
@@ -88,6 +115,18 @@ fn rust_files() -> Vec<Source> {
 /// Fails with all `broken` places at once.
 fn hold(rule: &str, broken: Vec<String>) {
     assert!(broken.is_empty(), "{rule}:\n  {}", broken.join("\n  "));
+}
+
+#[test]
+fn the_same_files_are_found_without_git() {
+    let found = BTreeSet::from_iter(on_disk(""));
+    let missed = known_to_git()
+        .into_iter()
+        .filter(|path| root().join(path).is_file() && !found.contains(path));
+    hold("a file that git knows is found on disk", missed.collect());
+    let made =
+        found.into_iter().filter(|path| path.starts_with("target/") || path.starts_with(".git/"));
+    hold("what cargo and git made is left out", made.collect());
 }
 
 #[test]
