@@ -32,7 +32,7 @@ use super::Peer;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, Waiters};
 use crate::planted::planted;
-use crate::shared::behind::{self, Lag};
+use crate::shared::behind::{self, Lag, Lags};
 use crate::shared::environment::Environment;
 
 /// How much the limit on the number of entries grows at most. The log engine indexes each of them in memory.
@@ -126,7 +126,7 @@ impl Peer {
     /// Publishes each follower's lag, for operators.
     fn record_lag(&self) {
         let storage = self.raft_group.store();
-        let now = self.environment.clock.monotonic();
+        let mut lags = Lags::new();
         for peer in self.region().peers.iter().filter(|peer| peer.id != self.peer.id) {
             let progress = self.raft_group.raft.prs().get(peer.id);
             let Some(matched) = progress.map(|progress| progress.matched) else { continue };
@@ -136,9 +136,11 @@ impl Peer {
                 false => storage.bytes_after(matched),
             };
             let lag = Lag { store_id: peer.store(), bytes, needs_snapshot, bytes_per_second: 0 };
-            let replica = (self.region_id(), peer.peer_id());
-            self.environment.behind.note(replica, (bytes >= behind::FAR).then_some(lag), now);
+            if bytes >= behind::FAR {
+                lags.insert(peer.peer_id(), lag);
+            }
         }
+        self.environment.behind.note(self.region_id(), lags, self.environment.clock.monotonic());
     }
 
     /// Returns the index to truncate up to, if compaction is due.

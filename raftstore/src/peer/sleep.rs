@@ -216,8 +216,9 @@ impl Peer {
     }
 
     fn fall_asleep(&mut self) {
-        // No tick will free the cache while the replica sleeps.
+        // While the replica sleeps, no tick will free the cache, or notice that a follower has caught up.
         self.empty_cache();
+        self.environment.behind.forget(self.region_id());
         self.sleep = Sleep { is_asleep: true, ..Sleep::default() };
     }
 

@@ -32,36 +32,40 @@ impl Lag {
     }
 }
 
-/// Each lagging replica's latest lag, and when it was measured.
+/// The replicas of one region that are far behind.
+pub(crate) type Lags = BTreeMap<PeerId, Lag>;
+
+/// Each region's latest lags, and when they were measured.
 #[derive(Debug, Default)]
-pub struct LagTracker(Mutex<BTreeMap<(RegionId, PeerId), (Lag, Duration)>>);
+pub struct LagTracker(Mutex<BTreeMap<RegionId, (Lags, Duration)>>);
 
 impl LagTracker {
-    /// Records a replica's lag at `now`, and computes its catch-up rate. `None` means it is not far behind.
-    pub(crate) fn note(&self, replica: (RegionId, PeerId), lag: Option<Lag>, now: Duration) {
+    /// Replaces a region's lags by those at `now`, and computes their catch-up rates.
+    pub(crate) fn note(&self, region_id: RegionId, mut lags: Lags, now: Duration) {
         let mut all = self.0.lock().expect("no holder panics");
-        let Some(lag) = lag else {
-            all.remove(&replica);
-            return;
-        };
-        let before =
-            all.get(&replica).filter(|(before, _)| before.needs_snapshot == lag.needs_snapshot);
-        let bytes_per_second = before.map_or(0, |(before, seen_at)| {
-            let passed_ms = u64::try_from((now - *seen_at).as_millis()).unwrap_or(u64::MAX).max(1);
-            before.bytes.saturating_sub(lag.bytes).saturating_mul(1_000) / passed_ms
-        });
-        all.insert(replica, (Lag { bytes_per_second, ..lag }, now));
+        let (earlier, seen_at) = all.remove(&region_id).unwrap_or_default();
+        let passed_ms = u64::try_from((now - seen_at).as_millis()).unwrap_or(u64::MAX).max(1);
+        for (peer_id, lag) in &mut lags {
+            let before = earlier.get(peer_id).filter(|it| it.needs_snapshot == lag.needs_snapshot);
+            let gained = before.map_or(0, |before| before.bytes.saturating_sub(lag.bytes));
+            lag.bytes_per_second = gained.saturating_mul(1_000) / passed_ms;
+        }
+        if !lags.is_empty() {
+            all.insert(region_id, (lags, now));
+        }
     }
 
-    /// Forgets a region that this store no longer leads.
+    /// Forgets a region that is no longer measured: this store does not lead it, or it hibernates.
     pub(crate) fn forget(&self, region_id: RegionId) {
-        let mut all = self.0.lock().expect("no holder panics");
-        all.retain(|(region, _), _| *region != region_id);
+        self.0.lock().expect("no holder panics").remove(&region_id);
     }
 
     pub fn list(&self) -> Vec<(RegionId, PeerId, Lag)> {
         let all = self.0.lock().expect("no holder panics");
-        all.iter().map(|((region_id, peer_id), (lag, _))| (*region_id, *peer_id, *lag)).collect()
+        let rows = all.iter().flat_map(|(region_id, (lags, _))| {
+            lags.iter().map(|(peer_id, lag)| (*region_id, *peer_id, *lag))
+        });
+        rows.collect()
     }
 }
 
@@ -72,19 +76,20 @@ mod tests {
     #[test]
     fn two_looks_tell_how_long_it_will_take() {
         let behind = LagTracker::default();
-        let replica = (RegionId::new(1), PeerId::new(12));
+        let region_id = RegionId::new(1);
         let lag = |bytes| {
             let store_id = StoreId::new(2);
-            Some(Lag { store_id, bytes, needs_snapshot: false, bytes_per_second: 0 })
+            let lag = Lag { store_id, bytes, needs_snapshot: false, bytes_per_second: 0 };
+            Lags::from([(PeerId::new(12), lag)])
         };
         let remaining = || behind.list()[0].2.remaining();
-        behind.note(replica, lag(100 << 20), Duration::from_secs(10));
+        behind.note(region_id, lag(100 << 20), Duration::from_secs(10));
         assert_eq!(remaining(), None, "one sample gives no rate");
-        behind.note(replica, lag(70 << 20), Duration::from_secs(13));
+        behind.note(region_id, lag(70 << 20), Duration::from_secs(13));
         assert_eq!(remaining(), Some(Duration::from_secs(7)));
-        behind.note(replica, lag(90 << 20), Duration::from_secs(16));
+        behind.note(region_id, lag(90 << 20), Duration::from_secs(16));
         assert_eq!(remaining(), None, "it falls back");
-        behind.note(replica, None, Duration::from_secs(19));
+        behind.note(region_id, Lags::new(), Duration::from_secs(19));
         assert_eq!(behind.list(), []);
     }
 
@@ -98,7 +103,7 @@ mod tests {
             bytes_per_second: 0,
         };
         for region in [1, 2] {
-            behind.note((RegionId::new(region), PeerId::new(12)), Some(lag), Duration::ZERO);
+            behind.note(RegionId::new(region), [(PeerId::new(12), lag)].into(), Duration::ZERO);
         }
         behind.forget(RegionId::new(1));
         let regions: Vec<u64> = behind.list().iter().map(|(region, ..)| region.get()).collect();

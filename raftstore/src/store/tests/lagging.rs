@@ -3,6 +3,7 @@
 use skerry_base::config::ByteSize;
 
 use super::*;
+use crate::shared::behind::FAR;
 
 const MESSAGE: ByteSize = ByteSize::kib(16);
 const VALUE: ByteSize = ByteSize::kib(4);
@@ -29,6 +30,12 @@ impl Cluster {
         self.overheard.clear();
         self.machine(away).is_cut_off = false;
         away
+    }
+
+    /// The stores that the first region's leader has recorded as far behind.
+    fn lagging_stores(&self) -> Vec<u64> {
+        let lags = self.machines[&self.leader(1).0].store.environment().behind.list();
+        lags.iter().map(|(.., lag)| lag.store_id.get()).collect()
     }
 }
 
@@ -70,4 +77,43 @@ fn old_entries_go_to_followers_in_portions_and_no_region_is_forgotten() {
     }
     let most = catch_up_size_max.length() + 2 * MESSAGE.length();
     assert!(cluster.longest_burst < most, "{} bytes at once", cluster.longest_burst);
+}
+
+/// Returns a cluster whose leader has recorded that a store, which is cut off, is far behind; and that store.
+fn with_a_recorded_lag() -> (Cluster, u64) {
+    let mut cluster = Cluster::led(3, 3);
+    let away = cluster.leader(1).0 % 3 + 1;
+    cluster.machine(away).is_cut_off = true;
+    done(cluster.put(1, "k", &"v".repeat(FAR as usize)));
+    for _ in 0..config().log_gc_ticks {
+        if cluster.lagging_stores() == [away] {
+            break;
+        }
+        cluster.run(1);
+    }
+    assert_eq!(cluster.lagging_stores(), [away]);
+    (cluster, away)
+}
+
+/// Regression: `health` showed its lag for as long as the leader stayed.
+#[test]
+fn a_removed_replica_no_longer_lags() {
+    let (mut cluster, away) = with_a_recorded_lag();
+    cluster.change(1, &[(ConfChangeType::RemoveNode, peer(10 + away, away))]);
+    // Writes keep the region awake.
+    for _ in 0..config().log_gc_ticks {
+        done(cluster.put(1, "k", "v"));
+        cluster.run(1);
+    }
+    assert_eq!(cluster.lagging_stores(), [0; 0]);
+}
+
+/// Regression: the region hibernated before its leader measured again.
+#[test]
+fn no_replica_of_a_hibernating_region_lags() {
+    let (mut cluster, away) = with_a_recorded_lag();
+    cluster.machine(away).is_cut_off = false;
+    cluster.run(2 * config().log_gc_ticks as usize);
+    assert!(cluster.value_on(away, "k").is_some(), "it has caught up");
+    assert_eq!(cluster.lagging_stores(), [0; 0]);
 }
