@@ -57,6 +57,8 @@ pub enum Planted {
     LeaderStateSurvives,
     /// Timestamps rely on a confirmation of leadership that is older than the request.
     ConfirmedFirst,
+    /// A deposed leader instructs regions until raft tells it.
+    InstructionUnconfirmed,
     /// A new leader reads the rows before it has applied an entry of its own term.
     OpenedEarly,
     /// A new leader issues timestamps under the limit that its predecessor saved.

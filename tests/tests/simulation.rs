@@ -414,6 +414,7 @@ const MEMBER: Kind = Kind {
         "failover",
         "same leader again",
         "last leader known",
+        "instruction",
         "transfer by the member list",
         "operator: remove the leader",
         "fault: wipe",

@@ -14,20 +14,23 @@
 //! **Invariant.** A process opens its next leader state only after [`LeaderState::close`], so no write of the old one
 //! can land after the new one has read the rows, even if both belong to the same term.
 //! Checked by `no_write_lands_after_a_leader_state_is_closed`.
+//!
+//! **Invariant.** An instruction is sent only if it was decided before the next leader state began. So it names no
+//! epoch that a successor has made, and a region's peer ids only grow. Checked by `member_seeds_hold`.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use skerry_base::time::{Clock, fatal};
-use skerry_proto::types::{ClusterId, Term};
+use skerry_proto::types::{ClusterId, RegionId, StoreId, Term};
 use skerry_raftstore::engine::Durability;
 use slog::{Logger, warn};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior};
 
-use crate::cluster::{Cluster, Decision};
+use crate::cluster::{Cluster, Decision, Instruction};
 use crate::config::SchedulerConfig;
 use crate::members::Group;
 use crate::members::clock::MajorityClock;
@@ -208,6 +211,20 @@ impl LeaderState {
         let looked = look(&self.cluster());
         drop(turn);
         Ok((answer, looked))
+    }
+
+    /// Returns the next instruction for the leader of `region` on `store`, once its ids are durable.
+    pub async fn next_step(
+        self: &Arc<Self>,
+        region: RegionId,
+        store: StoreId,
+    ) -> Result<Option<Instruction>> {
+        let instruction = self.decide(|cluster, now| cluster.next_step(region, store, now)).await?;
+        planted!(InstructionUnconfirmed, return Ok(instruction));
+        // A deposed leader still hears of epochs that its successor has made, and has lower ids left. A store would
+        // take a peer with such an id for older than one that the successor has added and removed there.
+        self.confirm().await?;
+        Ok(instruction)
     }
 
     /// Blocks all decisions, like a hung write.

@@ -283,7 +283,7 @@ async fn push_instructions(
     }
 }
 
-/// Returns the next instruction for the leader of `region` on this stream's store, once its ids are durable.
+/// Returns the next instruction for the leader of `region` on this stream's store.
 async fn next_step(
     leader_state: &Arc<LeaderState>,
     region: RegionId,
@@ -293,9 +293,7 @@ async fn next_step(
     if !leader_state.cluster().wants_step(region, leader_state.now()) {
         return None;
     }
-    let decided =
-        leader_state.decide(|cluster, now| cluster.next_step(region, stream_store, now)).await;
-    match decided {
+    match leader_state.next_step(region, stream_store).await {
         Ok(instruction) => instruction.map(|instruction| to_wire(leader_state, instruction)),
         Err(Error::NotLeader | Error::OutcomeUnknown) => None,
         Err(error) => {

@@ -198,12 +198,13 @@ fn bugs_planted_in_members_are_found() {
     find_all(&[
         (Scheduler(LeaderStateSurvives), MEMBER.settings, 1),
         (Scheduler(ConfirmedFirst), MEMBER.settings, 1),
+        (Scheduler(InstructionUnconfirmed), MEMBER.settings, 2),
         (Scheduler(OpenedEarly), MEMBER.settings, 1),
         (Scheduler(LimitOfOldTerm), MEMBER.settings, 1),
         (Scheduler(HintCountsAsReport), MEMBER.settings, 1),
-        (Scheduler(MemberIdReused), MEMBER.settings, 1),
+        (Scheduler(MemberIdReused), MEMBER.settings, 2),
         (Scheduler(VoteBeforeData), MEMBER.settings, 1),
-        (Scheduler(FoundedTwice), MEMBER.settings, 2),
+        (Scheduler(FoundedTwice), MEMBER.settings, 3),
         (Scheduler(WallClockBelieved), MEMBER.settings, 1),
     ]);
 }

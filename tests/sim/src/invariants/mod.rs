@@ -119,6 +119,7 @@ invariants! {
     // A group of schedulers.
     FOUNDED_ONCE = "a cluster is founded once";
     STATE_KEPT = "a scheduler's answer includes all earlier answers";
+    LEADER_INSTRUCTS = "a deposed scheduler instructs no region";
     TIME_IS_SANE = "one wrong clock does not move the cluster's time";
     GROUP_HEALS = "a group becomes whole again by itself";
     // Transactions, where there are any.

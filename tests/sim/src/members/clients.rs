@@ -24,7 +24,9 @@ use skerry_scheduler::persist::Change;
 use skerry_scheduler::state::moment::Moment as Reading;
 
 use crate::clocks::check_time;
-use crate::invariants::{BALANCE_KNOWS, Broken, ID_ONCE, STATE_KEPT, VOTES_HAVE_DATA, hold};
+use crate::invariants::{
+    BALANCE_KNOWS, Broken, ID_ONCE, LEADER_INSTRUCTS, STATE_KEPT, VOTES_HAVE_DATA, hold,
+};
 use crate::trace::{Moment, Trace};
 
 const BARRIER: &str = "backup";
@@ -50,6 +52,8 @@ pub(super) struct Ledger {
     /// All member ids so far, and the member whose leader state was opened last.
     members: RefCell<BTreeSet<u64>>,
     leader: Cell<u64>,
+    /// The highest term in which a leader state was opened.
+    term: Cell<u64>,
     broken: RefCell<Option<Broken>>,
 }
 
@@ -109,6 +113,27 @@ pub(super) fn request(
     }
 }
 
+/// Begins to respond to a region's heartbeat now, as a heartbeat stream does.
+pub(super) fn instruct(
+    leader_state: Arc<LeaderState>,
+    ledger: Rc<Ledger>,
+) -> impl Future<Output = ()> + use<> {
+    let (own, newest) = (term_of(&leader_state), ledger.term.get());
+    async move {
+        let region = region();
+        if leader_state.next_step(region.region_id(), region.peers[0].store()).await.is_ok() {
+            ledger.check(own >= newest, LEADER_INSTRUCTS, || {
+                format!("the leader of term {own} does, after one of term {newest}")
+            });
+            ledger.trace.borrow_mut().count("instruction");
+        }
+    }
+}
+
+fn term_of(leader_state: &LeaderState) -> u64 {
+    leader_state.group().expect("it is a member").1.get()
+}
+
 /// Serves a request as the gateway does.
 async fn serve(
     leader_state: &Arc<LeaderState>,
@@ -156,9 +181,9 @@ fn advance(
 
 impl Ledger {
     pub(super) fn new(tells: bool) -> Rc<Ledger> {
-        let (now, served_at, highest, taken, leader, broken) = Default::default();
+        let (now, served_at, highest, taken, leader, term, broken) = Default::default();
         let (trace, members) = (RefCell::new(Trace::new(tells)), RefCell::new([1].into()));
-        Rc::new(Ledger { now, trace, served_at, highest, taken, members, leader, broken })
+        Rc::new(Ledger { now, trace, served_at, highest, taken, members, leader, term, broken })
     }
 
     pub(super) fn time(&self) -> Moment {
@@ -187,6 +212,7 @@ impl Ledger {
     /// Checks a new leader state, and lets the store report to it.
     pub(super) fn opened(&self, leader_state: &LeaderState) {
         let member = leader_state.group().expect("it is a member").0.member_id;
+        self.term.set(self.term.get().max(term_of(leader_state)));
         let is_failover = ![0, member].contains(&self.leader.replace(member));
         self.event(
             if is_failover { "failover" } else { "same leader again" },

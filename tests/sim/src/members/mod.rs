@@ -142,11 +142,11 @@ impl Members {
             if let Some(leader_state) = self.machines[number].leader_state()
                 && self.rng.percent(10)
             {
-                self.machines[number].spawn(clients::request(
-                    leader_state,
-                    self.ledger.clone(),
-                    &mut self.rng,
-                ));
+                let (machine, ledger) = (&mut self.machines[number], self.ledger.clone());
+                match self.rng.percent(15) {
+                    true => machine.spawn(clients::instruct(leader_state, ledger)),
+                    false => machine.spawn(clients::request(leader_state, ledger, &mut self.rng)),
+                }
             }
         }
         self.ledger.verdict()

@@ -1,5 +1,6 @@
 //! Two schedulers that both believe that they lead. After a failover, the old leader goes on for a second or two: it
-//! hears reports and sends instructions, but can write nothing. Regions must stay safe under both.
+//! hears reports and sends instructions, but can write nothing. Regions must stay safe under both. A real one does so
+//! only if its clock was frozen with it, and its lease therefore seems valid.
 
 use super::*;
 
