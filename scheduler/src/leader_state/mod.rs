@@ -15,8 +15,9 @@
 //! can land after the new one has read the rows, even if both belong to the same term.
 //! Checked by `no_write_lands_after_a_leader_state_is_closed`.
 //!
-//! **Invariant.** An instruction is sent only if it was decided before the next leader state began. So it names no
-//! epoch that a successor has made, and a region's peer ids only grow. Checked by `member_seeds_hold`.
+//! **Invariant.** An instruction is sent only if it was decided before the next leader state began, so it names no
+//! epoch that a successor has made. Like timestamps, this relies on the lease, unless they are strict.
+//! Checked by `member_seeds_hold`.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
