@@ -397,3 +397,6 @@ pub const STORE_HEADER: &str = "skerry-store-id";
 
 /// gRPC's header for "try again after this long". Only the status of a call that was not begun has it.
 pub const RETRY_HEADER: &str = "grpc-retry-pushback-ms";
+
+/// Has the address of the store that a call is to be forwarded to.
+pub const FORWARDED_HOST_HEADER: &str = "tikv-forwarded-host";

@@ -81,6 +81,12 @@ impl Connected {
         Ok(Connected { client, scheduler, http, etcd, id, format, clock })
     }
 
+    /// Connects the scheduler at `address` to its own cluster. Its node may not reach every store directly.
+    async fn on_node(address: String) -> Result<Connected> {
+        let connected = Connected::to(&[address], crate::security::dialer()).await?;
+        Ok(Connected { client: connected.client.with_forwarding(), ..connected })
+    }
+
     /// Makes all further requests those of a standby's writer; with 0, of an ordinary client.
     pub(crate) fn set_standby_writer(&mut self, writer: u64) {
         self.client = self.client.as_standby_writer(writer);

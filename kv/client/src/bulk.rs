@@ -125,7 +125,7 @@ impl Client {
         let mut request: Request = request.into();
         request.context().standby_writer = self.standby_writer;
         request.context().peer = Some(Peer { store_id: store.get(), ..Peer::default() });
-        let sent = self.within(self.options.attempt_timeout, self.transport().send(store, request));
+        let sent = self.send(store, request, self.options.attempt_timeout);
         let mut response = sent.await.map_err(Error::without_effect)?;
         match response.region_error().take() {
             Some(error) => Err(Error::Busy(error.message)),

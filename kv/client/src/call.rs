@@ -9,8 +9,8 @@
 //! [`Reply::after_loss`]. Checked by `a_lost_raw_write_is_repeated_only_on_request_and_a_swap_never`.
 
 use std::pin::pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::{Either, select};
@@ -18,11 +18,12 @@ use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::ApiVersion;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::compare_ends;
-use skerry_proto::types::Ts;
+use skerry_proto::types::{StoreId, Ts};
 
 use crate::backoff::Backoff;
 use crate::client::Client;
 use crate::error::{Error, Result};
+use crate::forwarding::Proxies;
 use crate::keys::KeyForm;
 use crate::message::{Call, Effect, Request, Response};
 use crate::regions::Route;
@@ -164,8 +165,7 @@ impl Client {
         context.region_id = route.region.id;
         context.region_epoch = route.region.region_epoch;
         context.api_version = self.keyspace().map_or(ApiVersion::V1, |_| ApiVersion::V2).into();
-        let send = async { self.transport().send(peer.store(), request).await };
-        let failure = match self.within(time, send).await {
+        let failure = match self.send(peer.store(), request, time).await {
             Ok(mut response) => match response.region_error().take() {
                 None => return Ok(response),
                 Some(error)
@@ -182,6 +182,46 @@ impl Client {
             Box::pin(self.reroute(route, peer.id)).await;
         }
         Err(failure)
+    }
+
+    /// Sends a request to a store once, and waits for `time` at most.
+    pub(crate) async fn send(
+        &self,
+        store: StoreId,
+        request: Request,
+        time: Duration,
+    ) -> Result<Response> {
+        let may_be_late = matches!(request.effect(), Effect::Harmless | Effect::Idempotent);
+        match self.proxies.as_deref().filter(|_| may_be_late && !time.is_zero()) {
+            // Boxed, so that the futures of other clients need no space for it.
+            Some(proxies) => Box::pin(self.send_or_forward(proxies, store, request, time)).await,
+            None => self.within(time, async { self.transport().send(store, request).await }).await,
+        }
+    }
+
+    async fn send_or_forward(
+        &self,
+        proxies: &Mutex<Proxies>,
+        store: StoreId,
+        request: Request,
+        time: Duration,
+    ) -> Result<Response> {
+        let (transport, proxies) = (self.transport(), || proxies.lock().expect("no holder panics"));
+        let proxy = proxies().of(store, transport.now());
+        let sent = match proxy {
+            Some(proxy) => transport.forward(proxy, store, request),
+            None => transport.send(store, request),
+        };
+        let result = self.within(time, sent).await;
+        if let Err(Error::Busy(_) | Error::Unknown(_)) = result {
+            let wants_list = proxies().wants_list(transport.now());
+            if wants_list && let Ok(stores) = self.within(REFRESH_TIMEOUT, transport.stores()).await
+            {
+                proxies().stores = stores;
+            }
+            proxies().advance(store, proxy, transport.now());
+        }
+        result
     }
 
     /// Corrects the cache from a store's redirect. Returns whether the redirect said where to go.

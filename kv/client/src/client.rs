@@ -1,12 +1,13 @@
 //! The client and its options. Its operations are in `raw.rs` and `transaction.rs`.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skerry_proto::codec::KeyMode;
 use skerry_proto::types::KeyspaceId;
 
+use crate::forwarding::Proxies;
 use crate::keys::KeyForm;
 use crate::regions::RegionCache;
 use crate::transport::{BoxFuture, Transport};
@@ -22,6 +23,8 @@ pub struct Client {
     /// 0 for the limit of the stores.
     pub(crate) response_bytes_max: u32,
     pub(crate) standby_writer: u64,
+    /// `None` unless requests may be forwarded.
+    pub(crate) proxies: Option<Arc<Mutex<Proxies>>>,
     keyspace: Option<KeyspaceId>,
 }
 
@@ -93,6 +96,7 @@ impl Client {
             has_whole_batches: false,
             response_bytes_max: 0,
             standby_writer: 0,
+            proxies: None,
             keyspace,
         }
     }
@@ -117,6 +121,12 @@ impl Client {
     #[doc(hidden)]
     pub fn as_standby_writer(&self, standby_writer: u64) -> Client {
         Client { standby_writer, ..self.clone() }
+    }
+
+    /// Returns a clone that goes through other stores to one that it cannot reach.
+    #[doc(hidden)]
+    pub fn with_forwarding(&self) -> Client {
+        Client { proxies: Some(Arc::default()), ..self.clone() }
     }
 
     /// Returns a clone that works in another keyspace, or with `None` in a cluster of API V1.

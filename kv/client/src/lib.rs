@@ -32,6 +32,7 @@
 // | `status` | the status of a gRPC call as an error |
 // | `message` | the requests to stores, and their responses |
 // | `transport` | the interface to the outside |
+// | `forwarding` | the choice of a store through which to reach another |
 // | `client` | the client and its options |
 // | `backoff` | the pauses between retries |
 // | `call` | sends a request to the leader of a region, and retries |
@@ -54,6 +55,7 @@ mod call;
 mod client;
 mod commit;
 mod error;
+mod forwarding;
 #[doc(hidden)]
 pub mod grpc;
 #[doc(hidden)]

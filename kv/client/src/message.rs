@@ -80,6 +80,12 @@ macro_rules! messages {
                 }
             }
 
+            pub(crate) fn effect(&self) -> Effect {
+                match self {
+                    $(Request::$name(_) => Effect::$effect,)*
+                }
+            }
+
             /// Returns the part of the request that names its region and replica.
             pub fn context(&mut self) -> &mut Context {
                 match self {

@@ -2,7 +2,7 @@
 //!
 //! Against real stores it is tested in `kv/src/embedded/tests.rs`, and under faults by the simulator's transactions.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -28,6 +28,10 @@ struct Script(Mutex<State>);
 struct State {
     responses: VecDeque<Result<Response>>,
     sent: Vec<(u64, Request)>,
+    /// The proxy of each request, or 0.
+    proxies: Vec<u64>,
+    /// How often the stores were listed.
+    lists: usize,
     region: Option<Region>,
     now: Duration,
     ts: u64,
@@ -49,8 +53,26 @@ impl Script {
 
 impl Transport for Script {
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
+        self.forward(StoreId::new(0), store, request)
+    }
+
+    fn forward(
+        &self,
+        proxy: StoreId,
+        store: StoreId,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Response>> {
+        self.state().proxies.push(proxy.get());
         self.state().sent.push((store.get(), request));
         Box::pin(async { self.state().responses.pop_front().unwrap_or_else(refused) })
+    }
+
+    fn stores(&self) -> BoxFuture<'_, Result<BTreeSet<StoreId>>> {
+        self.state().lists += 1;
+        let is_first = self.state().lists == 1;
+        Box::pin(async move {
+            if is_first { Ok([1, 2, 3].map(StoreId::new).into()) } else { refused() }
+        })
     }
 
     fn region<'a>(&'a self, _: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
@@ -139,6 +161,37 @@ fn without_a_scheduler_the_leader_is_found_by_hints_and_by_trying_each_replica()
     (0..2).for_each(|_| block_on(client.put("k", "v")).unwrap());
     let stores: Vec<u64> = script.state().sent.iter().map(|(store, _)| *store).collect();
     assert_eq!((stores, client.retries()), (vec![1, 2, 3, 2, 2], 3));
+}
+
+fn send(client: &Client, request: impl Into<Request>) {
+    let _ = block_on(client.send(StoreId::new(1), request.into(), Duration::from_secs(1)));
+}
+
+#[test]
+fn proxies_take_turns_and_one_that_works_stays_for_a_minute() {
+    let invalid = || Err(Error::Invalid("too large".into()));
+    let (client, script) =
+        scripted([lost(), refused(), lost(), invalid(), lost(), put(None), invalid(), put(None)]);
+    let client = client.with_forwarding();
+    let check = |times| (0..times).for_each(|_| send(&client, CheckTxnStatusRequest::default()));
+    check(8);
+    // The scheduler is down by then, so its last list serves.
+    script.state().now += Duration::from_secs(60);
+    check(2);
+    assert_eq!(script.state().proxies, [0, 2, 3, 0, 0, 2, 2, 2, 0, 2]);
+    assert_eq!(script.state().lists, 2);
+}
+
+#[test]
+fn a_raw_write_is_never_forwarded() {
+    let (plain, script) = scripted([]);
+    for client in [plain.with_forwarding(), plain] {
+        send(&client, CommitRequest::default());
+        send(&client, RawPutRequest::default());
+        send(&client, RawCasRequest::default());
+        send(&client, CommitRequest::default());
+    }
+    assert_eq!(script.state().proxies, [0, 0, 0, 2, 0, 0, 0, 0]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Everything that the client needs from the outside: stores, the scheduler, a clock and background tasks.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use futures_util::future::BoxFuture;
@@ -16,6 +17,21 @@ use crate::message::{Request, Response};
 pub trait Transport: Send + Sync {
     /// Delivers a request to a store, at most once.
     fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>>;
+
+    /// Has `proxy` pass a request on to `store`. A transport without a network delivers it itself.
+    fn forward(
+        &self,
+        _proxy: StoreId,
+        store: StoreId,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Response>> {
+        self.send(store, request)
+    }
+
+    /// Returns the stores that may [`forward`](Transport::forward).
+    fn stores(&self) -> BoxFuture<'_, Result<BTreeSet<StoreId>>> {
+        Box::pin(async { Ok(BTreeSet::new()) })
+    }
 
     /// Returns the region that contains `boundary` (see [`crate::keys`]), and its leader if that is known.
     fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>>;

@@ -96,7 +96,7 @@ pub const PROTOCOL_VERSION: &str = "8.5.5";
 /// How long shutdown waits for reads that still hold a view of the engine.
 pub const VIEWS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long garbage collection tries to reach a primary key. The next pass tries again.
+/// How long a store tries to reach the primary key of a lock. The next request, or pass of garbage collection, goes on.
 const TXN_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long shutdown waits for the scheduler to acknowledge the final heartbeat.
@@ -299,7 +299,7 @@ impl Node {
             }
         };
         let options = Options { timeout: TXN_STATUS_TIMEOUT, ..Options::default() };
-        let client = Arc::new(client.with_options(options));
+        let client = Arc::new(client.with_options(options).with_forwarding());
         if let Link::Ports(listeners) = link {
             txn.set_status_client(client.clone());
             txn.set_limited_clients(listeners.security.scopes());

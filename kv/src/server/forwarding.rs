@@ -30,6 +30,7 @@ use futures_util::{Stream, StreamExt as _, stream};
 use hyper::body::Body as _;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_client::grpc::endpoint;
+use skerry_proto::grpc::FORWARDED_HOST_HEADER;
 use skerry_security::admission::{Admitted, Requests, Reservation};
 use skerry_security::{CALLER_HEADER, Dialer, Peer};
 use tokio::sync::{mpsc, watch};
@@ -42,7 +43,6 @@ use tower::ServiceExt as _;
 use super::encoding;
 use crate::transport::resolver::Resolver;
 
-const TARGET_HEADER: &str = "tikv-forwarded-host";
 /// No other header of the client goes on.
 const KEPT_HEADERS: [&str; 4] = ["content-type", "te", "grpc-timeout", "grpc-accept-encoding"];
 /// What a target may send ahead of a client's reading. A connection reserves twice that, for its buffers.
@@ -52,7 +52,7 @@ const LIST_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Returns the address that a call is to be forwarded to.
 pub(super) fn target(head: &Parts) -> Option<&HeaderValue> {
-    let target = head.headers.get(TARGET_HEADER)?;
+    let target = head.headers.get(FORWARDED_HOST_HEADER)?;
     (!target.is_empty() && head.uri.path().starts_with("/tikvpb.Tikv/")).then_some(target)
 }
 
@@ -91,8 +91,11 @@ impl Forwarder {
             return Err(Status::invalid_argument("a call is forwarded only once"));
         }
         let address = target.to_str().unwrap_or_default();
-        let no_store =
-            || Status::invalid_argument(format!("{TARGET_HEADER} names no store of this cluster"));
+        let no_store = || {
+            Status::invalid_argument(format!(
+                "{FORWARDED_HOST_HEADER} names no store of this cluster"
+            ))
+        };
         if !self.is_store(address).await {
             return Err(no_store());
         }

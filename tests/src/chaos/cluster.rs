@@ -12,9 +12,9 @@ use skerry_proto::pdpb::{
     GetAllStoresRequest, GetStoreRequest, Region, RequestHeader, ScanRegionsRequest,
 };
 
-use crate::client::{Answer, cluster_id, http, scheduler};
+use crate::client::{Answer, ApiVersion, Leader, cluster_id, http, scheduler};
 use crate::director::Director;
-use crate::process::{Ended, Ground, Launch, Process};
+use crate::process::{Ended, Ground, Launch, Process, ctl};
 use crate::proxy::ProxySet;
 use crate::slow_disk::SlowDisk;
 use crate::wait;
@@ -164,6 +164,26 @@ impl Cluster {
     /// Blocks traffic from one store to another.
     pub fn cut(&self, from: usize, to: usize) {
         self.proxies.as_ref().expect("the cluster has proxies").cut(Some(from), Some(to));
+    }
+
+    /// Blocks traffic to a store from the scheduler, and from clients.
+    pub fn cut_from_outside(&self, to: usize) {
+        self.proxies.as_ref().expect("the cluster has proxies").cut(None, Some(to));
+    }
+
+    /// Pauses the balancers, and has the store with this index lead the region of a transactional key.
+    pub async fn lead(&self, key: &str, number: usize) {
+        let (at, store) = (self.scheduler(), self.store_id(number).await.expect("it is known"));
+        ctl(at, "scheduler pause all 600").assert_clean();
+        wait::until_async("the store leads", async || {
+            let leader = Leader::of(at, key.as_bytes(), ApiVersion::V1).await.ok()?;
+            if leader.store_id() != store {
+                let region = leader.context.region_id;
+                ctl(at, &format!("operator add transfer-leader {region} {store}"));
+            }
+            (leader.store_id() == store).then_some(())
+        })
+        .await;
     }
 
     /// Heals all partitions.

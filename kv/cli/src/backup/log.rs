@@ -17,7 +17,6 @@ use slog::{Logger, warn};
 use super::schedule::LOOK_INTERVAL;
 use super::{Connected, note_segment, on_own_thread, repository_of, without_panic};
 use crate::error::{Error, Result};
-use crate::security::dialer;
 
 /// The pause after a failure. Raw keys must be reloaded if the stores' logs pass them meanwhile.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -40,7 +39,7 @@ pub(crate) async fn keep(
         let Some(log) = current() else { continue };
         let (schedule, address) = (log.clone().map(|it| it.0), address.clone());
         let mut running = on_own_thread(async move || {
-            let cluster = Connected::to(&[address], dialer()).await?;
+            let cluster = Connected::on_node(address).await?;
             match log {
                 Some((schedule, status)) => Err(run(&cluster, &schedule, status).await),
                 None => end(&cluster).await,

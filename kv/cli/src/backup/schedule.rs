@@ -24,7 +24,6 @@ use slog::{Logger, info, warn};
 
 use super::{Connected, on_own_thread, repository_of, ts_before, without_panic};
 use crate::error::Result;
-use crate::security::dialer;
 
 /// How often a scheduler looks at the two keys.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -73,7 +72,7 @@ async fn attempt(
     mut status: Status,
     logger: &Logger,
 ) -> Result<()> {
-    let cluster = Connected::to(&[address], dialer()).await?;
+    let cluster = Connected::on_node(address).await?;
     let result = without_panic(back_up(schedule, &cluster, &mut status, logger)).await;
     status.ended_ms = cluster.clock.wall_ms();
     match &result {

@@ -3,12 +3,13 @@
 //! Connections open on first use, and again after they break. After a failure the scheduler is asked whether the store
 //! has moved; if the scheduler is down, the old address stays in use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::grpc::FORWARDED_HOST_HEADER;
 use skerry_proto::metapb::{Peer, Region, Store};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::types::{KeyspaceId, StoreId, Ts};
@@ -207,6 +208,19 @@ impl Pool {
         }
         Box::pin(request.call(calls.clone(), headers)).await
     }
+
+    /// Has the address looked up again if `result` puts it in doubt.
+    fn check(&self, result: &mut Result<Response, Status>) {
+        let has_failed = match result {
+            Ok(response) => {
+                response.region_error().as_ref().is_some_and(|it| it.store_not_match.is_some())
+            }
+            Err(_) => true,
+        };
+        if has_failed {
+            self.has_failed.store(true, Ordering::Relaxed);
+        }
+    }
 }
 
 impl Transport for Grpc {
@@ -214,17 +228,36 @@ impl Transport for Grpc {
         Box::pin(async move {
             let pool = self.pool(store).await?;
             let mut result = pool.send(request, &self.headers).await;
-            let has_failed = match &mut result {
-                Ok(response) => response
-                    .region_error()
-                    .as_ref()
-                    .is_some_and(|error| error.store_not_match.is_some()),
-                Err(_) => true,
-            };
-            if has_failed {
-                pool.has_failed.store(true, Ordering::Relaxed);
-            }
+            pool.check(&mut result);
             result.map_err(|status| status_error(&status))
+        })
+    }
+
+    fn forward(
+        &self,
+        proxy: StoreId,
+        store: StoreId,
+        request: Request,
+    ) -> BoxFuture<'_, Result<Response>> {
+        Box::pin(async move {
+            // A proxy that the scheduler has forgotten is no reason to give the request up.
+            let proxy = self.pool(proxy).await.map_err(|error| Error::Busy(error.to_string()))?;
+            let (target, mut headers) = (self.pool(store).await?, self.headers.clone());
+            let address = target.address.parse().expect("a URL has no control characters");
+            headers.insert(FORWARDED_HOST_HEADER, address);
+            let mut result = request.call(proxy.connections[0].0.clone(), &headers).await;
+            [proxy, target].iter().for_each(|pool| pool.check(&mut result));
+            result.map_err(|status| match status.message().contains(FORWARDED_HOST_HEADER) {
+                // The store has moved, or was removed.
+                true => Error::Busy(describe(&status)),
+                false => status_error(&status),
+            })
+        })
+    }
+
+    fn stores(&self) -> BoxFuture<'_, Result<BTreeSet<StoreId>>> {
+        Box::pin(async {
+            Ok(self.scheduler.stores().await?.iter().map(|store| StoreId::new(store.id)).collect())
         })
     }
 

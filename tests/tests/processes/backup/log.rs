@@ -3,6 +3,7 @@
 use skerry_client::{Event, Start, WatchOptions};
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
+use skerry_tests::chaos;
 use skerry_tests::client::http_with_body;
 use skerry_tests::etcd::{Etcd, block_on, everything};
 use skerry_tests::members::Members;
@@ -72,6 +73,22 @@ async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promo
     for at in [restored, standby] {
         assert_eq!(keys_of_resumed_copy(at, token).await, ["kept"]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
+    let (source, ground) = (chaos::Cluster::start_with_proxies(3, &[]).await, Ground::new());
+    let (from, (_target, to)) = (source.scheduler(), cluster(&ground, "target"));
+    source.lead("a", 1).await;
+    run(from, "txn put a 1");
+    run(from, "raw put b 2");
+    source.cut_from_outside(1);
+    let folder = place(&ground, "backups");
+    run(from, &format!("backup every 1h {folder} --log"));
+    reach(from, "log", 0);
+    reach(from, "log", now(from));
+    run(to, &format!("backup restore {folder}"));
+    assert_eq!([run(to, "txn get a").trim(), run(to, "raw get b").trim()], ["1", "2"]);
 }
 
 /// As if its file system were unmounted for a while.

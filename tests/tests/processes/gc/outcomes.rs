@@ -4,6 +4,7 @@ use skerry_client::message::REQUEST_SOURCE;
 use skerry_proto::kvrpcpb::{
     BatchRollbackRequest, CleanupRequest, CleanupResponse, ResolveLockRequest,
 };
+use skerry_tests::chaos;
 use tikv_client::transaction::ResolveLocksOptions;
 
 use super::*;
@@ -141,6 +142,33 @@ async fn the_locks_of_a_region_end_as_their_primary_keys_do() {
     right.prewrite("z2", "z2", start).await;
     left.resolve(start, 0).await;
     cluster.ends_with(&["a1", "z1"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_is_resolved_while_its_store_cannot_reach_that_of_the_primary_key() {
+    let cluster = chaos::Cluster::start_with_proxies(3, &[]).await;
+    let address = cluster.scheduler();
+    cut(address, &["m"]).await.expect("two regions");
+    cluster.until_whole(3).await;
+    cluster.lead("a", 0).await;
+    cluster.lead("z", 1).await;
+    let client = TransactionClient::new(vec![address.to_string()]).await.expect("a cluster");
+    let (mut left, mut right) = (leader(address, "a").await, leader(address, "z").await);
+    let start_version = now(&client).await;
+    left.prewrite("a", "z", start_version).await;
+    right.prewrite("z", "z", start_version).await;
+    right.commit("z", start_version, now(&client).await).await;
+    cluster.cut(0, 1);
+    wait::until_async("the lock is resolved", async || {
+        let mut left = leader(address, "a").await;
+        let context = left.context();
+        let request = ResolveLockRequest { context, start_version, ..Default::default() };
+        (left.0.store.kv_resolve_lock(request).await.ok()?.into_inner() == Default::default())
+            .then_some(())
+    })
+    .await;
+    assert_eq!(leader(address, "a").await.locks(start_version).await, 0);
+    assert_eq!(get(&client, "a", now(&client).await).await.as_deref(), Some("new"));
 }
 
 /// SurrealDB rolls back after any error of a commit, even a timeout.

@@ -1,0 +1,70 @@
+//! Chooses the *proxy*: the store through which another one is reached while the link to it is broken. Nodes use this
+//! for work that no other machine can do in their place: to look up the transaction behind a lock, and for backups.
+//!
+//! 1. When a request to a store fails, the next ones go through the first other store on the scheduler's list.
+//! 2. When one of those fails, the next proxy takes over. After the last one the store is tried directly again.
+//! 3. That also happens after a minute.
+//!
+//! **Invariant.** A raw write is never forwarded. A proxy that hangs could deliver it after the client's next write.
+//! Checked by `a_raw_write_is_never_forwarded`.
+//!
+//! What it does not do: it sends nothing twice, and probes no link. So the request that meets a broken link is lost.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use skerry_proto::types::StoreId;
+
+/// For how long a proxy stays in use.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+/// While requests fail, the scheduler is asked for its stores this often.
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Default)]
+pub(crate) struct Proxies {
+    /// The scheduler's last list.
+    pub(crate) stores: BTreeSet<StoreId>,
+    next_list: Duration,
+    /// The proxy of each store that has one, and until when.
+    in_use: BTreeMap<StoreId, (StoreId, Duration)>,
+}
+
+impl Proxies {
+    pub(crate) fn of(&self, store: StoreId, now: Duration) -> Option<StoreId> {
+        self.in_use.get(&store).filter(|(_, until)| now < *until).map(|(proxy, _)| *proxy)
+    }
+
+    /// Returns whether the caller is to update [`Proxies::stores`].
+    pub(crate) fn wants_list(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.next_list;
+        if is_due {
+            self.next_list = now + LIST_INTERVAL;
+        }
+        is_due
+    }
+
+    /// Moves on from the way that has failed: the proxy `failed`, or with `None` the direct link.
+    pub(crate) fn advance(&mut self, store: StoreId, failed: Option<StoreId>, now: Duration) {
+        // Requests that fail together count once.
+        if self.of(store, now) != failed {
+            return;
+        }
+        match self.stores.iter().find(|&&proxy| proxy != store && Some(proxy) > failed) {
+            Some(&proxy) => self.in_use.insert(store, (proxy, now + KEPT_FOR)),
+            None => self.in_use.remove(&store),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_that_fail_late_do_not_bring_back_a_proxy_that_has_failed() {
+        let ([store, first, second], now) = ([1, 2, 3].map(StoreId::new), Duration::ZERO);
+        let mut proxies = Proxies { stores: [first, second].into(), ..Proxies::default() };
+        [None, Some(first), None].into_iter().for_each(|it| proxies.advance(store, it, now));
+        assert_eq!(proxies.of(store, now), Some(second));
+    }
+}
