@@ -3,6 +3,9 @@
 use std::process::Command;
 
 use serde_json::Value;
+use skerry_client::grpc::{Grpc, GrpcOptions, SchedulerClient};
+use skerry_client::{Error, Transport as _};
+use skerry_proto::kvrpcpb::RawGetRequest;
 use skerry_tests::client::http;
 use skerry_tests::process::{Ground, Process, ctl};
 use skerry_tests::wait::until;
@@ -54,4 +57,20 @@ fn go_is_served_without_the_leading_store() {
     serve_around_the_leader(|scheduler, store| {
         snippets::output(Command::new(&program).arg(scheduler).env("UNREACHABLE", store));
     });
+}
+
+/// Otherwise a node would give up its request, and keep the route that leads there.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_proxy_that_refuses_a_removed_store_is_worth_a_retry() {
+    let ground = Ground::new();
+    let config = ground.file("one.toml", "[scheduler]\nreplicas-max = 1\n");
+    let scheduler = ground.scheduler().with("--config", config).start();
+    let at = scheduler.addresses().scheduler;
+    let _stores = ["a", "b"].map(|name| ground.member(at, name).start());
+    let client = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
+    let transport = Grpc::new(client.into(), GrpcOptions::CALLS);
+    let stores = Vec::from_iter(transport.stores().await.expect("a list"));
+    ctl(at, &format!("store offline {}", stores[1].get())).assert_clean();
+    let result = transport.forward(stores[0], stores[1], RawGetRequest::default().into()).await;
+    assert!(matches!(&result, Err(Error::Busy(why)) if why.contains("no store")), "{result:?}");
 }
