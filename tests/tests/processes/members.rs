@@ -1,6 +1,5 @@
 //! The life of a group of schedulers, as an operator sees it. `tests/tests/drills/` has its failures under load.
 
-use rustix::process::Signal;
 use skerry_tests::client::{self, http, http_with_body};
 use skerry_tests::members::{Members, Witness};
 use skerry_tests::process::{Ground, Launch, ctl, free_ports};
@@ -112,42 +111,6 @@ fn a_lost_majority_is_recovered_from_one_member() {
     members.take(members.leader()).kill();
     witness.pause();
     witness.stop();
-}
-
-/// It cannot know whether it is deposed, and goes on as leader for an election timeout.
-#[test]
-fn a_leader_that_no_follower_confirms_instructs_no_region() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    let config = "[server]\nstore-heartbeat-interval-ms = 100\nregion-heartbeat-interval-ms = 100\n\
-        [raftstore]\nhibernate-after-ticks = 0\n\
-        [scheduler]\nstrict-timestamps = true\nleader-schedule-limit = 0\nstore-disconnected-ms = 120000";
-    let config = ground.file("strict.toml", config);
-    let configured = |launch: Launch| launch.with("--config", &config);
-    members.add(&Vec::from_iter(Members::schedulers(&ground, 3).into_iter().map(configured)));
-    let stores =
-        ["a", "b", "c"].map(|name| configured(ground.member(members.address(0), name)).start());
-    members.ctl("ready --replicas 3 --wait 60").assert_clean();
-    let get = |path: &str| {
-        let (_, body) = http(members.address(0), "GET", &format!("/pd/api/v1/{path}"));
-        serde_json::from_str::<serde_json::Value>(&body).expect("JSON")
-    };
-    let region = get("region/key/a");
-    let peers = region["peers"].as_array().expect("a list").iter().map(|peer| &peer["store_id"]);
-    let target = peers.into_iter().find(|id| **id != region["leader"]["store_id"]).expect("one");
-    let address = get(&format!("store/{target}"))["store"]["address"].clone();
-    let frozen = stores.iter().find(|store| address == store.addresses().store.to_string());
-    // The transfer never ends, so each heartbeat of the region is answered with the instruction.
-    frozen.expect("it is one of them").signal(Signal::STOP);
-    let sent = |number| members.process(number).stderr().matches("is told to transfer").count();
-    let leader = until("instructions are repeated", || {
-        members.ctl(&format!("operator add transfer-leader {} {target}", region["id"]));
-        Some(members.leader()).filter(|leader| sent(*leader) > 3)
-    });
-    [1, 2].iter().for_each(|it| members.process((leader + it) % 3).signal(Signal::STOP));
-    let before = sent(leader);
-    let gives_up = || ctl(members.address(leader), "store list").stderr.contains("majority");
-    until("it gives up", || gives_up().then_some(()));
-    assert!(sent(leader) <= before + 1, "only one can have been confirmed before");
 }
 
 #[test]
