@@ -1,9 +1,14 @@
 //! The life of a group of schedulers, as an operator sees it. `tests/tests/drills/` has its failures under load.
 
+use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store};
+use skerry_proto::pdpb::{BootstrapRequest, RegionHeartbeatRequest, RequestHeader};
 use skerry_tests::client::{self, http, http_with_body};
 use skerry_tests::members::{Members, Witness};
 use skerry_tests::process::{Ground, Launch, ctl, free_ports};
-use skerry_tests::wait::until;
+use skerry_tests::wait::{PATIENCE, until, until_async};
+use tokio::time::timeout;
+use tokio_stream::StreamExt as _;
+use tokio_stream::wrappers::ReceiverStream;
 
 #[test]
 fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
@@ -111,6 +116,53 @@ fn a_lost_majority_is_recovered_from_one_member() {
     members.take(members.leader()).kill();
     witness.pause();
     witness.stop();
+}
+
+/// It cannot know whether it is deposed, and goes on as leader for an election timeout. The test plays the store.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_that_no_follower_confirms_instructs_no_region() {
+    let (ground, mut members) = (Ground::new(), Members::default());
+    // No write of region rows may be under way: it would hang, and hold up the instruction too.
+    let config = "[scheduler]\nstrict-timestamps = true\nregion-save-ms = 60000";
+    let config = ground.file("strict.toml", config);
+    let launches = Members::schedulers(&ground, 3).into_iter();
+    members.add(&Vec::from_iter(launches.map(|launch| launch.with("--config", &config))));
+    let region = |conf_ver, role: PeerRole| Region {
+        id: 2,
+        region_epoch: Some(RegionEpoch { conf_ver, version: 1 }),
+        peers: vec![Peer { id: 3, store_id: 1, role: role.into() }],
+        ..Region::default()
+    };
+    // A region in a joint configuration is told to leave it, after each heartbeat.
+    let heartbeat = |header, conf_ver| {
+        let region = region(conf_ver, PeerRole::IncomingVoter);
+        let (leader, region) = (Some(region.peers[0]), Some(region));
+        RegionHeartbeatRequest { header, region, leader, term: 6, ..Default::default() }
+    };
+    let (leader, header, heartbeats, mut answers) = until_async("it instructs", async || {
+        let leader = members.leader();
+        let mut client = client::scheduler(members.address(leader));
+        let cluster_id = client::cluster_id(&mut client).await.ok()?;
+        let header = Some(RequestHeader { cluster_id, ..Default::default() });
+        let (address, version) = ("127.0.0.1:1".into(), "8.5.5".into());
+        let store = Some(Store { id: 1, address, version, ..Store::default() });
+        let region = Some(region(1, PeerRole::Voter));
+        client.bootstrap(BootstrapRequest { header: header.clone(), store, region }).await.ok()?;
+        let (heartbeats, stream) = tokio::sync::mpsc::channel(1);
+        heartbeats.send(heartbeat(header.clone(), 2)).await.ok()?;
+        let answers = client.region_heartbeat(ReceiverStream::new(stream)).await.ok()?;
+        let mut answers = answers.into_inner().map_while(Result::ok);
+        answers.next().await?.change_peer_v2.map(|_| (leader, header, heartbeats, answers))
+    })
+    .await;
+
+    for follower in [leader + 1, leader + 2] {
+        members.take(follower % 3).kill();
+    }
+    // On a slow machine it may have stepped down already.
+    let _ = heartbeats.send(heartbeat(header, 4)).await;
+    let is_told = answers.any(|it| it.region_epoch.is_some_and(|epoch| epoch.conf_ver == 4));
+    assert!(!timeout(PATIENCE, is_told).await.expect("the stream ends when it steps down"));
 }
 
 #[test]
