@@ -87,6 +87,27 @@ async fn a_write_waits_for_a_cut_and_is_not_in_it() {
     assert!(refused.abort.contains("no such cut"), "{refused:?}");
 }
 
+/// A proxy that was frozen delivers a step long after the backup has given up on it.
+#[tokio::test]
+async fn a_late_step_holds_no_write_and_brings_none_into_the_cut() {
+    for late in [Step::Prepare, Step::Hold, Step::Pin, Step::Keep, Step::Release] {
+        let mut world = World::new();
+        world.put("a", "before").await;
+        for timely in [Step::Prepare, Step::Hold, Step::Pin] {
+            step(&world, timely).await;
+        }
+        world.put("a", "after").await;
+        step(&world, late).await;
+        assert!(world.service.raw.cuts().held().is_none(), "{late:?}");
+        step(&world, Step::Pin).await;
+        let page = export(&world, of_the_cut()).await;
+        match late {
+            Step::Prepare | Step::Release => assert!(page.error.is_some(), "{late:?}"),
+            _ => assert_eq!(shown(&page), ["a@0=before"], "{late:?}"),
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_write_that_has_waited_too_long_goes_on_and_spoils_the_cut() {
     let mut world = World::new();
