@@ -183,6 +183,16 @@ fn proxies_take_turns_and_one_that_works_stays_for_a_minute() {
 }
 
 #[test]
+fn a_request_without_time_left_does_not_count_against_the_link() {
+    let (client, script) = scripted([]);
+    let (client, request) = (client.with_forwarding(), CommitRequest::default());
+    let late = client.send(StoreId::new(1), request.clone().into(), Duration::ZERO);
+    assert!(matches!(block_on(late), Err(Error::Busy(_))));
+    send(&client, request);
+    assert_eq!(script.state().proxies, [0]);
+}
+
+#[test]
 fn a_raw_write_is_never_forwarded() {
     let (plain, script) = scripted([]);
     for client in [plain.with_forwarding(), plain] {

@@ -8,7 +8,7 @@ use skerry_client::{Error, Transport as _};
 use skerry_proto::kvrpcpb::RawGetRequest;
 use skerry_tests::client::http;
 use skerry_tests::process::{Ground, Process, ctl};
-use skerry_tests::wait::until;
+use skerry_tests::wait::{until, until_async};
 use skerry_tests::{go, not_tested, snippets};
 
 use super::java;
@@ -59,18 +59,26 @@ fn go_is_served_without_the_leading_store() {
     });
 }
 
-/// Otherwise a node would give up its request, and keep the route that leads there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_proxy_that_refuses_a_removed_store_is_worth_a_retry() {
+async fn a_node_follows_a_proxy_and_a_store_that_move_and_retries_if_the_store_is_removed() {
     let ground = Ground::new();
     let config = ground.file("one.toml", "[scheduler]\nreplicas-max = 1\n");
     let scheduler = ground.scheduler().with("--config", config).start();
     let at = scheduler.addresses().scheduler;
-    let _stores = ["a", "b"].map(|name| ground.member(at, name).start());
+    let running = ["a", "b"].map(|name| ground.member(at, name).start());
     let client = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
     let transport = Grpc::new(client.into(), GrpcOptions::CALLS);
     let stores = Vec::from_iter(transport.stores().await.expect("a list"));
+    let forward = || transport.forward(stores[0], stores[1], RawGetRequest::default().into());
+    until_async("the store responds", async || forward().await.ok()).await;
+
+    drop(running);
+    let _moved = ["a", "b"].map(|name| ground.member(at, name).start());
+    until_async("both are found on their new ports", async || forward().await.ok()).await;
+
+    // With any other error a node would give up its request, and keep the route that leads there.
     ctl(at, &format!("store offline {}", stores[1].get())).assert_clean();
-    let result = transport.forward(stores[0], stores[1], RawGetRequest::default().into()).await;
-    assert!(matches!(&result, Err(Error::Busy(why)) if why.contains("no store")), "{result:?}");
+    let refusal = async || forward().await.err().filter(|it| it.to_string().contains("no store"));
+    let error = until_async("the proxy refuses", refusal).await;
+    assert!(matches!(error, Error::Busy(_)), "{error:?}");
 }
