@@ -115,7 +115,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
     let seconds =
         number_from_environment("CHAOS_SECONDS").unwrap_or(if is_full_size() { 600 } else { 30 });
     let seed = number_from_environment("CHAOS_SEED").unwrap_or(2026);
-    let mut cluster = Cluster::start_with_proxies(3, &[]).await;
+    let mut cluster = Cluster::start_with_proxies(3, "").await;
     let bank = WatchedBank::start(cluster.scheduler(), seed).await;
     let load = Load::start(cluster.scheduler(), CLIENTS, seed);
     let watch = Stopwatch::start();
@@ -167,7 +167,7 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
 /// Checks that partitions really affect the stores' traffic: an isolated leader is replaced.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_is_cut_off_is_succeeded() {
-    let cluster = Cluster::start_with_proxies(3, &[]).await;
+    let cluster = Cluster::start_with_proxies(3, "").await;
     let mut ledger = Ledger::default();
     ledger.write(&cluster, 0..20, 100).await;
     let former = until_async("a leader is known", async || cluster.leader().await).await;

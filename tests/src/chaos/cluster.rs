@@ -75,8 +75,8 @@ impl Cluster {
     }
 
     /// The same with proxies between the stores, for partitions.
-    pub async fn start_with_proxies(count: usize, flags: &[(&str, &str)]) -> Cluster {
-        Cluster::begin(count, flags, Some(ProxySet::new()), "", false).await
+    pub async fn start_with_proxies(count: usize, configuration: &str) -> Cluster {
+        Cluster::begin(count, &[], Some(ProxySet::new()), configuration, false).await
     }
 
     /// The same with a [`Director`] that places replicas.

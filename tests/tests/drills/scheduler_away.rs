@@ -15,7 +15,7 @@ const SILENCE: Duration = Duration::from_secs(6);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_are_started_anew_and_connections_break_while_the_scheduler_is_dead() {
-    let mut cluster = Cluster::start_with_proxies(3, &[]).await;
+    let mut cluster = Cluster::start_with_proxies(3, "").await;
     let client = Steady::start(cluster.scheduler()).await;
     client.pause().await;
     cluster.kill_scheduler();

@@ -102,7 +102,7 @@ async fn a_cluster_serves_while_the_scheduler_or_one_store_is_away() {
 /// Regression: a store that lost a connection forgot the other store's address and had to ask the scheduler.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_find_each_other_again_while_the_scheduler_is_away() {
-    let mut cluster = Cluster::start_with_proxies(3, &[]).await;
+    let mut cluster = Cluster::start_with_proxies(3, "").await;
     let mut client = SettledClient::new(cluster.scheduler(), "k").await;
     let mut written = 0;
     let mut until_written = async || {

@@ -77,7 +77,7 @@ async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
-    let (source, ground) = (chaos::Cluster::start_with_proxies(3, &[]).await, Ground::new());
+    let (source, ground) = (chaos::Cluster::start_with_proxies(3, "").await, Ground::new());
     let (from, (_target, to)) = (source.scheduler(), cluster(&ground, "target"));
     source.lead("a", 1).await;
     run(from, "txn put a 1");

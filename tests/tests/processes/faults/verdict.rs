@@ -38,7 +38,7 @@ fn a_dead_store_gets_no_leader_and_shows_alike_everywhere() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stores_that_reach_the_scheduler_but_not_each_other_are_not_healthy() {
-    let cluster = Cluster::start_with_proxies(3, &[]).await;
+    let cluster = Cluster::start_with_proxies(3, "").await;
     for (from, to) in [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)] {
         cluster.cut(from, to);
     }

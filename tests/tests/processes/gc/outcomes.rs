@@ -144,9 +144,10 @@ async fn the_locks_of_a_region_end_as_their_primary_keys_do() {
     cluster.ends_with(&["a1", "z1"]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lock_is_resolved_while_its_store_cannot_reach_that_of_the_primary_key() {
-    let cluster = chaos::Cluster::start_with_proxies(3, &[]).await;
+/// Leaves the lock of a committed transaction on a store that cannot reach the primary key, and checks that `resolve`
+/// commits it. That gets the scheduler's address and the start timestamp.
+async fn across_a_broken_link(resolve: impl AsyncFnOnce(SocketAddr, u64)) {
+    let cluster = chaos::Cluster::start_with_proxies(3, BY_HAND).await;
     let address = cluster.scheduler();
     cut(address, &["m"]).await.expect("two regions");
     cluster.until_whole(3).await;
@@ -159,16 +160,29 @@ async fn a_lock_is_resolved_while_its_store_cannot_reach_that_of_the_primary_key
     right.prewrite("z", "z", start_version).await;
     right.commit("z", start_version, now(&client).await).await;
     cluster.cut(0, 1);
-    wait::until_async("the lock is resolved", async || {
-        let mut left = leader(address, "a").await;
-        let context = left.context();
-        let request = ResolveLockRequest { context, start_version, ..Default::default() };
-        (left.0.store.kv_resolve_lock(request).await.ok()?.into_inner() == Default::default())
-            .then_some(())
-    })
-    .await;
+    resolve(address, start_version).await;
     assert_eq!(leader(address, "a").await.locks(start_version).await, 0);
     assert_eq!(get(&client, "a", now(&client).await).await.as_deref(), Some("new"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_is_resolved_while_its_store_cannot_reach_that_of_the_primary_key() {
+    across_a_broken_link(async |address, start_version| {
+        wait::until_async("the lock is resolved", async || {
+            let mut left = leader(address, "a").await;
+            let context = left.context();
+            let request = ResolveLockRequest { context, start_version, ..Default::default() };
+            (left.0.store.kv_resolve_lock(request).await.ok()?.into_inner() == Default::default())
+                .then_some(())
+        })
+        .await;
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn garbage_is_collected_while_a_store_cannot_reach_a_primary_key() {
+    across_a_broken_link(async |address, start| drop(collect(address, start + 1))).await;
 }
 
 /// SurrealDB rolls back after any error of a commit, even a timeout.
