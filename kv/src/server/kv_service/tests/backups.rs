@@ -87,7 +87,7 @@ async fn a_write_waits_for_a_cut_and_is_not_in_it() {
     assert!(refused.abort.contains("no such cut"), "{refused:?}");
 }
 
-/// A proxy that was frozen delivers a step long after the backup has given up on it.
+/// A proxy that was frozen delivers a step after the views are pinned. Before that, [`HOLD_MAX`] ends a late hold.
 #[tokio::test]
 async fn a_late_step_holds_no_write_and_brings_none_into_the_cut() {
     for late in [Step::Prepare, Step::Hold, Step::Pin, Step::Keep, Step::Release] {
