@@ -13,6 +13,17 @@ const CAUGHT_UP: Duration = Duration::from_secs(20);
 const MORE_MEMORY: u64 = 300 << 20;
 /// Bytes per value.
 const VALUE: usize = 200 << 10;
+/// The minimum number of bytes written within one wait timeout.
+const STEP: u64 = 128 << 20;
+
+/// Waits in steps, so that a stall fails the test, but a busy machine does not.
+async fn until_written(writers: &Writers, bytes: u64) {
+    let written = || writers.acknowledged() * VALUE as u64;
+    while written() < bytes {
+        let next = bytes.min(written() + STEP);
+        until_async("more is written", async || (written() >= next).then_some(())).await;
+    }
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_client_notices() {
@@ -28,10 +39,7 @@ async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_client_n
     let large = WriteLoad { clients: 4, keys: 50, value_size: VALUE, pause: Duration::ZERO };
     let bytes = if is_full_size() { 1 << 30 } else { 64 << 20 };
     let writers = Writers::start_below(cluster.scheduler(), "big/", large, 2);
-    until_async("much is written", async || {
-        (writers.acknowledged() * VALUE as u64 >= bytes).then_some(())
-    })
-    .await;
+    until_written(&writers, bytes).await;
     assert!(writers.stop().await.lost.is_empty());
     others.mark();
     let_pass_async(CAUGHT_UP / 2).await;
@@ -69,9 +77,6 @@ async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_client_n
 /// compacted.
 const DIRECTORY: u64 = 3 << 29;
 
-/// The minimum number of bytes written within one wait timeout.
-const STEP: u64 = 128 << 20;
-
 /// The same few values are written again and again, until a disk of several times that size would be full if each write
 /// were kept for the store that is away.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,19 +88,12 @@ async fn a_store_that_never_comes_back_fills_neither_memory_nor_disk_of_the_othe
     cluster.kill(away);
     let large = WriteLoad { clients: 4, keys: 50, value_size: VALUE, pause: Duration::ZERO };
     let writers = Writers::start(cluster.scheduler(), large, 3);
-    let written = || writers.acknowledged() * VALUE as u64;
-    let until_written = async |bytes: u64| {
-        while written() < bytes {
-            let next = bytes.min(written() + STEP);
-            until_async("more is written", async || (written() >= next).then_some(())).await;
-        }
-    };
     let total = if is_full_size() { 3 << 30 } else { 96 << 20 };
     // By then caches and write buffers are as full as they get.
-    until_written(total / 3).await;
+    until_written(&writers, total / 3).await;
     let most = |of: &dyn Fn(usize) -> u64| running.iter().map(|it| of(*it)).max().unwrap_or(0);
     let memory_before = most(&|store| cluster.resident_bytes(store));
-    until_written(total).await;
+    until_written(&writers, total).await;
     let memory = most(&|store| cluster.resident_bytes(store));
     let disk = most(&|store| cluster.disk_bytes(store));
     println!(
