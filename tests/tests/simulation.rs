@@ -90,7 +90,8 @@ const GOVERNED: Kind = Kind {
     name: "governed",
     settings: |seed| Settings { governed: true, ..Settings::of_seed(seed) },
     usual: 15,
-    kept: &[],
+    // A removed, uninitialised replica whose only known peer was removed too: it must ask the scheduler.
+    kept: &[17_987_424_590_177],
     // Stores are away for longer than in other kinds.
     is_thin: |summary| has_less_than(300, summary),
     events: &[

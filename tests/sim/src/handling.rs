@@ -288,6 +288,26 @@ impl World {
         self.post_letters(number)
     }
 
+    /// Has the scheduler judge the replicas of a store that have lost contact with all their peers.
+    fn answer_orphans(&mut self, node: usize) {
+        let Some(store) = &mut self.nodes[node].store else {
+            return;
+        };
+        let orphans = store.take_orphaned();
+        for orphan in orphans.iter().filter(|_| self.network.reaches_scheduler(node)) {
+            let own = self.invariants.shown(node).find(|status| status.peer.id == orphan.peer.id);
+            if let Some(verdict) =
+                own.and_then(|own| self.scheduler.judge_orphan(orphan, &own.region))
+            {
+                self.trace.count("orphan told by the scheduler");
+                self.queue.plan(
+                    self.now + MILLISECOND,
+                    Event::Deliver { node, message: Box::new(verdict) },
+                );
+            }
+        }
+    }
+
     fn send(&mut self, from: usize, mut message: RaftMessage) {
         let Some(to) = self.node_of(message.to_peer.unwrap_or_default().store_id) else { return };
         if kind_of(&message.message) == Some(MessageType::MsgSnapshot) {

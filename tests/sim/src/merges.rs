@@ -1,4 +1,4 @@
-//! What runs with merges add: a plot, and the scheduler's answer to replicas that hear from no peer.
+//! What runs with merges add: a plot.
 //!
 //! A merge takes a few milliseconds, so random faults would seldom hit one. The plot waits until a replica says that
 //! it is ready, and then takes its store away: the others go on with the merge, and this one must catch up with it.
@@ -39,25 +39,5 @@ impl World {
         };
         self.queue.plan(self.now + self.rng.below(MILLISECOND), silence);
         self.queue.plan(end, Event::Reunite);
-    }
-
-    /// Has the scheduler judge the replicas of a store that have lost contact with all their peers.
-    pub(super) fn answer_orphans(&mut self, node: usize) {
-        let Some(store) = self.nodes[node].store.as_mut().filter(|_| self.settings.merges) else {
-            return;
-        };
-        let orphans = store.take_orphaned();
-        for orphan in orphans.iter().filter(|_| self.network.reaches_scheduler(node)) {
-            let own = self.invariants.shown(node).find(|status| status.peer.id == orphan.peer.id);
-            if let Some(verdict) =
-                own.and_then(|own| self.scheduler.judge_orphan(orphan, &own.region))
-            {
-                self.trace.count("orphan told by the scheduler");
-                self.queue.plan(
-                    self.now + MILLISECOND,
-                    Event::Deliver { node, message: Box::new(verdict) },
-                );
-            }
-        }
     }
 }
