@@ -16,7 +16,8 @@ use std::pin::Pin;
 use bytes::Bytes;
 use skerry_proto::pdpb::pd_client::PdClient;
 use skerry_proto::pdpb::{
-    GetMembersRequest, GetRegionRequest, GetStoreRequest, RequestHeader, SplitRegionsRequest,
+    GetMembersRequest, GetRegionByIdRequest, GetRegionRequest, GetStoreRequest, RequestHeader,
+    SplitRegionsRequest,
 };
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::{errorpb, kvrpcpb, metapb};
@@ -26,6 +27,7 @@ use tonic::codegen::{Body as _, Service as _};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
+use crate::process::ctl;
 use crate::wait::PATIENCE;
 
 /// The mode of a cluster, as fixed when it was bootstrapped.
@@ -176,6 +178,24 @@ impl RawClient {
         let Leader { store, context } =
             Leader::of_region(address, key.clone(), ApiVersion::V1).await?;
         Ok(RawClient { store, context, prefix: b"" })
+    }
+
+    /// Makes another replica the leader, and waits until the scheduler at `address` knows. This client does not follow.
+    pub async fn transfer_leader(&self, address: SocketAddr) {
+        let region_id = self.context.region_id;
+        let mut scheduler = scheduler(address);
+        let cluster_id = cluster_id(&mut scheduler).await.expect("the scheduler answers");
+        let header = Some(RequestHeader { cluster_id, ..RequestHeader::default() });
+        let mut look_up = async || {
+            let question = GetRegionByIdRequest { header: header.clone(), region_id };
+            scheduler.get_region_by_id(question).await.expect("the scheduler answers").into_inner()
+        };
+        let found = look_up().await;
+        let mut peers = found.region.expect("the region is known").peers.into_iter();
+        let target = peers.find(|peer| Some(*peer) != found.leader).expect("a follower").store_id;
+        ctl(address, &format!("operator add transfer-leader {region_id} {target}")).assert_clean();
+        let leads = async || (look_up().await.leader?.store_id == target).then_some(());
+        crate::wait::until_async("the follower leads", leads).await;
     }
 
     /// The context for requests to the region.

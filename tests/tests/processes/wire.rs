@@ -7,7 +7,7 @@ use skerry_proto::metapb;
 use skerry_proto::pdpb::{GetRegionByIdRequest, GetStoreRequest, RequestHeader};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_tests::client::{self, ApiVersion, RawClient};
-use skerry_tests::process::{Ground, Launch, Process};
+use skerry_tests::process::{Ground, Process};
 use skerry_tests::wait::until_async;
 
 mod store_calls;
@@ -59,18 +59,7 @@ impl Cluster {
 
     /// Hands the region over to another replica.
     async fn move_leader(&self) {
-        let (peers, leader) = self.replicas().await;
-        let heir = peers.iter().find(|peer| **peer != leader).expect("two follow").store_id;
-        let region = self.client.context().expect("a region").region_id;
-        let scheduler = self.process.addresses().scheduler.to_string();
-        let words = ["operator", "add", "transfer-leader"].map(String::from);
-        let launch = Launch::of("ctl").with("--scheduler-addr", scheduler);
-        let words = words.into_iter().chain([region.to_string(), heir.to_string()]);
-        words.fold(launch, |launch, word| launch.argument(word)).run_to_end().assert_clean();
-        until_async("the other one leads", async || {
-            (self.replicas().await.1.store_id == heir).then_some(())
-        })
-        .await;
+        self.client.transfer_leader(self.process.addresses().scheduler).await;
     }
 
     fn stop(self) {
