@@ -7,7 +7,9 @@ use skerry_proto::codec::encode_bytes;
 
 use super::world::World;
 use super::*;
-use crate::schedule::rules::{Edit, Role, Rule};
+use crate::schedule::checkers::{Verdict, rule};
+use crate::schedule::operator::{Plan, Task};
+use crate::schedule::rules::{Edit, Replica, Role, Rule};
 
 /// `app/near` and `2 voter zone=a,b disk!=hdd from:k to:m apart:zone isolated:zone index:1 override`, or `delete`.
 pub(super) fn parse_edit(name: &str, text: &str) -> Edit {
@@ -74,40 +76,93 @@ fn any_rule(roles: &'static [&'static str]) -> impl Strategy<Value = String> {
     })
 }
 
-/// Sets the rules, lets time pass, and compares the regions with them without the help of a fit.
-fn assert_obeyed(world: &mut World, texts: &[String]) {
+fn seven_stores(regions: u64) -> World {
+    let mut world = World::new();
+    world.begin(7, regions, "1 4 6", 1, [true, false]).expect("a cluster");
+    world.zones(&ZONES.map(String::from)).expect("labels");
+    let fast = [("store-limit".to_string(), json!(100_000))].into_iter().collect();
+    let decision = world.cluster.change_settings(&fast);
+    world.take(decision).expect("a limit");
+    world
+}
+
+fn set_rules(world: &mut World, texts: &[String]) {
     let edits = texts.iter().enumerate().map(|(id, text)| parse_edit(&format!("g/{id}"), text));
     let decision = world.cluster.edit_rules([Edit::Clear].into_iter().chain(edits).collect());
     world.take(decision).expect("these rules are allowed");
-    world.run_for(10);
-    assert_eq!(world.run_for(3), "", "the cluster comes to rest");
+}
+
+/// Whether a region breaks rules that could be obeyed. It is compared with them without the help of a fit.
+fn is_misplaced(world: &World, record: &RegionRecord) -> bool {
     let rules = world.cluster.rules.book().rules();
     let slots: Vec<&Rule> = rules.flat_map(|it| vec![it; it.count as usize]).collect();
     let admits =
         |rule: &Rule, id| rule.admits(world.cluster.store(StoreId::new(id)).expect("known"));
-    if !can_be_assigned(&slots, &[1, 2, 3, 4, 5, 6, 7], &admits) {
-        return;
-    }
-    for record in world.cluster.regions.scan(KeyBounds::ALL, usize::MAX) {
-        let serves = |rule: &Rule, id| {
-            let votes = record.voters().any(|peer| peer.store_id == id);
-            let leads = record.is_led_from(StoreId::new(id));
-            let has_role = match rule.role {
-                Role::Leader => leads,
-                Role::Voter => votes,
-                Role::Follower => votes && !leads,
-                Role::Learner => !votes,
-            };
-            has_role && admits(rule, id)
+    let serves = |rule: &Rule, id| {
+        let votes = record.voters().any(|peer| peer.store_id == id);
+        let leads = record.is_led_from(StoreId::new(id));
+        let has_role = match rule.role {
+            Role::Leader => leads,
+            Role::Voter => votes,
+            Role::Follower => votes && !leads,
+            Role::Learner => !votes,
         };
-        let stores: Vec<u64> = record.region.peers.iter().map(|peer| peer.store_id).collect();
-        let is_obeyed = stores.len() == slots.len() && can_be_assigned(&slots, &stores, &serves);
-        assert!(is_obeyed, "{:#?}", world.cluster.explain(record.id(), world.now()));
+        has_role && admits(rule, id)
+    };
+    let stores: Vec<u64> = record.region.peers.iter().map(|peer| peer.store_id).collect();
+    let is_obeyed = stores.len() == slots.len() && can_be_assigned(&slots, &stores, &serves);
+    !is_obeyed && can_be_assigned(&slots, &[1, 2, 3, 4, 5, 6, 7], &admits)
+}
+
+/// Starts a region from every placement of voters and learners. The checker's plans must fill slots at no vote's cost,
+/// and may end only where the rules are obeyed.
+fn assert_never_stuck(texts: &[String]) {
+    let mut world = seven_stores(1);
+    set_rules(&mut world, texts);
+    let view = world.cluster.view(world.now());
+    let mut record = RegionRecord::clone(view.regions.by_key(b"").expect("one region"));
+    for placement in 0..3_u64.pow(7) {
+        let peer = |id: u64| {
+            let digit = placement / 3_u64.pow(id as u32 - 1) % 3;
+            let role = *[PeerRole::Voter, PeerRole::Learner].get(digit as usize)?;
+            Some(Peer { id, store_id: id, role: role.into() })
+        };
+        record.region.peers = (1..=7).filter_map(peer).collect();
+        let Some(leader) = record.voters().next().copied() else { continue };
+        record.leader = Some(leader);
+        let Verdict::Do(Plan { name, task: Task::Reach(goal), .. }) = rule::check(&view, &record)
+        else {
+            assert!(!is_misplaced(&world, &record), "{} is stuck", record.region);
+            continue;
+        };
+        let needed = record.voters().count().min(view.rules.voters_at(b""));
+        assert!(goal.voters.len() >= needed, "{} loses a vote: {goal:?}", record.region);
+        if name == "change-role-by-rule" && goal.new_replicas(&record) > 0 {
+            let before = view.fit(&record).expect("it has rules");
+            let after = goal.voters.iter().chain(&goal.learners).fold(before.clone(), |fit, id| {
+                let store = view.stores.get(*id).expect("known");
+                fit.with(Replica { store, votes: goal.voters.contains(id) })
+            });
+            assert!(after.assigned() > before.assigned(), "{}: {goal:?}", record.region);
+        }
+    }
+}
+
+/// Under these rules, some placements need several role changes for one slot. The last cannot be obeyed.
+#[test]
+fn no_placement_is_stuck_if_role_changes_would_fill_a_slot() {
+    for book in [
+        "2 voter zone!=a; 2 learner zone=c; 1 learner",
+        "1 voter zone!=c; 1 voter zone=c; 3 learner zone=a; 2 learner zone!=a",
+        "2 voter zone!=a; 2 learner zone=c; 2 learner zone=b; 1 learner",
+    ] {
+        assert_never_stuck(&book.split("; ").map(String::from).collect::<Vec<_>>());
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
+    // A case takes a second, and is small enough to read as it is.
+    #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
     fn rules_that_can_be_obeyed_are_and_the_cluster_comes_to_rest(
@@ -119,14 +174,15 @@ proptest! {
             2,
         ),
     ) {
-        let mut world = World::new();
-        world.begin(7, 5, "1 4 6", 1, [true, false]).expect("a cluster");
-        world.zones(&ZONES.map(String::from)).expect("labels");
-        let fast = [("store-limit".to_string(), json!(100_000))].into_iter().collect();
-        let decision = world.cluster.change_settings(&fast);
-        world.take(decision).expect("a limit");
+        let mut world = seven_stores(5);
         for (first, others) in books {
-            assert_obeyed(&mut world, &[vec![first], others].concat());
+            set_rules(&mut world, &[vec![first], others].concat());
+            world.run_for(10);
+            assert_eq!(world.run_for(3), "", "the cluster comes to rest");
+            for record in world.cluster.regions.scan(KeyBounds::ALL, usize::MAX) {
+                let explained = || world.cluster.explain(record.id(), world.now());
+                assert!(!is_misplaced(&world, &record), "{:#?}", explained());
+            }
         }
     }
 }

@@ -4,7 +4,7 @@
 //! 1. *Split* a region that spans different rules. Nothing else is done until then.
 //! 2. *Fill* a free slot, voters first, with an existing learner or on the best store. If that makes a voter redundant,
 //!    the new one replaces it.
-//! 3. *Change a role*, if the only stores for a slot have replicas of the other kind.
+//! 3. *Change roles*, if the only stores for a slot have replicas of the other kind.
 //! 4. *Transfer leadership* to the replica with the best claim.
 //! 5. *Remove* a replica that no rule needs.
 //! 6. *Spread* the replicas of a rule by its location labels. Only the patrol checks this.
@@ -12,6 +12,8 @@
 //! **Invariant.** A voter is removed without replacement only when all voter slots are filled, and a healthy voter only
 //! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
 //! Checked by `rule_shortage`.
+
+use std::collections::{BTreeSet, VecDeque};
 
 use skerry_proto::etcd::is_reserved;
 use skerry_proto::metapb::Peer;
@@ -45,7 +47,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
         return Verdict::Do(Plan { region: record.id(), name, kind, priority, task });
     }
     let case = Case { view, record, leader: leader.store(), fit };
-    let steps = [Case::fill, Case::change_role, Case::hand_over, Case::remove, Case::spread];
+    let steps = [Case::fill, Case::change_roles, Case::hand_over, Case::remove, Case::spread];
     first_to_do(steps.iter().map(|step| step(&case)))
 }
 
@@ -133,29 +135,49 @@ impl<'a> Case<'a> {
         }
     }
 
-    fn change_role(&self) -> Verdict {
-        let open = self.fit.open();
-        let changed = self.fit.replicas().iter().map(|it| Replica { votes: !it.votes, ..*it });
-        let mut useful = changed.filter(|it| open.iter().any(|rule| it.suits(rule)));
-        let goal = useful.find_map(|changed| self.with_role(changed));
-        goal.map_or(Verdict::Well, |goal| Verdict::Do(self.plan("change-role-by-rule", goal)))
+    /// Finds the shortest chain of role changes that fills a slot. Each replica takes the slot that the one before it
+    /// has left, and a recruit takes the last. One operator does it all, because a part of a chain gains nothing.
+    fn change_roles(&self) -> Verdict {
+        if self.fit.lacking().next().is_none() {
+            return Verdict::Well;
+        }
+        let start = |goal| Verdict::Do(self.plan("change-role-by-rule", goal));
+        let mut chains = VecDeque::from([(self.fit.clone(), Goal::unchanged(self.record), None)]);
+        let mut tried = BTreeSet::new();
+        while let Some((fit, goal, vacated)) = chains.pop_front() {
+            let open = fit.open();
+            // Demotions and promotions alternate, so that no vote is lost.
+            for replica in self.fit.replicas().iter().filter(|it| Some(it.votes) != vacated) {
+                let store = replica.store.id();
+                let changed = Replica { votes: !replica.votes, ..*replica };
+                if tried.contains(&store) || !open.iter().any(|rule| changed.suits(rule)) {
+                    continue;
+                }
+                let Some((peer, after)) = self.with_role(&fit, changed) else { continue };
+                tried.insert(store);
+                if after.assigned() > self.fit.assigned() {
+                    // There is no standalone demotion step: remove the voter now, and add a learner later.
+                    if vacated.is_none() && !changed.votes && self.may_go(peer) {
+                        return start(goal.without(store));
+                    }
+                    continue;
+                }
+                let goal = goal.clone().with(store, changed.votes);
+                match self.recruit(&after, replica.votes) {
+                    Ok(last) => return start(goal.with(last.store.id(), last.votes)),
+                    Err(_) => chains.push_back((after, goal, Some(replica.votes))),
+                }
+            }
+        }
+        Verdict::Well
     }
 
-    /// The goal in which a replica switches role, and another replica takes over its slot if it had one.
-    fn with_role(&self, changed: Replica<'a>) -> Option<Goal> {
-        let (store, after) = (changed.store.id(), self.fit.with(changed));
+    /// The peer and the resulting fit, if a replica can switch its role now.
+    fn with_role(&self, fit: &Fit<'a>, changed: Replica<'a>) -> Option<(&'a Peer, Fit<'a>)> {
+        let (store, after) = (changed.store.id(), fit.with(changed));
         let peer = self.record.region.peer_on_store(store)?;
         let is_ready = self.record.is_well(peer) && self.view.is_up(store);
-        if !is_ready || after.new_breach(&self.fit, changed.store).is_some() {
-            return None;
-        }
-        let goal = Goal::unchanged(self.record).without(store);
-        if after.assigned() > self.fit.assigned() {
-            // There is no standalone demotion step: remove the voter now, and add a learner later.
-            return (!changed.votes && self.may_go(peer)).then_some(goal);
-        }
-        let successor = self.recruit(&after, !changed.votes).ok()?;
-        Some(goal.with(store, changed.votes).with(successor.store.id(), successor.votes))
+        (is_ready && after.new_breach(fit, changed.store).is_none()).then_some((peer, after))
     }
 
     fn hand_over(&self) -> Verdict {
