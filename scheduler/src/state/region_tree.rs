@@ -3,8 +3,8 @@
 //! The tree is always slightly stale and may have holes. These epoch rules, applied to every incoming region, keep it
 //! from going backwards:
 //!
-//! 1. A region is refused if any region it overlaps has a higher version, or if the tree's own record of
-//!    the same region has a higher version, configuration version or term.
+//! 1. A region is refused if any of its keys has had a higher version, even if it is in a hole now, or if the tree's
+//!    own record of the same region has a higher version, configuration version or term.
 //! 2. If two overlapping regions, or two ranges of one region, have the *same* version, one must be wrong. The known
 //!    record wins if its leader has reported to this scheduler, and loses if it came only from disk or bootstrap.
 //! 3. An accepted region replaces its own older record and every region it overlaps, in one step.
@@ -14,7 +14,8 @@
 //! **Invariant.** Regions in the tree never overlap, both maps hold the same regions, and the tallies of stores
 //! ([`tally`]) match them. Checked by `every_key_has_at_most_one_region_and_its_version_never_falls`.
 //!
-//! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores.
+//! What it does not do: it never invents a region to fill a hole, and it knows nothing of stores. The versions of holes
+//! are not saved: after a restart a stale region may fill one, until the true owner reports.
 
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -251,6 +252,9 @@ pub struct RegionTree {
     by_id: BTreeMap<RegionId, Arc<RegionRecord>>,
     /// Start key of each region. Ranges do not overlap, so starts are as good as ranges.
     by_start: BTreeMap<Bytes, RegionId>,
+    /// The version that the keys from each of these on had last. It outlasts the records, so that a late heartbeat
+    /// cannot bring a merged region back into the hole that a later split has left.
+    versions: BTreeMap<Bytes, u64>,
     tallies: Tallies,
     /// The number of regions with a known leader.
     reported: usize,
@@ -275,6 +279,7 @@ impl RegionTree {
         }
         // Its old range need not overlap the new one.
         self.remove(id);
+        self.set_version(&record.region);
         self.tallies.add(&record);
         self.reported += usize::from(record.has_leader());
         self.by_start.insert(record.region.start_key.clone(), id);
@@ -383,6 +388,28 @@ impl RegionTree {
         self.scan(range, usize::MAX)
     }
 
+    fn version_at(&self, key: &[u8]) -> u64 {
+        let mut before = self.versions.range::<[u8], _>((Unbounded, Included(key)));
+        before.next_back().map_or(0, |(_, version)| *version)
+    }
+
+    /// The entries of `versions` inside `range`, without one at its start.
+    fn versions_inside(&self, range: KeyBounds<'_>) -> impl Iterator<Item = (&Bytes, &u64)> {
+        let later = self.versions.range::<[u8], _>((Excluded(range.start), Unbounded));
+        later.take_while(move |(start, _)| is_before_end(start, range.end))
+    }
+
+    fn set_version(&mut self, region: &Region) {
+        if !region.end_key.is_empty() {
+            self.versions.insert(region.end_key.clone(), self.version_at(&region.end_key));
+        }
+        let inside = self.versions_inside(region.bounds()).map(|(start, _)| start.clone());
+        for start in inside.collect::<Vec<_>>() {
+            self.versions.remove(&start);
+        }
+        self.versions.insert(region.start_key.clone(), region.epoch().version);
+    }
+
     /// Applies rules 1 and 2 of the module docs.
     fn check(&self, record: &RegionRecord) -> Result<()> {
         planted!(StaleHeartbeat, return Ok(()));
@@ -408,6 +435,14 @@ impl RegionTree {
             if !must_give_way {
                 return Err(stale(record, &known));
             }
+        }
+        let inside = self.versions_inside(record.region.bounds()).map(|(_, version)| *version);
+        let newest = inside.fold(self.version_at(&record.region.start_key), u64::max);
+        if epoch.version < newest {
+            return Err(Error::StaleRegion(format!(
+                "region is stale: reported {}, but its keys have had version {newest}",
+                record.region
+            )));
         }
         Ok(())
     }
@@ -488,20 +523,19 @@ mod tests {
         ) {
             let probes: [&[u8]; 6] = [b"", b"a", b"b", b"c", b"d", b"z"];
             let mut tree = RegionTree::default();
+            let mut newest = probes.map(|_| 0);
             for report in reports {
-                let version = |tree: &RegionTree, key: &[u8]| {
-                    tree.by_key(key).map_or(0, |record| record.region.epoch().version)
-                };
-                let before = probes.map(|key| version(&tree, key));
                 let (id, bounds) = (report.id(), report.region.clone());
                 let accepted = tree.accept(report).is_ok();
-                for (key, before) in probes.iter().zip(before) {
+                for (key, newest) in probes.iter().zip(&mut newest) {
                     let owners = owners(&tree, key);
                     prop_assert!(owners.len() <= 1, "{:?} at {:?}", owners, key);
                     prop_assert_eq!(tree.by_key(key).map(|record| record.id()), owners.first().copied());
                     // A key may fall into a hole, but never back to an older region.
-                    let after = version(&tree, key);
-                    prop_assert!(after == 0 || after >= before, "{:?}: {} to {}", key, before, after);
+                    let version = tree.by_key(key).map_or(*newest, |it| it.region.epoch().version);
+                    prop_assert!(version >= *newest, "{:?}: {} to {}", key, newest, version);
+                    prop_assert_eq!(tree.version_at(key), version);
+                    *newest = version;
                     if accepted && bounds.contains_key(key) {
                         prop_assert_eq!(owners, vec![id]);
                     }
