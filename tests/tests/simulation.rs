@@ -356,8 +356,18 @@ const MERGE: Kind = Kind {
     usual: 32,
     // False alarms: a hang that a restart had ended, and replicas that were absorbed or counted right after a restart.
     // Then: after a restart, a target applied its absorb before the source had started; a false alarm when a merge
-    // lowered the share of reported regions; a region lost its majority to learners that were added twice.
-    kept: &[64, 427, 1_227_256, 17_985_966_770_011, 17_986_554_230_208, 17_986_554_230_388],
+    // lowered the share of reported regions; a region lost its majority to learners that were added twice; a store
+    // became a tombstone by an outdated heartbeat; a late heartbeat brought a merged region back.
+    kept: &[
+        64,
+        427,
+        1_227_256,
+        17_985_966_770_011,
+        17_986_554_230_208,
+        17_986_554_230_388,
+        17_987_424_590_004,
+        17_987_424_590_292,
+    ],
     is_thin: |_| false,
     events: &[
         "merge",

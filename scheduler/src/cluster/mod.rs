@@ -647,6 +647,9 @@ impl Cluster {
         let replaced = self.regions.accept(record)?;
         if !saved {
             self.unsaved.insert(id);
+            for peer in self.regions.get(id).iter().flat_map(|it| &it.region.peers) {
+                self.stores.note_replica(peer.store());
+            }
         }
         for gone in &replaced {
             self.kept_learners.remove(gone);

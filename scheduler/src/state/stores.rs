@@ -325,6 +325,14 @@ impl Stores {
         }
     }
 
+    /// Corrects the last heartbeat of a store that was empty then, and has been given a replica since. If no further
+    /// heartbeat came, that one would allow the store to become a tombstone.
+    pub fn note_replica(&mut self, id: StoreId) {
+        if let Some(heartbeat) = self.records.get_mut(&id).and_then(|it| it.heartbeat.as_mut()) {
+            heartbeat.stats.region_count = heartbeat.stats.region_count.max(1);
+        }
+    }
+
     /// Takes a store out of the list.
     pub fn remove(&mut self, id: StoreId) {
         self.records.remove(&id);
