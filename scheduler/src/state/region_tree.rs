@@ -400,14 +400,17 @@ impl RegionTree {
     }
 
     fn set_version(&mut self, region: &Region) {
-        if !region.end_key.is_empty() {
-            self.versions.insert(region.end_key.clone(), self.version_at(&region.end_key));
+        // Copies, because the keys of a heartbeat would keep its whole network buffer alive.
+        let [start, end] =
+            [&region.start_key, &region.end_key].map(|it| Bytes::copy_from_slice(it));
+        if !end.is_empty() {
+            self.versions.insert(end, self.version_at(&region.end_key));
         }
-        let inside = self.versions_inside(region.bounds()).map(|(start, _)| start.clone());
-        for start in inside.collect::<Vec<_>>() {
-            self.versions.remove(&start);
+        let inside = self.versions_inside(region.bounds()).map(|(key, _)| key.clone());
+        for key in inside.collect::<Vec<_>>() {
+            self.versions.remove(&key);
         }
-        self.versions.insert(region.start_key.clone(), region.epoch().version);
+        self.versions.insert(start, region.epoch().version);
     }
 
     /// Applies rules 1 and 2 of the module docs.

@@ -12,6 +12,8 @@
 //! **Invariant.** A voter is removed without replacement only when all voter slots are filled, and a healthy voter only
 //! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
 //! Checked by `rule_shortage`.
+//!
+//! What it does not do: while several roles change, it keeps the number of voters, but not their isolation.
 
 use std::collections::{BTreeSet, VecDeque};
 
