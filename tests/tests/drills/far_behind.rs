@@ -41,6 +41,10 @@ async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_client_n
     let writers = Writers::start_below(cluster.scheduler(), "big/", large, 2);
     until_written(&writers, bytes).await;
     assert!(writers.stop().await.lost.is_empty());
+    if is_full_size() {
+        // Writes are slow for some seconds after that load, and an inflated baseline would accept a slow catch-up.
+        let_pass_async(CAUGHT_UP).await;
+    }
     others.mark();
     let_pass_async(CAUGHT_UP / 2).await;
     let before = others.p99();
@@ -60,17 +64,18 @@ async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_client_n
     })
     .await;
     cluster.until_whole(3).await;
-    accept("a store with much to catch up on", watch.elapsed(), CAUGHT_UP);
-    let longest = others.longest();
-    println!("drill: before, 99 of a hundred writes of others took {before:.2?} at most");
-    accept("99 of a hundred writes of others while a store catches up", others.p99(), 2 * before);
-    println!("drill: the longest took {longest:.2?}");
+    let (took, p99, longest) = (watch.elapsed(), others.p99(), others.longest());
     let more = most.saturating_sub(memory_before);
     println!("drill: no process took more than {} MiB more meanwhile", more >> 20);
     assert!(more <= MORE_MEMORY, "{} MiB more", more >> 20);
     let outcome = others.stop().await;
     assert!(outcome.failures.is_empty() && outcome.lost.is_empty(), "{outcome:?}");
     cluster.stop();
+    // The times come last, so that a slow run cannot hide a lost write.
+    println!("drill: the p99 of other writes was {before:.2?} before the catch-up");
+    println!("drill: the longest write during it took {longest:.2?}");
+    accept("a store with much to catch up on", took, CAUGHT_UP);
+    accept("the p99 of other writes while a store catches up", p99, 2 * before);
 }
 
 /// The limit on a store's directory size. It allows for old values, logs kept for the absent store, and files not yet
