@@ -71,6 +71,8 @@ pub mod terminal;
 pub mod wait;
 pub mod wrong_clock;
 
+use std::time::Duration;
+
 pub use skerry_sim::{number_from_environment, text_from_environment};
 
 /// Begins a line of a test's output that says what the test could not check. `runner` counts such a test as skipped.
@@ -89,8 +91,73 @@ pub fn is_full_size() -> bool {
     text_from_environment("TIER").is_some_and(|tier| tier == "nightly")
 }
 
-/// Checks a duration or a rate, at full size only: a machine that also runs other tests may be arbitrarily slow.
-#[track_caller]
-pub fn assert_in_time(holds: bool, measured: impl std::fmt::Display) {
-    assert!(holds || !is_full_size(), "{measured}");
+/// Checks durations and rates, at full size only: a machine that also runs other tests may be arbitrarily slow.
+///
+/// A missed limit fails the test when this is dropped, so that a slow run still gets to its checks for lost writes.
+pub struct TimeLimits {
+    are_enforced: bool,
+    /// With `SKERRY_KEEP_FAILED`, because a test that runs to its end deletes its logs and data.
+    fails_at_once: bool,
+    missed: Vec<String>,
+}
+
+impl TimeLimits {
+    pub fn at_full_size() -> TimeLimits {
+        let fails_at_once = text_from_environment("SKERRY_KEEP_FAILED").is_some();
+        TimeLimits { are_enforced: is_full_size(), fails_at_once, missed: Vec::new() }
+    }
+
+    #[track_caller]
+    pub fn check(&mut self, holds: bool, measured: impl std::fmt::Display) {
+        if self.are_enforced && !holds {
+            assert!(!self.fails_at_once, "too slow: {measured}");
+            self.missed.push(format!("{}: {measured}", std::panic::Location::caller()));
+        }
+    }
+
+    /// Prints a duration, and checks it.
+    #[track_caller]
+    pub fn at_most(&mut self, what: &str, took: Duration, limit: Duration) {
+        println!("drill: {what}: {took:.2?}, accepted {limit:?}");
+        self.check(took <= limit, format!("{what}: {took:?}"));
+    }
+}
+
+impl Drop for TimeLimits {
+    fn drop(&mut self) {
+        assert!(self.missed.is_empty() || std::thread::panicking(), "too slow: {:#?}", self.missed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn missed(are_enforced: bool) -> TimeLimits {
+        let mut limits = TimeLimits { are_enforced, fails_at_once: false, missed: Vec::new() };
+        limits.at_most("a pause", Duration::from_secs(2), Duration::from_secs(1));
+        limits
+    }
+
+    #[test]
+    #[should_panic(expected = "a pause: 2s")]
+    fn a_missed_limit_fails_the_test() {
+        missed(true);
+    }
+
+    #[test]
+    #[should_panic(expected = "a write was lost")]
+    fn a_missed_limit_does_not_hide_a_later_failure() {
+        drop(missed(false));
+        let _limits = missed(true);
+        panic!("a write was lost");
+    }
+
+    #[test]
+    #[should_panic(expected = "too slow: a pause")]
+    fn it_fails_at_once_if_logs_are_to_be_kept() {
+        let mut limits = TimeLimits { are_enforced: true, fails_at_once: true, missed: Vec::new() };
+        limits.check(false, "a pause");
+        panic!("it went on");
+    }
 }

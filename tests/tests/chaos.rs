@@ -8,7 +8,7 @@ use std::time::Duration;
 use skerry_base::time::splitmix64;
 use skerry_tests::chaos::{Cluster, Ledger, Load, WatchedBank};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
-use skerry_tests::{assert_in_time, is_full_size, number_from_environment};
+use skerry_tests::{TimeLimits, is_full_size, number_from_environment};
 
 const CLIENTS: usize = 8;
 /// How soon after its leader has died a region must take writes again, at the default configuration.
@@ -112,6 +112,7 @@ fn cut_connections(cluster: &Cluster, leader: usize, mishap: Mishap, draw: u64) 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
+    let mut limits = TimeLimits::at_full_size();
     let seconds =
         number_from_environment("CHAOS_SECONDS").unwrap_or(if is_full_size() { 600 } else { 30 });
     let seed = number_from_environment("CHAOS_SEED").unwrap_or(2026);
@@ -160,8 +161,8 @@ async fn killed_stores_lose_nothing_and_every_history_has_an_order() {
         pauses.len()
     );
     assert!(checked.done > 50 * happened.len(), "too few operations to mean anything");
-    assert_in_time(checked.done > 20 * seconds as usize, "too few operations for this time");
-    assert_in_time(pauses.last().is_none_or(|longest| *longest < PAUSE_MAX), format!("{pauses:?}"));
+    limits.check(checked.done > 20 * seconds as usize, "too few operations for this time");
+    limits.check(pauses.last().is_none_or(|longest| *longest < PAUSE_MAX), format!("{pauses:?}"));
 }
 
 /// Checks that partitions really affect the stores' traffic: an isolated leader is replaced.

@@ -23,9 +23,7 @@
 //!
 //! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
 
-use std::time::Duration;
-
-use skerry_tests::{assert_in_time, is_full_size};
+use skerry_tests::{TimeLimits, is_full_size};
 
 mod drills {
     mod alerts;
@@ -41,11 +39,4 @@ mod drills {
     mod scheduler_away;
     mod scheduler_lost;
     mod standby;
-}
-
-/// Prints a duration, and at full size fails if it exceeds the limit.
-#[track_caller]
-fn accept(what: &str, took: Duration, accepted: Duration) {
-    println!("drill: {what}: {took:.2?}, accepted {accepted:?}");
-    assert_in_time(took <= accepted, format!("{what}: {took:?}"));
 }

@@ -25,7 +25,7 @@ use skerry_tests::chaos::{
 };
 use skerry_tests::process::ctl;
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
-use skerry_tests::{client, is_full_size};
+use skerry_tests::{TimeLimits, client, is_full_size};
 
 /// Stores of every cluster here; regions have a replica on three of them.
 const STORES: usize = 4;
@@ -57,13 +57,11 @@ struct Size {
     measured: Duration,
     rest: Duration,
     scheduler_kills: usize,
-    is_full: bool,
 }
 
 impl Size {
     fn wanted() -> Size {
-        let is_full = is_full_size();
-        match is_full {
+        match is_full_size() {
             true => Size {
                 regions: 200,
                 regions_to_spread: 1_000,
@@ -72,7 +70,6 @@ impl Size {
                 measured: Duration::from_secs(15),
                 rest: Duration::from_secs(300),
                 scheduler_kills: 50,
-                is_full,
             },
             false => Size {
                 regions: 40,
@@ -82,7 +79,6 @@ impl Size {
                 measured: Duration::from_secs(1),
                 rest: Duration::from_secs(3),
                 scheduler_kills: 10,
-                is_full,
             },
         }
     }
@@ -293,6 +289,7 @@ fn what_was_done(cluster: &Cluster) -> BTreeMap<String, usize> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
+    let mut limits = TimeLimits::at_full_size();
     let size = Size::wanted();
     let cluster = Cluster::start_configured(STORES, &size.configuration()).await;
     let scheduler = cluster.scheduler();
@@ -339,8 +336,7 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
         "{moves} moves where {least} do: {:#?}",
         what_was_done(&cluster)
     );
-    // On a machine that runs other tests a rate means nothing.
-    assert!(!size.is_full || rate >= 0.7 * rate_before, "{rate:.0} of {rate_before:.0}");
+    limits.check(rate >= 0.7 * rate_before, format!("{rate:.0} of {rate_before:.0}"));
 
     let busy = Writers::start(scheduler, WriteLoad { pause: Duration::ZERO, ..STEADY }, 9);
     let_pass_async(size.rest).await;

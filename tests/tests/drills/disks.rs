@@ -5,7 +5,7 @@ use std::time::Duration;
 use skerry_tests::chaos::{Cluster, Steady, WriteLoad, Writers};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 
-use crate::{accept, is_full_size};
+use crate::{TimeLimits, is_full_size};
 
 /// How soon others must lead.
 const HANDED_OVER: Duration = Duration::from_secs(5);
@@ -18,6 +18,7 @@ const KEPT: f64 = 0.7;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
+    let mut limits = TimeLimits::at_full_size();
     // A minute at full size, less in the smoke test.
     let soon = if is_full_size() { "" } else { "[raftstore]\nhang-ticks-max = 100\n" };
     let Some(mut cluster) = Cluster::start_on_slow_disks(3, soon).await else { return };
@@ -28,7 +29,7 @@ async fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
     let watch = Stopwatch::start();
     cluster.disk(leader).hangs();
     let_pass_async(Duration::from_secs(1)).await;
-    accept("a pause while the leader's disk hangs", client.pause().await, HANDED_OVER);
+    limits.at_most("a pause while the leader's disk hangs", client.pause().await, HANDED_OVER);
     let ended = loop {
         if let Some(ended) = cluster.ended(leader) {
             break ended;
@@ -37,7 +38,7 @@ async fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
         let_pass_async(Duration::from_millis(100)).await;
     };
     ended.assert_failed(&["hang-ticks-max"]);
-    accept("the end of a process whose disk hangs", watch.elapsed(), ENDED);
+    limits.at_most("the end of a process whose disk hangs", watch.elapsed(), ENDED);
     cluster.disk(leader).takes(Duration::ZERO);
     cluster.revive(leader);
     cluster.until_whole(3).await;
@@ -47,6 +48,7 @@ async fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_keep_their_rate_while_one_disk_is_slow() {
+    let mut limits = TimeLimits::at_full_size();
     let Some(cluster) = Cluster::start_on_slow_disks(3, "").await else { return };
     let habit = WriteLoad { clients: 8, keys: 100, value_size: 1_000, pause: Duration::ZERO };
     let writers = Writers::start(cluster.scheduler(), habit, 18);
@@ -61,7 +63,7 @@ async fn clients_keep_their_rate_while_one_disk_is_slow() {
         println!(
             "drill: {rate:.0} writes a second while one disk takes {delay:?} for a sync, {before:.0} before"
         );
-        skerry_tests::assert_in_time(rate > KEPT * before, format!("{rate} of {before}"));
+        limits.check(rate > KEPT * before, format!("{rate} of {before}"));
     }
     cluster.disk(leader).takes(Duration::ZERO);
     let outcome = writers.stop().await;

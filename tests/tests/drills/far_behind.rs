@@ -5,7 +5,7 @@ use std::time::Duration;
 use skerry_tests::chaos::{Cluster, WriteLoad, Writers};
 use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
 
-use crate::{accept, is_full_size};
+use crate::{TimeLimits, is_full_size};
 
 /// How soon the store must have caught up.
 const CAUGHT_UP: Duration = Duration::from_secs(20);
@@ -26,7 +26,8 @@ async fn until_written(writers: &Writers, bytes: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_client_notices() {
+async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_write_fails() {
+    let mut limits = TimeLimits::at_full_size();
     let mut cluster = Cluster::start(3, &[]).await;
     let small =
         WriteLoad { clients: 2, keys: 100, value_size: 100, pause: Duration::from_millis(10) };
@@ -71,11 +72,10 @@ async fn a_store_that_was_away_while_much_was_written_catches_up_and_no_client_n
     let outcome = others.stop().await;
     assert!(outcome.failures.is_empty() && outcome.lost.is_empty(), "{outcome:?}");
     cluster.stop();
-    // The times come last, so that a slow run cannot hide a lost write.
     println!("drill: the p99 of other writes was {before:.2?} before the catch-up");
     println!("drill: the longest write during it took {longest:.2?}");
-    accept("a store with much to catch up on", took, CAUGHT_UP);
-    accept("the p99 of other writes while a store catches up", p99, 2 * before);
+    limits.at_most("a store with much to catch up on", took, CAUGHT_UP);
+    limits.at_most("the p99 of other writes while a store catches up", p99, 2 * before);
 }
 
 /// The limit on a store's directory size. It allows for old values, logs kept for the absent store, and files not yet

@@ -14,7 +14,7 @@ use skerry_tests::{go, python};
 use tikv_client::TransactionClient;
 use tokio::runtime::Runtime;
 
-use crate::{accept, is_full_size};
+use crate::{TimeLimits, is_full_size};
 
 /// The Rust client reconnects at most once a second, and gives up on a second failure within that time.
 const BETWEEN: Duration = Duration::from_millis(1_500);
@@ -118,6 +118,7 @@ async fn commit(client: &TransactionClient, number: u64) -> tikv_client::Result<
 
 #[test]
 fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
+    let mut limits = TimeLimits::at_full_size();
     let (ground, mut members) = (Ground::new(), Members::default());
     members.add(&Members::schedulers(&ground, 3));
     let _store = ground.server(members.address(0)).start();
@@ -154,18 +155,19 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
         clients.names,
         hand_overs[rounds - 1]
     );
-    accept(
+    limits.at_most(
         "the median pause of timestamps at a hand-over",
         hand_overs[rounds / 2],
         Duration::from_millis(50),
     );
-    accept("the median pause at a kill", kills[rounds / 2], Duration::from_secs(1));
-    accept("the longest pause at a kill", kills[rounds - 1], Duration::from_secs(2));
+    limits.at_most("the median pause at a kill", kills[rounds / 2], Duration::from_secs(1));
+    limits.at_most("the longest pause at a kill", kills[rounds - 1], Duration::from_secs(2));
     println!("drill: {} commits, none lost", witness.stop());
 }
 
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced() {
+    let mut limits = TimeLimits::at_full_size();
     let (ground, mut members) = (Ground::new(), Members::default());
     let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
     let mut launches = Members::schedulers(&ground, 3);
@@ -177,7 +179,7 @@ fn a_leader_whose_disk_hangs_is_replaced() {
     witness.pause();
     disk.hangs();
     until("another member leads", || (members.leader() != 0).then_some(()));
-    accept(
+    limits.at_most(
         "the pause of timestamps when the leader's disk hangs",
         witness.pause(),
         Duration::from_secs(2),

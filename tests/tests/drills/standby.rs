@@ -8,7 +8,7 @@ use std::time::Duration;
 use skerry_tests::process::{Ground, Launch, ctl};
 use skerry_tests::wait::{Stopwatch, let_pass, until};
 
-use crate::{accept, is_full_size};
+use crate::{TimeLimits, is_full_size};
 
 /// Each batch is one `juicefs sync` of this many files into a new directory. That needs no mount, and so no root.
 const FILES: usize = 10;
@@ -59,6 +59,7 @@ fn work(
 
 #[test]
 fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
+    let mut limits = TimeLimits::at_full_size();
     if Command::new("juicefs").arg("version").output().is_err() {
         return skerry_tests::not_tested("JuiceFS on a standby", "juicefs is not installed");
     }
@@ -92,7 +93,7 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     last.kill().and_then(|()| last.wait()).unwrap();
 
     ctl(to, "backup promote").assert_clean();
-    accept("the promotion", clock.elapsed() - killed, Duration::from_secs(20));
+    limits.at_most("the promotion", clock.elapsed() - killed, Duration::from_secs(20));
     follower.end().assert_clean();
     for words in ["fsck URL", "fsck URL --path / --recursive"] {
         let log = succeed(juicefs(&ground, to, words));
@@ -105,5 +106,5 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     assert!(kept > 0 && is_whole(&ground.path("found/later")));
     assert!((kept + 1..=ended.len()).all(|batch| !found(batch).exists()), "batch {kept} is lost");
     println!("drill: the standby has {kept} of {} batches of {FILES} files", ended.len());
-    accept("the writes that are lost", killed - ended[kept - 1], Duration::from_secs(10));
+    limits.at_most("the writes that are lost", killed - ended[kept - 1], Duration::from_secs(10));
 }

@@ -233,6 +233,7 @@ async fn write(mut session: Session, writer: u64, round: u64) -> Ledger {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_kills_lose_no_acknowledged_write() {
+    let mut limits = skerry_tests::TimeLimits::at_full_size();
     let ground = Ground::new();
     let launch = ground.playground();
     let mut ledger = Ledger::default();
@@ -255,7 +256,7 @@ async fn fifty_kills_lose_no_acknowledged_write() {
     let writes = ledger.pairs.len() as u64;
     println!("{KILLS} kills, {writes} acknowledged writes kept, slowest start {slowest:?}");
     assert!(writes > KILLS * 20, "too few writes to mean anything");
-    skerry_tests::assert_in_time(slowest < START_TIME_MAX, format!("a start took {slowest:?}"));
+    limits.check(slowest < START_TIME_MAX, format!("a start took {slowest:?}"));
 }
 
 /// Writes until the process kills itself, or kills it after a few dozen writes.

@@ -70,6 +70,7 @@ impl Cluster {
 
 #[test]
 fn a_read_fails_when_its_leader_is_lost_but_not_for_a_transfer() {
+    let mut limits = skerry_tests::TimeLimits::at_full_size();
     let ground = Ground::new();
     let mut cluster = start(&ground);
     let (first, clients) =
@@ -89,7 +90,7 @@ fn a_read_fails_when_its_leader_is_lost_but_not_for_a_transfer() {
     // On a busy machine, the election may be over before the read begins.
     let has_failed =
         follower.get("a").is_err_and(|it| it.message() == "etcdserver: leader changed");
-    skerry_tests::assert_in_time(has_failed, "the read did not wait for the lost leader");
+    limits.check(has_failed, "the read did not wait for the lost leader");
 }
 
 fn pause(process: &Process) {
@@ -157,6 +158,7 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
 
 #[test]
 fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
+    let mut limits = skerry_tests::TimeLimits::at_full_size();
     let ground = Ground::new();
     let mut cluster = start(&ground);
     let etcd = client(&cluster.outsider);
@@ -167,7 +169,7 @@ fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
     let watch = Stopwatch::start();
     assert_eq!(etcd.put("a", "2").unwrap_err().message(), "etcdserver: request timed out");
     println!("it failed after {:?}", watch.elapsed());
-    skerry_tests::assert_in_time(watch.elapsed().as_secs() < 6, "it waited for the whole timeout");
+    limits.check(watch.elapsed().as_secs() < 6, "it waited for the whole timeout");
     assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "1");
     assert_eq!(next(&mut relayed).unwrap_err().code(), Code::Unavailable);
     println!("the watch ended after {:?}", watch.elapsed());
