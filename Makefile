@@ -1,7 +1,5 @@
 # Every verb of the project. `make help` lists them; CI runs `make verify`.
-#
-# No verb passes --release or --features to cargo, so that no dependency is compiled twice
-# (docs/decisions/building.md). Only packaging/dist does.
+# Plain cargo works too, and shares its build with these verbs (docs/decisions/building.md).
 
 SHELL := /bin/bash
 .DEFAULT_GOAL := help
@@ -10,10 +8,6 @@ export PATH := $(HOME)/.cargo/bin:$(PATH)
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 ABSOLUTE_TARGET := $(if $(filter /%,$(firstword $(TARGET))),,$(CURDIR)/)$(TARGET)
-# Programs are linked against the library beside them (.ci/rocksdb); .cargo/config.toml knows the usual place.
-ifdef CARGO_TARGET_DIR
-export ROCKSDB_LIB_DIR := $(ABSOLUTE_TARGET)/debug
-endif
 # For the crate raft-proto; .ci/setup fetches it.
 ifeq ($(shell uname -sm),Darwin arm64)
 export PROTOC ?= $(ABSOLUTE_TARGET)/tools/protoc
@@ -21,14 +15,17 @@ endif
 # The test of one kind of seed, or of all kinds. A single seed is of the kind `raft`, unless KIND says otherwise.
 SEED_TESTS = $(subst -,_,$(or $(KIND),$(if $(SEED),raft)))_seeds_hold
 
-.PHONY: help run test dist verify nightly sim lint fmt golden bench site setup
+.PHONY: help run install test dist verify nightly sim lint fmt golden bench site setup
 
 help: ## Show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-8s %s\n", $$1, $$2}' Makefile
 
 run: setup ## Run a whole cluster on this machine; data in ./data, or ARGS="--ephemeral"
-	@cargo build --locked --workspace --bin skerry $(shell .ci/setup --jobs)
+	@cargo build --locked --bin skerry $(shell .ci/setup --jobs)
 	@exec "$(TARGET)/debug/skerry" playground $(if $(DATA),--data-dir "$(DATA)") $(ARGS)
+
+install: setup ## Compile a release binary and install it in ~/.cargo/bin, or in another bin (PREFIX=/usr/local)
+	@cargo install --locked --path kv/cli $(if $(PREFIX),--root "$(PREFIX)") $(shell .ci/setup --jobs)
 
 test: setup ## Run the quick tests, which need only the compiler (FILTER=labs::)
 	@tests/run test

@@ -3,7 +3,6 @@
 //! [`skerry_base::planted`] explains the mechanism.
 //! `tests/tests/simulation/planted.rs` has the seed that finds each bug.
 
-#[cfg(any(test, feature = "planted-bugs"))]
 thread_local! {
     /// The bug that is planted on this thread.
     pub static SWITCH: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
@@ -19,7 +18,6 @@ macro_rules! planted_in_txn {
 }
 pub use planted_in_txn as planted;
 
-#[cfg(any(test, feature = "planted-bugs"))]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// A rollback removes the lock but leaves no record.

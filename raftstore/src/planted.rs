@@ -1,6 +1,5 @@
 //! The bugs that a test can plant in a store. [`skerry_base::planted`] explains the mechanism.
 
-#[cfg(feature = "planted-bugs")]
 thread_local! {
     /// The bug that is planted on this thread.
     pub static SWITCH: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
@@ -16,7 +15,6 @@ macro_rules! planted_in_store {
 pub use planted_in_store as planted;
 
 /// A bug that a test can turn on.
-#[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Planted {
     /// The log writer writes and does not sync.

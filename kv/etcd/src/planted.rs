@@ -2,7 +2,6 @@
 //!
 //! `base/src/planted/mod.rs` explains the mechanism.
 
-#[cfg(feature = "planted-bugs")]
 thread_local! {
     /// The bug that is planted on this thread.
     pub static SWITCH: std::cell::Cell<Option<Planted>> = const { std::cell::Cell::new(None) };
@@ -11,13 +10,11 @@ thread_local! {
 /// Marks the site of a planted bug.
 macro_rules! planted {
     ($($site:tt)+) => {
-        #[cfg(feature = "planted-bugs")]
         skerry_base::planted_site!($crate::planted::SWITCH, $crate::planted::Planted, $($site)+);
     };
 }
 pub(crate) use planted;
 
-#[cfg(feature = "planted-bugs")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Planted {
     /// A batch is written without the term of its view.

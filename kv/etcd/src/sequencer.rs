@@ -40,7 +40,6 @@ use crate::planted::planted;
 use crate::reader::Reader;
 use crate::rows::State;
 
-#[cfg(feature = "planted-bugs")]
 mod planted;
 
 /// The requests that may wait for one tenant. The port bounds their bytes.

@@ -53,7 +53,6 @@ mod applier;
 mod decode;
 pub mod ingest;
 mod merge;
-#[cfg(feature = "planted-bugs")]
 mod planted;
 mod range_deletions;
 mod tail;

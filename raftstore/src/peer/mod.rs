@@ -73,7 +73,6 @@ mod measure;
 mod membership;
 mod merge;
 mod peer_storage;
-#[cfg(feature = "planted-bugs")]
 mod planted;
 mod propose;
 mod read;

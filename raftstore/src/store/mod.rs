@@ -54,7 +54,6 @@ mod log_writer;
 mod neighbours;
 mod offered;
 mod outbox;
-#[cfg(feature = "planted-bugs")]
 mod planted;
 mod raft_worker;
 pub(crate) mod recover;
@@ -92,7 +91,6 @@ pub struct Store {
     store_worker: StoreWorker,
     background: Background,
     /// Used only by the planted bug `TicksMadeUp`.
-    #[cfg(feature = "planted-bugs")]
     ticked_at: std::time::Duration,
     /// Dropped to stop the tick thread, if threads are started.
     stop_ticking: Sender<()>,
@@ -142,7 +140,6 @@ impl Store {
             appliers: router.appliers.iter().map(|_| ApplyWorker::new(&environment)).collect(),
             store_worker: StoreWorker::new(&environment),
             background: Background::new(&environment),
-            #[cfg(feature = "planted-bugs")]
             ticked_at: environment.clock.monotonic(),
             handle: StoreHandle { router },
             outbox,

@@ -30,7 +30,6 @@ use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 
-#[cfg(any(test, feature = "planted-bugs"))]
 mod planted;
 
 /// The name of the operator that replaces a dead replica.

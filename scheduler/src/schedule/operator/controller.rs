@@ -14,7 +14,6 @@ use crate::planted::planted;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{RegionRecord, RegionTree};
 
-#[cfg(any(test, feature = "planted-bugs"))]
 mod planted;
 
 /// How many ended operators are remembered.

@@ -199,7 +199,6 @@ fn a_destroyed_range_of_whole_tables_frees_their_blobs() {
 }
 
 /// The simulator has no RocksDB, so the tests above must find these.
-#[cfg(feature = "planted-bugs")]
 #[test]
 fn planted_bugs_are_found() {
     use crate::planted::{Planted::*, SWITCH};
