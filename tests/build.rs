@@ -11,15 +11,15 @@ use std::{env, fs};
 const FILES: [&str; 11] = [
     "raftstore/src/shared/local_reader.rs",
     "raftstore/src/store/inbox.rs",
-    "kv/src/txn/timestamps/safe_points.rs",
-    "kv/src/storage/latches.rs",
-    "kv/src/storage/permits.rs",
-    "kv/src/storage/read_pool.rs",
-    "kv/src/storage/answer.rs",
-    "kv/src/storage/disk_space.rs",
-    "kv/src/txn/timestamps/concurrency.rs",
-    "kv/src/txn/timestamps/horizon.rs",
-    "kv/src/txn/lock_waits.rs",
+    "kv/storage/src/txn/timestamps/safe_points.rs",
+    "kv/storage/src/storage/latches.rs",
+    "kv/storage/src/storage/permits.rs",
+    "kv/storage/src/storage/read_pool.rs",
+    "kv/storage/src/storage/answer.rs",
+    "kv/storage/src/storage/disk_space.rs",
+    "kv/storage/src/txn/timestamps/concurrency.rs",
+    "kv/storage/src/txn/timestamps/horizon.rs",
+    "kv/storage/src/txn/lock_waits.rs",
 ];
 
 fn main() {

@@ -9,8 +9,8 @@
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_kv::metrics::{cpu_seconds, resident_bytes};
 use skerry_raftstore::config::RaftConfig;
+use skerry_server::metrics::{cpu_seconds, resident_bytes};
 use skerry_tests::local_cluster::{Layout, LocalCluster};
 use skerry_tests::wait::{let_pass, until};
 

@@ -14,7 +14,6 @@ use std::sync::Arc;
 use prost::Message as _;
 use skerry_base::time::{ManualClock, splitmix64};
 use skerry_benches::{VALUE_BYTES, put_into};
-use skerry_kv::metrics::cpu_seconds;
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::types::StoreId;
@@ -28,6 +27,7 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::message::reply::{Outcome, Replies};
 use skerry_raftstore::store::bootstrap::bootstrap;
 use skerry_raftstore::store::{Store, StoreParts};
+use skerry_server::metrics::cpu_seconds;
 use skerry_tests::local_cluster::even_regions;
 use slog::{Discard, Logger, o};
 

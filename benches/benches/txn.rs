@@ -35,22 +35,22 @@ use skerry_base::config::ByteSize;
 use skerry_base::time::{Clock, SystemClock, splitmix64};
 use skerry_benches::profile::{Profile, Watch};
 use skerry_benches::{plain_rocks, value};
-use skerry_kv::mvcc::{Key, ReadRules};
-use skerry_kv::raw::{Ordering as PutOrdering, Put, RawLimits, RawStore};
-use skerry_kv::storage::{
-    ApiVersion, DiskSpace, Permits, ReplicatedStorage, RequestContext, Storage,
-};
-use skerry_kv::txn::commands::commit::Commit;
-use skerry_kv::txn::commands::get::{BatchGet, Get};
-use skerry_kv::txn::commands::pessimistic_lock::PessimisticLock;
-use skerry_kv::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
-use skerry_kv::txn::commands::scan::Scan;
-use skerry_kv::txn::{LockOutcome, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::kvrpcpb::AssertionLevel;
 use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{RegionId, StoreId, Ts};
 use skerry_raftstore::config::RaftConfig;
+use skerry_storage::mvcc::{Key, ReadRules};
+use skerry_storage::raw::{Ordering as PutOrdering, Put, RawLimits, RawStore};
+use skerry_storage::storage::{
+    ApiVersion, DiskSpace, Permits, ReplicatedStorage, RequestContext, Storage,
+};
+use skerry_storage::txn::commands::commit::Commit;
+use skerry_storage::txn::commands::get::{BatchGet, Get};
+use skerry_storage::txn::commands::pessimistic_lock::PessimisticLock;
+use skerry_storage::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
+use skerry_storage::txn::commands::scan::Scan;
+use skerry_storage::txn::{LockOutcome, Timestamps, TxnLimits, TxnStore};
 use skerry_tests::local_cluster::{Layout, LocalCluster};
 use skerry_tests::wait::until;
 use tokio::runtime::Builder;

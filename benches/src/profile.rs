@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_kv::metrics::thread_seconds;
+use skerry_server::metrics::thread_seconds;
 
 /// (column name, thread kind). Clients run on the main thread, and unlisted threads count as *rest*.
 const COLUMNS: [(&str, &str); 6] = [

@@ -1,7 +1,7 @@
 //! Keys and values of users in logs, error texts and status pages. Every crate shows them only through [`Redacted`].
 //!
 //! The setting is process-wide, because a text is often formatted long before it is logged. A process that logs sets it
-//! first (`kv/src/logging.rs`). One that does not, such as an application with the library, sees its own keys.
+//! first (`kv/server/src/logging.rs`). One that does not, such as an application with the library, sees its own keys.
 
 use std::fmt;
 use std::sync::atomic::{AtomicU8, Ordering};

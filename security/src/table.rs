@@ -195,7 +195,7 @@ mod tests {
     #[test]
     fn every_route_of_the_scheduler_and_of_the_status_port_has_a_role() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let places = ["scheduler/src/api", "kv/src/server/status.rs"];
+        let places = ["scheduler/src/api", "kv/server/src/server/status.rs"];
         let mut paths = places.map(|place| paths_in(&root.join(place))).concat();
         assert!(paths.len() > 100, "the routes were not found: {paths:?}");
         let prefixes = ["", "/pd/api/v1", "/pd/api/v2"];

@@ -7,14 +7,14 @@ use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use protobuf::Message as _;
 use raft::eraftpb::{Entry, Message, MessageType};
-use skerry_kv::mvcc::key::split_version;
-use skerry_kv::mvcc::{Key, Lock, LockKind, RecordRef};
-use skerry_kv::raw::value::StoredValue;
-use skerry_kv::transport::framing;
 use skerry_proto::metapb::Region;
 use skerry_proto::raft_serverpb::{RaftMessage, RaftSnapshotData, SnapshotCfFile, SnapshotMeta};
 use skerry_proto::tikvpb::BatchRaftMessage;
 use skerry_raftstore::snapshot::{Incoming, Outgoing, SnapshotId, VERSION, of_message};
+use skerry_server::transport::framing;
+use skerry_storage::mvcc::key::split_version;
+use skerry_storage::mvcc::{Key, Lock, LockKind, RecordRef};
+use skerry_storage::raw::value::StoredValue;
 
 const ID: SnapshotId = SnapshotId { region_id: 1, term: 2, index: 3 };
 const TABLE: &[u8] = b"table";

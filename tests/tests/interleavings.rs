@@ -91,46 +91,46 @@ mod time {
 /// The same.
 #[allow(dead_code, unreachable_pub, reason = "production uses and shows more of them")]
 mod kv {
-    pub use skerry_kv::*;
+    pub use skerry_storage::*;
 
     pub mod storage {
-        pub use skerry_kv::storage::{account, fair_queue, stages};
+        pub use skerry_storage::storage::{account, fair_queue, stages};
 
         pub use self::latches::Latches;
 
         pub mod latches {
-            production!("kv/src/storage/latches.rs");
+            production!("kv/storage/src/storage/latches.rs");
         }
         pub mod permits {
-            production!("kv/src/storage/permits.rs");
+            production!("kv/storage/src/storage/permits.rs");
         }
         pub mod read_pool {
-            production!("kv/src/storage/read_pool.rs");
+            production!("kv/storage/src/storage/read_pool.rs");
         }
         pub mod answer {
-            production!("kv/src/storage/answer.rs");
+            production!("kv/storage/src/storage/answer.rs");
         }
         pub mod disk_space {
-            production!("kv/src/storage/disk_space.rs");
+            production!("kv/storage/src/storage/disk_space.rs");
         }
     }
 
     pub mod txn {
-        pub use skerry_kv::txn::*;
+        pub use skerry_storage::txn::*;
 
         pub mod timestamps {
             pub mod safe_points {
-                production!("kv/src/txn/timestamps/safe_points.rs");
+                production!("kv/storage/src/txn/timestamps/safe_points.rs");
             }
             pub mod concurrency {
-                production!("kv/src/txn/timestamps/concurrency.rs");
+                production!("kv/storage/src/txn/timestamps/concurrency.rs");
             }
             pub mod horizon {
-                production!("kv/src/txn/timestamps/horizon.rs");
+                production!("kv/storage/src/txn/timestamps/horizon.rs");
             }
         }
         pub mod lock_waits {
-            production!("kv/src/txn/lock_waits.rs");
+            production!("kv/storage/src/txn/lock_waits.rs");
         }
     }
 }

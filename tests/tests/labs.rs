@@ -63,13 +63,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::ManualClock;
-use skerry_kv::raw::value::StoredValue;
-use skerry_kv::raw::{RawLimits, RawStore};
-use skerry_kv::server::kv_service::{KvService, StoreContext};
-use skerry_kv::storage::{
-    ApiVersion, DiskSpace, Permits, RegionView, ReplicatedStorage, RequestContext, Storage,
-};
-use skerry_kv::txn::{Timestamps, TxnLimits, TxnStore};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::{StoreId, Ts};
@@ -78,6 +71,13 @@ use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, WriteBatch, keys};
 use skerry_raftstore::store::threads::RunningStore;
+use skerry_server::server::kv_service::{KvService, StoreContext};
+use skerry_storage::raw::value::StoredValue;
+use skerry_storage::raw::{RawLimits, RawStore};
+use skerry_storage::storage::{
+    ApiVersion, DiskSpace, Permits, RegionView, ReplicatedStorage, RequestContext, Storage,
+};
+use skerry_storage::txn::{Timestamps, TxnLimits, TxnStore};
 use skerry_tests::local_cluster::single_store;
 use tonic::{Code, Request};
 

@@ -262,12 +262,12 @@ fn every_file_is_reached_by_a_mod() {
 const EDGE: [&str; 18] = [
     "proto/src/grpc.rs",
     "security/",
-    "kv/src/server/",
-    "kv/src/http_api/",
-    "kv/src/transport/",
-    "kv/src/scheduler_client/",
-    "kv/src/tasks/",
-    "kv/src/fixtures.rs",
+    "kv/server/src/server/",
+    "kv/server/src/http_api/",
+    "kv/server/src/transport/",
+    "kv/server/src/scheduler_client/",
+    "kv/server/src/tasks/",
+    "kv/server/src/fixtures.rs",
     "kv/cli/",
     "kv/client/src/grpc/",
     "kv/client/src/message.rs",
@@ -291,7 +291,7 @@ fn only_the_edge_knows_the_wire() {
             for library in ["tokio", "tonic", "axum", "tower", "hyper"] {
                 if text.contains(&format!("{library}::")) {
                     // The generated code of proto, and the assembly that hands listeners and queues over.
-                    let assembles = ["kv/src/node", "kv/src/embedded"]
+                    let assembles = ["kv/server/src/node", "kv/src/embedded"]
                         .iter()
                         .any(|path| file.path.starts_with(path));
                     if file.path == "proto/build.rs" || assembles {
@@ -375,8 +375,8 @@ fn every_golden_script_is_reached_by_a_test() {
         let folder = Path::new(&script.path).parent().expect("a script lies in a folder");
         let folder = folder.to_str().expect("paths are UTF-8");
         // Tests name the folder from the root of their crate.
-        let from_crate = folder.split_once('/').map_or(folder, |(_, rest)| rest);
-        let from_crate = from_crate.trim_start_matches("cli/").trim_start_matches("etcd/");
+        let in_crate = folder.find("/src/").or_else(|| folder.find('/'));
+        let from_crate = in_crate.map_or(folder, |slash| &folder[slash + 1..]);
         if !sources.iter().any(|source| source.text.contains(from_crate)) {
             broken.push(script.path.clone());
         }

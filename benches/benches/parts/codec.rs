@@ -6,9 +6,9 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, value};
-use skerry_kv::mvcc::{Lock, LockKind, RecordKind, RecordRef, WriteRecord};
 use skerry_proto::codec;
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::{Lock, LockKind, RecordKind, RecordRef, WriteRecord};
 
 pub(crate) fn benches(criterion: &mut Criterion) {
     keys(criterion);

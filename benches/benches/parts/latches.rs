@@ -10,7 +10,7 @@ use bytes::Bytes;
 use criterion::Criterion;
 use futures_executor::block_on;
 use skerry_benches::key;
-use skerry_kv::storage::Latches;
+use skerry_storage::storage::Latches;
 
 /// Unrelated latches held throughout.
 const HELD: u64 = 1_000;

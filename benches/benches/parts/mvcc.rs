@@ -5,12 +5,14 @@ use std::hint::black_box;
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput};
 use skerry_benches::{VALUE_BYTES, key, value};
-use skerry_kv::mvcc::{Changes, Key, Mvcc, ReadRules, Reader, RecordKind, Scanner, WriteRecord};
 use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::keys::data_range;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange};
+use skerry_storage::mvcc::{
+    Changes, Key, Mvcc, ReadRules, Reader, RecordKind, Scanner, WriteRecord,
+};
 use tempfile::TempDir;
 
 const KEYS: u64 = 10_000;

@@ -1,7 +1,7 @@
 //! Reads a range from the stores page by page, and writes its files. Used by `export`.
 //!
 //! The pages are remembered as *spans*, each with its sum and the position of the replica that served it. The next
-//! backup sends them along, and the store skips those that have not changed (`kv/src/storage/incremental.rs`).
+//! backup sends them along, and the store skips those that have not changed (`kv/storage/src/storage/incremental.rs`).
 
 use bytes::Bytes;
 use skerry_client::Client;

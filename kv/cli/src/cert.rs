@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
-use skerry_kv::config::address::{host_of, is_loopback, of_scheduler, plain};
 use skerry_security::authority::{ADMIN, Authority, CLIENT, Folder, METRICS, NODE, Subject};
+use skerry_server::config::address::{host_of, is_loopback, of_scheduler, plain};
 
 use crate::error::{Error, Result};
 use crate::process::say;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use skerry_kv::config::{load, reference};
+use skerry_server::config::{load, reference};
 
 use crate::error::{Error, Result};
 use crate::process::say;

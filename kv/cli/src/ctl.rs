@@ -11,9 +11,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use skerry_kv::scheduler_client::SchedulerClient;
-use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
+use skerry_server::scheduler_client::SchedulerClient;
+use skerry_storage::storage::ApiVersion;
 
 use self::answer::Answer;
 use self::pairs::REGIONS_MAX;

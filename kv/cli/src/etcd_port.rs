@@ -1,8 +1,8 @@
 //! The flags for the port of etcd's API, and how `playground`, `node` and `server` announce it.
 
 use clap::Args;
-use skerry_kv::config::{Config, ServerConfig};
 use skerry_security::authority::{CLIENT, Folder};
+use skerry_server::config::{Config, ServerConfig};
 
 use crate::flags::set;
 use crate::ready_file::quoted;

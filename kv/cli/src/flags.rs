@@ -5,13 +5,13 @@ use std::path::{Path, PathBuf};
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 use skerry_base::time::cores;
-use skerry_kv::config::address::{is_address, of_scheduler};
-use skerry_kv::config::load::{self, Loaded};
-use skerry_kv::config::{Config, ServerConfig, StorageConfig};
-use skerry_kv::logging::LogLevel;
-use skerry_kv::node::limits;
 use skerry_security::authority::{Folder, NODE};
 use skerry_security::{Mode, SecurityConfig};
+use skerry_server::config::address::{is_address, of_scheduler};
+use skerry_server::config::load::{self, Loaded};
+use skerry_server::config::{Config, ServerConfig, StorageConfig};
+use skerry_server::logging::LogLevel;
+use skerry_server::node::limits;
 
 use crate::error::{Error, Result};
 

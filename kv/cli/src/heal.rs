@@ -1,7 +1,7 @@
 //! Starts the store of `skerry server` or `skerry node`, and heals it from its peers when it meets corrupted data.
 //!
 //! 1. Corruption in the running store is noted in the file `DAMAGED`, and the program starts anew in the same process.
-//! 2. At startup, a note or an engine that does not open shows what is corrupted ([`skerry_kv::node::corruption`]).
+//! 2. At startup, a note or an engine that does not open shows what is corrupted ([`skerry_server::node::corruption`]).
 //! 3. The scheduler has the replicas concerned removed from their regions ([`skerry_scheduler::cluster::corruption`]).
 //! 4. Only then are they deleted. If that is all of them, the store joins as a new one at the same address.
 //!
@@ -21,12 +21,6 @@ use std::{env, fs, io};
 
 use rustix::io::{FdFlags, fcntl_setfd};
 use skerry_base::time::{Clock as _, SystemClock};
-use skerry_kv::config::Config;
-use skerry_kv::node::opened::Opened;
-use skerry_kv::node::{Link, Node};
-use skerry_kv::storage::ApiVersion;
-use skerry_kv::tasks::scrub::OUTVOTED;
-use skerry_kv::{Error, Result};
 use skerry_proto::types::StoreId;
 use skerry_raftstore::Error as StoreError;
 use skerry_raftstore::corruption::{DIVERGED, raise_alarm, set_alarm};
@@ -35,6 +29,12 @@ use skerry_raftstore::engine::files::replace_file;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::alarms::Alarm;
 use skerry_scheduler::cluster::corruption::{CorruptedReplica, Release, Request};
+use skerry_server::config::Config;
+use skerry_server::node::opened::Opened;
+use skerry_server::node::{Link, Node};
+use skerry_server::tasks::scrub::OUTVOTED;
+use skerry_server::{Error, Result};
+use skerry_storage::storage::ApiVersion;
 use slog::{Logger, error, warn};
 use tokio::sync::watch;
 use tokio::task::block_in_place;

@@ -291,7 +291,7 @@ pub(crate) async fn missing_members(http: &Http, count: usize) -> Option<String>
 
 /// Returns a member's `host:port`.
 pub(crate) fn address(client_urls: &[String]) -> String {
-    skerry_kv::config::address::plain(client_urls.first().map_or("", String::as_str))
+    skerry_server::config::address::plain(client_urls.first().map_or("", String::as_str))
 }
 
 #[cfg(test)]

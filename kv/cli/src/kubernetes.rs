@@ -8,8 +8,8 @@ use std::{env, fs, iter};
 
 use reqwest::{Certificate, Client};
 use serde_json::Value;
-use skerry_kv::config::ServerConfig;
 use skerry_raftstore::engine::directory::owner_of;
+use skerry_server::config::ServerConfig;
 use slog::{Logger, warn};
 
 use crate::error::{Error, Result};

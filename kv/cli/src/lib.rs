@@ -44,7 +44,7 @@ use std::sync::LazyLock;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
-use skerry_kv::metrics;
+use skerry_server::metrics;
 
 use crate::error::Result;
 

@@ -17,16 +17,16 @@ use std::time::Duration;
 
 use clap::Args;
 use skerry_base::time::{Clock as _, SystemClock};
-use skerry_kv::config::Config;
-use skerry_kv::node::{Link, Listeners, Node, PortFlags};
-use skerry_kv::server::{listen, probes};
-use skerry_kv::storage::ApiVersion;
-use skerry_kv::storage::caught_up::lagging;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::Restart;
 use skerry_scheduler::cluster::restarts::Wait;
+use skerry_server::config::Config;
+use skerry_server::node::{Link, Listeners, Node, PortFlags};
+use skerry_server::server::{listen, probes};
+use skerry_storage::storage::ApiVersion;
+use skerry_storage::storage::caught_up::lagging;
 use slog::{Logger, info, warn};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -105,13 +105,13 @@ impl Lifecycle {
                 match heal::start_store(config, wanted, directory, link, halted.clone(), logger)
                     .await
                 {
-                    Err(skerry_kv::Error::AddressTaken(reason))
+                    Err(skerry_server::Error::AddressTaken(reason))
                         if flags.rejoin || member.is_some() =>
                     {
                         warn!(logger, "waiting to replace the old store at this address"; "reason" => reason);
                         sleep(2 * PAUSE).await;
                     }
-                    Err(skerry_kv::Error::Drained(_)) if flags.rejoin => {
+                    Err(skerry_server::Error::Drained(_)) if flags.rejoin => {
                         warn!(logger, "this store was drained, and joins as a new one");
                         DataDirectory::wipe(
                             directory,

@@ -9,11 +9,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
-use skerry_kv::config::Config;
-use skerry_kv::config::address::{from_here, host_of, port_of};
-use skerry_kv::config::load::Loaded;
-use skerry_kv::node::{Listeners, PortFlags, member, scheduler};
-use skerry_kv::storage::ApiVersion;
+use skerry_server::config::Config;
+use skerry_server::config::address::{from_here, host_of, port_of};
+use skerry_server::config::load::Loaded;
+use skerry_server::node::{Listeners, PortFlags, member, scheduler};
+use skerry_storage::storage::ApiVersion;
 use tokio::net::TcpListener;
 use tokio::task::block_in_place;
 
@@ -203,7 +203,7 @@ async fn find_self(join: &[String]) -> Result<(TcpListener, String, String)> {
                 drop(listener);
                 let mut everywhere = format!("0.0.0.0:{}", port_of(entry));
                 return Ok((
-                    skerry_kv::server::listen(&mut everywhere, "--addr").await?,
+                    skerry_server::server::listen(&mut everywhere, "--addr").await?,
                     everywhere,
                     entry.clone(),
                 ));

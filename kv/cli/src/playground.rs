@@ -1,7 +1,7 @@
 //! `skerry playground`: a whole cluster in one process, for development, tests and trying Skerry out.
 //!
 //! 1. The [`plan`] sets the number of stores and their addresses. All ports are bound, then the scheduler and the
-//!    stores open their data concurrently ([`skerry_kv::node::together`]). The stores then start as usual, and talk to
+//!    stores open their data concurrently ([`skerry_server::node::together`]). The stores then start as usual, and talk to
 //!    the scheduler and each other over loopback.
 //! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with commands that
 //!    can be pasted ([`invitation`]).
@@ -9,12 +9,12 @@
 
 use std::path::{Path, PathBuf};
 
-use skerry_kv::config::address::from_here;
-use skerry_kv::node::opened::Opened;
-use skerry_kv::node::together::{self, Member, StartOptions};
-use skerry_kv::node::{Link, Listeners, Node, PortFlags, member, scheduler};
 use skerry_security::Security;
 use skerry_security::authority::Folder;
+use skerry_server::config::address::from_here;
+use skerry_server::node::opened::Opened;
+use skerry_server::node::together::{self, Member, StartOptions};
+use skerry_server::node::{Link, Listeners, Node, PortFlags, member, scheduler};
 use slog::Logger;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -96,7 +96,7 @@ async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
                 logger.clone(),
             )
         };
-        move || configs.into_iter().zip(1..).map(open).collect::<skerry_kv::Result<Vec<_>>>()
+        move || configs.into_iter().zip(1..).map(open).collect::<skerry_server::Result<Vec<_>>>()
     });
     let members = together::open(members).await;
     // If both fail, the cause is the same, so one error is enough.

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock, cores};
-use skerry_kv::config::Config;
-use skerry_kv::logging::{self, Logging};
-use skerry_kv::node::limits;
+use skerry_server::config::Config;
+use skerry_server::logging::{self, Logging};
+use skerry_server::node::limits;
 use slog::Logger;
 use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{Signal, SignalKind, signal};

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use futures_util::FutureExt;
 use skerry_base::time::fatal;
-use skerry_kv::node::member::{self, Opened};
-use skerry_kv::node::scheduler::bind;
+use skerry_server::node::member::{self, Opened};
+use skerry_server::node::scheduler::bind;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -101,7 +101,7 @@ async fn serve_with_backups(
     opened: Opened,
     listener: TcpListener,
     stop: impl Future<Output = bool> + Send,
-) -> skerry_kv::Result<()> {
+) -> skerry_server::Result<()> {
     let backups = schedule::keep(opened.leader_state(), opened.address(), opened.logger());
     let log = log::keep(opened.leader_state(), opened.address(), opened.logger());
     tokio::select! {

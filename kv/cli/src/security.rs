@@ -4,10 +4,10 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-use skerry_kv::config::Config;
-use skerry_kv::node::limits::raise_open_files;
 use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_security::{Dialer, Mode, Security, SecurityConfig};
+use skerry_server::config::Config;
+use skerry_server::node::limits::raise_open_files;
 use slog::{Logger, warn};
 use tokio::net::TcpListener;
 

@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use skerry_kv::config::address::{host_of, is_address, plain, port_of};
-use skerry_kv::node::{Listeners, PortFlags};
-use skerry_kv::storage::ApiVersion;
+use skerry_server::config::address::{host_of, is_address, plain, port_of};
+use skerry_server::node::{Listeners, PortFlags};
+use skerry_storage::storage::ApiVersion;
 
 use crate::error::Result;
 use crate::etcd_port::{EtcdFlags, in_ready_line};
@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(status_beside("10.0.0.1:20161").as_deref(), Some("10.0.0.1:20181"));
         assert_eq!(status_beside("[::]:0").as_deref(), Some("[::]:0"));
         assert_eq!(status_beside("127.0.0.1:65530"), None);
-        let default = skerry_kv::config::ServerConfig::default();
+        let default = skerry_server::config::ServerConfig::default();
         assert_eq!(status_beside(&default.addr), Some(default.status_addr));
     }
 }

@@ -2,7 +2,7 @@
 //! Several talk gRPC to each other, as in a playground, and TiKV clients can connect too.
 //!
 //! 1. A dedicated thread owns their runtime. It binds all ports, opens the scheduler, starts the stores
-//!    ([`crate::node::together`]) and waits until every region has its replicas and a leader. The database is then
+//!    ([`skerry_server::node::together`]) and waits until every region has its replicas and a leader. The database is then
 //!    open.
 //! 2. The library calls the stores directly. Any of them may lead a region.
 //! 3. On shutdown the thread stops the stores, then the scheduler, and exits.
@@ -25,21 +25,22 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::server::Scheduler;
 use skerry_security::Security;
+use skerry_server::Error as ServerError;
+use skerry_server::config::Config;
+use skerry_server::config::address::from_here;
+use skerry_server::node::in_process::{InProcess, Stores};
+use skerry_server::node::scheduler;
+use skerry_server::node::together::{self, Member, StartOptions};
+use skerry_server::node::{Link, Listeners, Node, PortFlags};
+use skerry_server::scheduler_client::SchedulerClient;
+use skerry_storage::storage::ApiVersion;
 use slog::Logger;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 
+use super::scheduler::{LocalTimestamps, Opened, Port, in_process_port};
 use super::settings::Settings;
-use super::{Error, Result};
-use crate::config::Config;
-use crate::config::address::from_here;
-use crate::error::Error as StoreError;
-use crate::node::in_process::{InProcess, Stores};
-use crate::node::scheduler::{self, Opened, Port};
-use crate::node::together::{self, Member, StartOptions};
-use crate::node::{Link, Listeners, Node, PortFlags};
-use crate::scheduler_client::SchedulerClient;
-use crate::storage::ApiVersion;
+use super::{Error, Result, from_server_error};
 
 /// The hint shown when a port is in use.
 const PORT: &str = "`port` in the configuration";
@@ -61,7 +62,7 @@ pub(super) struct Fleet {
     pub(super) scheduler: Arc<SchedulerClient>,
     pub(super) transport: Arc<InProcess>,
     stop: oneshot::Sender<()>,
-    thread: JoinHandle<crate::Result<()>>,
+    thread: JoinHandle<skerry_server::Result<()>>,
 }
 
 /// Describes the servers to start.
@@ -103,7 +104,7 @@ impl Fleet {
             }
             // The thread exited during startup; its result has the reason.
             Err(_ended) => Err(match thread.join() {
-                Ok(Err(error)) => Error::from(error),
+                Ok(Err(error)) => from_server_error(error),
                 _ => Error::Open("the servers ended while they were started".to_string()),
             }),
         }
@@ -115,7 +116,7 @@ impl Fleet {
         // Sending fails if the thread has already exited; `join` returns the reason.
         let _ = self.stop.send(());
         match self.thread.join() {
-            Ok(ended) => Ok(ended?),
+            Ok(ended) => ended.map_err(from_server_error),
             Err(_) => Err(Error::Corrupted("the servers ended by a panic".to_string())),
         }
     }
@@ -135,7 +136,7 @@ impl Plan {
             let mut config = Config::default();
             config.server.addr = at(number);
             config.server.status_addr = at(servers + 1 + number);
-            config.server.etcd_addr = crate::config::sections::OFF.to_string();
+            config.server.etcd_addr = skerry_server::config::sections::OFF.to_string();
             // Reserve no space: the disk belongs to the application.
             config.storage.disk_reserve_size = ByteSize(0);
             config.storage.disk_free_min = ByteSize::mib(512);
@@ -166,14 +167,14 @@ fn run_thread(
     plan: &Plan,
     started: &Sender<Stores>,
     stopped: oneshot::Receiver<()>,
-) -> crate::Result<()> {
+) -> skerry_server::Result<()> {
     let built = Builder::new_multi_thread()
         .worker_threads(WORKER_THREADS)
         .thread_name("skerry-edge")
         .enable_all()
         .build();
     let runtime = built
-        .map_err(|error| StoreError::Startup(format!("the runtime cannot be started: {error}")))?;
+        .map_err(|error| ServerError::Startup(format!("the runtime cannot be started: {error}")))?;
     let lived = runtime.block_on(serve(plan, started, stopped));
     runtime.shutdown_timeout(RUNTIME_STOP_TIMEOUT);
     lived
@@ -184,7 +185,7 @@ async fn serve(
     plan: &Plan,
     started: &Sender<Stores>,
     stopped: oneshot::Receiver<()>,
-) -> crate::Result<()> {
+) -> skerry_server::Result<()> {
     let mut config = plan.stores[0].scheduler.clone();
     let (port, members) = connect(plan, &mut config).await?;
     let opened = Opened::open(
@@ -214,7 +215,7 @@ async fn serve(
     let _ = stop.send(());
     let ended = scheduler
         .await
-        .map_err(|error| StoreError::Startup(format!("the scheduler failed: {error}")));
+        .map_err(|error| ServerError::Startup(format!("the scheduler failed: {error}")));
     served.and(stopping).and(ended?)
 }
 
@@ -222,7 +223,7 @@ async fn serve(
 async fn connect(
     plan: &Plan,
     scheduler: &mut SchedulerConfig,
-) -> crate::Result<(Port, Vec<Member>)> {
+) -> skerry_server::Result<(Port, Vec<Member>)> {
     let member = |number, config, link| Member {
         config,
         directory: plan.path.join(store_name(number)),
@@ -230,7 +231,7 @@ async fn connect(
         logger: plan.logger.new(slog::o!("server" => number)),
     };
     if let [only] = &plan.stores[..] {
-        let (port, channel) = scheduler::in_process_port();
+        let (port, channel) = in_process_port();
         return Ok((port, vec![member(1, only.clone(), Link::InProcess(channel))]));
     }
     let port = Port::Tcp(scheduler::bind(scheduler, PORT).await?);
@@ -250,7 +251,7 @@ async fn start_stores(
     scheduler: Scheduler,
     members: Vec<Member>,
     nodes: &mut Vec<Node>,
-) -> crate::Result<Stores> {
+) -> skerry_server::Result<Stores> {
     // Startup is never cancelled: the caller blocks until the database is open.
     let (_halt, halted) = watch::channel(false);
     let options = StartOptions { wanted: Some(VERSION), halted };
@@ -268,5 +269,10 @@ async fn start_stores(
     let dead_before = if nodes.len() == 1 { scheduler.timestamp().await } else { Ts::ZERO };
     let services =
         nodes.iter().map(|node| (StoreId::new(node.store_id()), node.service())).collect();
-    Ok(Stores { services, scheduler: client, timestamps: Arc::new(scheduler), dead_before })
+    Ok(Stores {
+        services,
+        scheduler: client,
+        timestamps: Arc::new(LocalTimestamps(scheduler)),
+        dead_before,
+    })
 }

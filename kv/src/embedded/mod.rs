@@ -36,6 +36,7 @@
 //! | --- | --- |
 //! | [`settings`] | the YAML file |
 //! | `fleet` | the stores and their scheduler, on their own runtime |
+//! | `scheduler` | that scheduler, and its port without a socket |
 //! | `barrier` | keeps old versions for longer |
 
 #![warn(missing_docs)]
@@ -46,13 +47,16 @@ use std::sync::Arc;
 
 use skerry_client::blocking::{Client, block_on};
 use skerry_client::grpc::{GrpcOptions, SchedulerClient, scheduler_client};
+use skerry_raftstore::Error as StoreError;
+use skerry_server::Error as ServerError;
+use skerry_server::logging::{self, LogConfig, LogLevel, Logging};
 use slog::{Discard, Logger, o};
 
 use self::fleet::{Fleet, Plan};
-use crate::logging::{self, LogConfig, LogLevel, Logging};
 
 mod barrier;
 mod fleet;
+mod scheduler;
 pub mod settings;
 #[cfg(test)]
 mod tests;
@@ -145,24 +149,21 @@ impl Drop for Db {
     }
 }
 
-impl From<crate::Error> for Error {
-    fn from(error: crate::Error) -> Error {
-        use skerry_raftstore::Error as StoreError;
-        let text = error.to_string();
-        match error {
-            crate::Error::Unknown(reason) => Error::Unknown(reason),
-            crate::Error::Startup(_) => Error::Open(text),
-            crate::Error::Store(StoreError::DirectoryLocked(path)) => Error::Open(format!(
-                "{} is open already, in this process or in another one: close it there first",
-                path.display()
-            )),
-            crate::Error::Store(
-                StoreError::DirectoryUnusable { .. }
-                | StoreError::DirectoryMismatch { .. }
-                | StoreError::Config(_),
-            ) => Error::Open(text),
-            crate::Error::Store(_) => Error::Corrupted(text),
-            _ => Error::Busy(text),
-        }
+/// Converts an error of the servers to the error that applications see.
+fn from_server_error(error: ServerError) -> Error {
+    let text = error.to_string();
+    match error {
+        ServerError::Store(StoreError::DirectoryLocked(path)) => Error::Open(format!(
+            "{} is open already, in this process or in another one: close it there first",
+            path.display()
+        )),
+        ServerError::Startup(_)
+        | ServerError::Store(
+            StoreError::DirectoryUnusable { .. }
+            | StoreError::DirectoryMismatch { .. }
+            | StoreError::Config(_),
+        ) => Error::Open(text),
+        ServerError::Store(_) => Error::Corrupted(text),
+        ServerError::AddressTaken(_) | ServerError::Drained(_) => Error::Busy(text),
     }
 }

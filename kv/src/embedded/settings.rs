@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_server::config::address::plain;
 
 use super::{Error, Result};
-use crate::config::address::plain;
 
 /// The allowed server counts. Three and five survive the loss of one and two servers.
 pub const SERVERS: [u16; 3] = [1, 3, 5];

@@ -1,4 +1,4 @@
-//! The settings of stores that an operator has changed while the cluster runs (`kv/src/config/online.rs`).
+//! The settings of stores that an operator has changed while the cluster runs (`kv/server/src/config/online.rs`).
 //!
 //! They are one etcd key, like the quotas. The scheduler passes them on unread: a store may be of a newer release, and
 //! only the store knows the file that they must agree with.

@@ -15,7 +15,7 @@
 //! | [`clock`] | the cluster's time, by a majority of the machines' clocks |
 //!
 //! Nothing here needs a runtime, so the simulator runs all of it, together with [`crate::leader_state::LeaderState`].
-//! `kv/src/node/member/` adds the threads and the network.
+//! `kv/server/src/node/member/` adds the threads and the network.
 //!
 //! **Invariant.** The leader decides and the followers copy rows. Nothing is computed when an entry is applied, so
 //! members cannot diverge. Checked by `the_batch_of_a_group_alone_yields_the_rows`.

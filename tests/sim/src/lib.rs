@@ -50,8 +50,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use skerry_base::planted::plant;
-use skerry_kv::planted::Planted as TxnPlanted;
 use skerry_raftstore::planted::Planted;
+use skerry_storage::planted::Planted as TxnPlanted;
 
 use self::checker::{Checked, isolation};
 use self::trace::{Moment, SECOND};
@@ -140,7 +140,7 @@ impl Settings {
         (
             plant(&skerry_raftstore::planted::SWITCH, self.planted),
             plant(&skerry_scheduler::planted::SWITCH, self.planted_above),
-            plant(&skerry_kv::planted::SWITCH, self.planted_txn),
+            plant(&skerry_storage::planted::SWITCH, self.planted_txn),
             plant(&skerry_backup::planted::SWITCH, self.planted_backup),
             plant(&skerry_client::planted::SWITCH, self.planted_client),
             plant(&skerry_etcd::planted::SWITCH, self.planted_etcd),

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 
 use rustix::process::Signal;
 use serde_json::Value;
-use skerry_kv::metrics::resident_bytes_of;
 use skerry_proto::metapb::PeerRole;
 use skerry_proto::pdpb::{
     GetAllStoresRequest, GetStoreRequest, Region, RequestHeader, ScanRegionsRequest,
 };
+use skerry_server::metrics::resident_bytes_of;
 
 use crate::client::{Answer, ApiVersion, Leader, cluster_id, http, scheduler};
 use crate::director::Director;

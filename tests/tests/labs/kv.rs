@@ -10,7 +10,6 @@ use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use skerry_base::config::ByteSize;
 use skerry_base::time::ManualClock;
-use skerry_kv::error::WireError;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
@@ -36,6 +35,7 @@ use skerry_sim::lab::inspect::SOON;
 use skerry_sim::lab::{Lab, Setup, run};
 use skerry_sim::script::{ScriptCommand, ScriptRequest, ScriptResponse};
 use skerry_sim::trace::MILLISECOND;
+use skerry_storage::error::WireError;
 
 /// A region of these keys with a replica on store 1.
 pub(crate) fn region(start: &'static str, end: &'static str) -> Region {
@@ -310,7 +310,7 @@ fn test_raftstore_err_to_pb_error() {
         region_epoch: Some(RegionEpoch { conf_ver: 1, version: 3 }),
         ..Region::default()
     });
-    let wire = |refusal: Refusal| match skerry_kv::Error::from(refusal).into_wire() {
+    let wire = |refusal: Refusal| match skerry_storage::Error::from(refusal).into_wire() {
         WireError::Region(error) => *error,
         other => panic!("it is for clients: {other:?}"),
     };

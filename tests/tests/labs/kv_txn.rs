@@ -4,10 +4,10 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use skerry_kv::mvcc::Key;
-use skerry_kv::mvcc::key::split_version;
-use skerry_kv::storage::Latches;
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::Key;
+use skerry_storage::mvcc::key::split_version;
+use skerry_storage::storage::Latches;
 
 /// The course releases a subset of keys. Here a guard releases all its keys, so each subset has a guard.
 #[test]

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Changes, Key, Lock, LockKind, RecordKind, RecordRef, WriteRecord, key};
-use skerry_kv::storage::RegionView;
-use skerry_kv::txn::{Concurrency, Error, ReadCommand, WriteCommand};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::{Term, Ts};
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, Operation};
+use skerry_storage::mvcc::{Changes, Key, Lock, LockKind, RecordKind, RecordRef, WriteRecord, key};
+use skerry_storage::storage::RegionView;
+use skerry_storage::txn::{Concurrency, Error, ReadCommand, WriteCommand};
 
 /// A store with one region.
 pub(crate) struct TxnLab {

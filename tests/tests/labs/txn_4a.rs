@@ -1,9 +1,11 @@
 //! Project 4A: locks, records and values of single keys, written by `Changes` and read by `Reader`.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Changes, Key, Lock, Mvcc, Reader, RecordKind, State, Version, WriteRecord};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::{ColumnFamily, Operation};
+use skerry_storage::mvcc::{
+    Changes, Key, Lock, Mvcc, Reader, RecordKind, State, Version, WriteRecord,
+};
 
 use crate::txn::{TxnLab, lock, put};
 

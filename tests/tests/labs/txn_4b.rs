@@ -1,13 +1,13 @@
 //! Project 4B: reading, prewriting and committing.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Key, ReadRules, RecordKind};
-use skerry_kv::txn::Error;
-use skerry_kv::txn::commands::commit::Commit;
-use skerry_kv::txn::commands::get::Get;
-use skerry_kv::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 use skerry_proto::kvrpcpb::AssertionLevel;
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::{Key, ReadRules, RecordKind};
+use skerry_storage::txn::Error;
+use skerry_storage::txn::commands::commit::Commit;
+use skerry_storage::txn::commands::get::Get;
+use skerry_storage::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite, Prewritten};
 
 use crate::txn::{Contents, TxnLab, lock, put};
 

@@ -1,14 +1,14 @@
 //! Project 4C: rollback, status checks, lock resolution and scans.
 
 use bytes::Bytes;
-use skerry_kv::mvcc::{Key, ReadRules, RecordKind, WriteRecord};
-use skerry_kv::txn::commands::check_txn_status::{CheckTxnStatus, TxnStatus};
-use skerry_kv::txn::commands::resolve_lock::ResolveRegion;
-use skerry_kv::txn::commands::rollback::Rollback;
-use skerry_kv::txn::commands::scan::Scan;
-use skerry_kv::txn::{Error, Steps};
 use skerry_proto::kvrpcpb::Action;
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::{Key, ReadRules, RecordKind, WriteRecord};
+use skerry_storage::txn::commands::check_txn_status::{CheckTxnStatus, TxnStatus};
+use skerry_storage::txn::commands::resolve_lock::ResolveRegion;
+use skerry_storage::txn::commands::rollback::Rollback;
+use skerry_storage::txn::commands::scan::Scan;
+use skerry_storage::txn::{Error, Steps};
 
 use crate::txn::{Contents, TxnLab, lock, put};
 
@@ -102,8 +102,8 @@ fn status(lab: &TxnLab, start: u64, current: u64) -> TxnStatus {
 
 /// Locks key 3 for the transaction of [`START`], with this TTL.
 fn lock_for(lab: &TxnLab, ttl_ms: u64) {
-    let mut changes = skerry_kv::mvcc::Changes::new();
-    let lock = skerry_kv::mvcc::Lock { ttl_ms, ..lock(START, &[42]) };
+    let mut changes = skerry_storage::mvcc::Changes::new();
+    let lock = skerry_storage::mvcc::Lock { ttl_ms, ..lock(START, &[42]) };
     changes.put_lock(&Key::of(&[3]), &lock);
     lab.set(changes);
 }
@@ -227,7 +227,7 @@ fn scan(lab: &TxnLab, start: &[u8], limit: usize, ts: u64) -> Vec<(Bytes, Bytes)
     let start = Bytes::copy_from_slice(start);
     let command = Scan::new(start, Bytes::new(), limit, ReadRules::at(Ts::from(ts)));
     let found = lab.read(command).expect("no lock is in the way").found;
-    let pair = |(key, version): (Key, Result<skerry_kv::mvcc::Version, Error>)| {
+    let pair = |(key, version): (Key, Result<skerry_storage::mvcc::Version, Error>)| {
         let value = version.expect("no lock is in the way").value;
         (key.user_key().expect("a key has its form"), value)
     };

@@ -7,11 +7,11 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
-use skerry_kv::tasks::scrub::OUTVOTED;
 use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
+use skerry_server::tasks::scrub::OUTVOTED;
 use skerry_tests::chaos::{Cluster, Ledger, Placement, cut, get};
 use skerry_tests::client;
 use skerry_tests::corruption::largest;

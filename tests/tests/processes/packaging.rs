@@ -8,8 +8,8 @@ use std::process::{Command, Output};
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use skerry_kv::config::load;
-use skerry_kv::node::VIEWS_TIMEOUT;
+use skerry_server::config::load;
+use skerry_server::node::VIEWS_TIMEOUT;
 use skerry_tests::process::{Ground, Launch, binary, free_ports};
 use skerry_tests::wait;
 

@@ -19,7 +19,7 @@ const SEEDS_MAX: u64 = 200;
 enum Bug {
     Store(skerry_raftstore::planted::Planted),
     Scheduler(skerry_scheduler::planted::Planted),
-    Executor(skerry_kv::planted::Planted),
+    Executor(skerry_storage::planted::Planted),
     Backup(skerry_backup::planted::Planted),
     Client(skerry_client::planted::Planted),
     Etcd(skerry_etcd::planted::Planted),
@@ -170,8 +170,8 @@ fn bugs_planted_in_backups_are_found() {
 #[ignore = "nightly"]
 fn bugs_planted_in_watches_are_found() {
     use skerry_client::planted::Planted::*;
-    use skerry_kv::planted::Planted::*;
     use skerry_raftstore::planted::Planted::*;
+    use skerry_storage::planted::Planted::*;
     find_all(&[
         (Store(PublishedAfterAnswer), WATCH.settings, 1),
         (Store(LockTableUnscanned), WATCH.settings, 1),
@@ -212,7 +212,7 @@ fn bugs_planted_in_members_are_found() {
 #[test]
 #[ignore = "nightly"]
 fn bugs_planted_in_executors_are_found() {
-    use skerry_kv::planted::Planted::*;
+    use skerry_storage::planted::Planted::*;
     find_all(&[
         (Executor(RollbackForgotten), TRANSACTIONAL.settings, 1),
         (Executor(RollbackUnprotected), TRANSACTIONAL.settings, 1),

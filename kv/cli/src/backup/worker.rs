@@ -9,8 +9,8 @@ use skerry_backup::serve::serve;
 use skerry_backup::{Repository, access};
 use skerry_client::grpc::{Grpc, GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};
-use skerry_kv::server::kv_service::BackupWorker;
 use skerry_proto::backuppb::{JobRequest, JobResponse};
+use skerry_server::server::kv_service::BackupWorker;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_kv::scheduler_client::SchedulerClient;
+use skerry_server::scheduler_client::SchedulerClient;
 
 use super::keys::key_at;
 use super::servers::check_replicated;

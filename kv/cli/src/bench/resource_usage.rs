@@ -1,7 +1,7 @@
 //! Resource usage of processes, from the kernel's counters and the stores' metrics.
 
 use serde_json::{Value, json};
-use skerry_kv::metrics::{cpu_seconds, resident_bytes_of, written_bytes};
+use skerry_server::metrics::{cpu_seconds, resident_bytes_of, written_bytes};
 
 use crate::http::page;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Pair;
-use skerry_kv::metrics::cpu_seconds;
+use skerry_server::metrics::cpu_seconds;
 use tokio::task::JoinSet;
 
 use super::bank::Bank;

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_kv::scheduler_client::SchedulerClient;
+use skerry_server::scheduler_client::SchedulerClient;
 use tokio::net::TcpStream;
 
 use self::commands::{ServerCommand, ServerSpec};

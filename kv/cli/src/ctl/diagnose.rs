@@ -20,9 +20,9 @@ use flate2::write::GzEncoder;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
-use skerry_kv::config::address::plain;
-use skerry_kv::server::diagnostics::{Diagnostics, version};
 use skerry_scheduler::api::paths::{self, PREFIX};
+use skerry_server::config::address::plain;
+use skerry_server::server::diagnostics::{Diagnostics, version};
 
 use self::redact::{Texts, redact};
 use super::answer::Answer;

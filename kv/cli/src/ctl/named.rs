@@ -3,8 +3,8 @@
 use std::convert::Infallible;
 use std::str::FromStr;
 
-use skerry_kv::config::address::{host_of, plain};
 use skerry_scheduler::api::shapes::StoreShape;
+use skerry_server::config::address::{host_of, plain};
 
 use crate::error::{Error, Result};
 use crate::http::Http;

@@ -14,8 +14,8 @@ use serde_json::json;
 use skerry_base::time::{Clock, SystemClock};
 use skerry_client::Client;
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
-use skerry_kv::storage::ApiVersion;
 use skerry_proto::pdpb;
+use skerry_storage::storage::ApiVersion;
 
 use super::answer::Answer;
 use super::pairs::REGIONS_MAX;

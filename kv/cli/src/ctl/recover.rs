@@ -7,7 +7,6 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use skerry_client::grpc::{describe, endpoint};
-use skerry_kv::scheduler_client::SchedulerClient;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
 use skerry_proto::repairpb::{Inventory, Order, RebuildRequest, Receiver};
@@ -16,6 +15,7 @@ use skerry_raftstore::engine::KeyRange;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::shapes::StoreShape;
 use skerry_scheduler::recovery::majority::{Plan, Survey, Survivor};
+use skerry_server::scheduler_client::SchedulerClient;
 
 use super::answer::{Answer, titled};
 use crate::error::{Error, Result};

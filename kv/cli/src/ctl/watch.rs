@@ -6,10 +6,10 @@ use std::sync::Arc;
 use clap::{Args, Subcommand};
 use skerry_client::grpc::{GrpcOptions, SchedulerClient};
 use skerry_client::{Client, KeyspaceId, WatchOptions};
-use skerry_kv::http_api::messages::{Body, Item, Message, Messages};
 use skerry_proto::keyspacepb::KeyspaceState;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::shapes::GcShape;
+use skerry_server::http_api::messages::{Body, Item, Message, Messages};
 
 use super::answer::{Answer, titled};
 use super::pairs::done;

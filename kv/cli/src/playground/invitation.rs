@@ -2,9 +2,9 @@
 
 use std::path::{Path, PathBuf};
 
-use skerry_kv::config::Config;
-use skerry_kv::config::address::port_of;
 use skerry_security::authority::{CLIENT, Folder};
+use skerry_server::config::Config;
+use skerry_server::config::address::port_of;
 
 use crate::cert::client_lines;
 use crate::etcd_port::{etcdctl_line, in_ready_line};

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use skerry_base::config::ByteSize;
-use skerry_kv::config::Config;
-use skerry_kv::config::address::{host_of, is_address, is_loopback, port_of};
-use skerry_kv::logging::LogLevel;
-use skerry_kv::storage::ApiVersion;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_security::authority::{Folder, NODE};
+use skerry_server::config::Config;
+use skerry_server::config::address::{host_of, is_address, is_loopback, port_of};
+use skerry_server::logging::LogLevel;
+use skerry_storage::storage::ApiVersion;
 
 use crate::cert;
 use crate::error::{Error, Result};

@@ -6,12 +6,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use skerry_kv::config::Config;
-use skerry_kv::node::Node;
-use skerry_kv::node::together::missing;
-use skerry_kv::scheduler_client::{SchedulerClient, patiently};
-use skerry_kv::storage::ApiVersion;
 use skerry_raftstore::engine::disk::Disk;
+use skerry_server::config::Config;
+use skerry_server::node::Node;
+use skerry_server::node::together::missing;
+use skerry_server::scheduler_client::{SchedulerClient, patiently};
+use skerry_storage::storage::ApiVersion;
 use slog::Logger;
 
 use super::plan::Plan;

@@ -2,13 +2,13 @@
 //! hand; the collector is waited for.
 
 use skerry_base::config::ByteSize;
-use skerry_base::time::ManualClock;
+use skerry_base::time::{Clock as _, ManualClock, SystemClock};
 use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::tikvpb::tikv_server::Tikv;
+use skerry_server::server::kv_service::KvService;
+use skerry_storage::gc::GcConfig;
 
 use super::*;
-use crate::gc::GcConfig;
-use crate::server::kv_service::KvService;
 
 const MINUTE_MS: u64 = 60_000;
 /// How long versions live here.
@@ -30,8 +30,12 @@ fn clock() -> ManualClock {
 }
 
 /// Waits for the collector.
-fn until(what: &str, is_so: impl FnMut() -> bool) {
-    block_on(crate::fixtures::until(what, is_so));
+fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = SystemClock.monotonic() + std::time::Duration::from_secs(60);
+    while !condition() {
+        assert!(SystemClock.monotonic() < deadline, "timed out waiting until {what}");
+        std::thread::yield_now();
+    }
 }
 
 /// Everything that the engine has of a key.

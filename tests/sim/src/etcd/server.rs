@@ -17,13 +17,13 @@ use skerry_etcd::host::{
 };
 use skerry_etcd::watch::Watches;
 use skerry_etcd::{Error, Etcd, Host, Request, Response, Result, TenantId};
-use skerry_kv::storage::etcd::{EtcdReplicas, Observer};
-use skerry_kv::storage::{DiskSpace, Permits, ReplicatedStorage};
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
+use skerry_storage::storage::etcd::{EtcdReplicas, Observer};
+use skerry_storage::storage::{DiskSpace, Permits, ReplicatedStorage};
 use tokio::sync::oneshot;
 
 use crate::invariants::Broken;

@@ -10,12 +10,12 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use skerry_etcd::{Request, TenantId};
-use skerry_kv::storage::ApiVersion;
-use skerry_kv::txn::commands::delete_range::UnsafeDestroyRange;
 use skerry_proto::etcdserverpb::CompactionRequest;
 use skerry_raftstore::engine::keys::DataSpace;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::peer::PeerStatus;
+use skerry_storage::storage::ApiVersion;
+use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
 
 use super::history::History;
 use super::requests::{LONG_TTL_S, ttl_s};

@@ -22,11 +22,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use skerry_kv::mvcc::Key;
-use skerry_kv::txn::deadlock::EDGE_LIFE;
-use skerry_kv::txn::lock_waits::Edge;
 use skerry_proto::deadlock::{DeadlockResponse, WaitForEntry};
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::Key;
+use skerry_storage::txn::deadlock::EDGE_LIFE;
+use skerry_storage::txn::lock_waits::Edge;
 
 use super::{Broken, CYCLES_BREAK, NAMED_TRULY, hold};
 use crate::trace::{Moment, SECOND};

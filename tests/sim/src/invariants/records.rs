@@ -13,12 +13,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use skerry_kv::mvcc::key::split_version;
-use skerry_kv::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, RecordRef, State};
 use skerry_proto::codec::decode_bytes;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::engine::{ColumnFamily, Operation, View};
+use skerry_storage::mvcc::key::split_version;
+use skerry_storage::mvcc::{Key, Lock, LockKind, Mvcc, Reader, RecordKind, RecordRef, State};
 
 use super::{
     ALL_OR_NOTHING, Broken, COMMIT_AFTER_START, LOCK_IS_OPEN, MAX_TS_GROWS, NO_CYCLE, ONE_COMMIT,

@@ -1,4 +1,4 @@
-//! One machine of a simulated group: the counterpart of `kv/src/node/member/`, without threads or sockets.
+//! One machine of a simulated group: the counterpart of `kv/server/src/node/member/`, without threads or sockets.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;

@@ -149,7 +149,7 @@ impl Scheduler {
     }
 }
 
-/// As in `kv/src/node/report.rs`.
+/// As in `kv/server/src/node/report.rs`.
 fn report_of(node: &Node, watermark: Option<Watermark>) -> StoreReport {
     let store = node.store.as_ref().expect("it is awake").handle();
     let regions = store.regions();

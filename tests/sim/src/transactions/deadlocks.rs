@@ -1,7 +1,7 @@
 //! How simulated stores report their lock waits to the deadlock detector.
 //!
 //! Both ends are production code ([`DeadlockReporter`], [`Detector`]). This file replaces the transport between them,
-//! which in production is a tonic stream and its task (`kv/src/tasks/deadlocks.rs`):
+//! which in production is a tonic stream and its task (`kv/server/src/tasks/deadlocks.rs`):
 //!
 //! 1. A store with a report and no connection asks the scheduler which store leads the region of the empty key, and
 //!    connects to that store in its current life.
@@ -15,15 +15,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skerry_base::time::Clock;
-use skerry_kv::storage::answer::{Answer, Sender};
-use skerry_kv::txn::deadlock::Detector;
-use skerry_kv::txn::deadlock_reporter::{
-    DeadlockReporter, DetectorTransport, Pause, ReportedWaits,
-};
-use skerry_kv::txn::lock_waits::{DeadlockWatcher, Edge, Waiting, Watch};
 use skerry_proto::deadlock::{DeadlockRequest, DeadlockResponse};
 use skerry_raftstore::engine::keys::region_key;
 use skerry_security::Scopes;
+use skerry_storage::storage::answer::{Answer, Sender};
+use skerry_storage::txn::deadlock::Detector;
+use skerry_storage::txn::deadlock_reporter::{
+    DeadlockReporter, DetectorTransport, Pause, ReportedWaits,
+};
+use skerry_storage::txn::lock_waits::{DeadlockWatcher, Edge, Waiting, Watch};
 
 use super::TxnEvent;
 use crate::invariants::Broken;

@@ -18,10 +18,6 @@ use bytes::Bytes;
 use skerry_client::locks::TxnStatusClient;
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
-use skerry_kv::Error as Refused;
-use skerry_kv::mvcc::key::split_version;
-use skerry_kv::mvcc::{Key, RecordKind, RecordRef};
-use skerry_kv::storage::answer::{Answer, Sender};
 use skerry_proto::gcpb::ReportResponse;
 use skerry_proto::kvrpcpb::{
     CheckSecondaryLocksRequest, CheckSecondaryLocksResponse, CheckTxnStatusRequest,
@@ -31,6 +27,10 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::{data_range, region_key};
 use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::message::reply::Refusal;
+use skerry_storage::Error as Refused;
+use skerry_storage::mvcc::key::split_version;
+use skerry_storage::mvcc::{Key, RecordKind, RecordRef};
+use skerry_storage::storage::answer::{Answer, Sender};
 
 use super::TxnEvent;
 use super::mailbox::Delivery;
@@ -99,6 +99,15 @@ impl Questions {
     }
 }
 
+/// Converts a store's error to the one that its client would see.
+fn as_client_error(error: Refused) -> skerry_client::Error {
+    match error {
+        Refused::Unknown(reason) => skerry_client::Error::Unknown(reason),
+        Refused::Store(_) => skerry_client::Error::Corrupted(error.to_string()),
+        _ => skerry_client::Error::Busy(error.to_string()),
+    }
+}
+
 impl TxnStatusClient for Questions {
     fn check_txn_status(
         &self,
@@ -106,7 +115,7 @@ impl TxnStatusClient for Questions {
     ) -> BoxFuture<'_, skerry_client::Result<CheckTxnStatusResponse>> {
         let (reply, answer) = Answer::channel();
         self.ask(Question::Status(Box::new(request), reply));
-        Box::pin(async { Ok(answer.await?) })
+        Box::pin(async { answer.await.map_err(as_client_error) })
     }
 
     fn check_secondary_locks(
@@ -116,7 +125,7 @@ impl TxnStatusClient for Questions {
     ) -> BoxFuture<'_, skerry_client::Result<(usize, CheckSecondaryLocksResponse)>> {
         let (reply, answer) = Answer::channel();
         self.ask(Question::Secondaries(start_ts, keys, reply));
-        Box::pin(async { Ok(answer.await?) })
+        Box::pin(async { answer.await.map_err(as_client_error) })
     }
 
     fn commit_primary(
@@ -125,7 +134,7 @@ impl TxnStatusClient for Questions {
     ) -> BoxFuture<'_, skerry_client::Result<CommitResponse>> {
         let (reply, answer) = Answer::channel();
         self.ask(Question::Commit(Box::new(request), reply));
-        Box::pin(async { Ok(answer.await?) })
+        Box::pin(async { answer.await.map_err(as_client_error) })
     }
 }
 

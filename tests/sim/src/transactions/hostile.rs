@@ -10,13 +10,13 @@
 use bytes::Bytes;
 use skerry_base::random::Rng;
 use skerry_client::message::{Request, Response};
-use skerry_kv::mvcc::Key;
-use skerry_kv::server::kv_service::KvService;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::tikvpb::tikv_server::Tikv;
 use skerry_proto::types::Ts;
 use skerry_security::{LimitedClient, Peer, Scopes, SecurityConfig};
+use skerry_server::server::kv_service::KvService;
+use skerry_storage::mvcc::Key;
 
 use super::client::{App, Txn};
 use super::mailbox::{Effect, Slot};

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 
 use skerry_client::message::{Request, Response};
-use skerry_kv::mvcc::Key;
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::Key;
 
 use super::server::{Message, Observation};
 use super::transport::Link;

@@ -1,5 +1,5 @@
 //! Production's rounds of resolved timestamps, with the world as their clock and network. The counterpart of
-//! `kv/src/tasks/resolved.rs`.
+//! `kv/server/src/tasks/resolved.rs`.
 //!
 //! A store begins a round when a watch waits for one, and a few times a second in runs with
 //! [stale reads](super::stale_reads). Its requests reach the other stores late at times, and never over a closed link.
@@ -7,9 +7,9 @@
 use std::collections::BTreeSet;
 
 use futures_util::FutureExt as _;
-use skerry_kv::txn::resolved::Round;
 use skerry_proto::kvrpcpb::{CheckLeaderRequest, CheckLeaderResponse};
 use skerry_proto::types::Ts;
+use skerry_storage::txn::resolved::Round;
 
 use super::TxnEvent;
 use super::server::Server;

@@ -28,19 +28,6 @@ use bytes::Bytes;
 use futures_util::future::{BoxFuture, FutureExt as _};
 use skerry_base::time::Clock;
 use skerry_client::message::{Request, Response};
-use skerry_kv::gc::worker::{GcDeps, GcWorker};
-use skerry_kv::mvcc::{Key, Reader};
-use skerry_kv::raw::{RawLimits, RawStore};
-use skerry_kv::server::kv_service::{KvService, StoreContext, Timer};
-use skerry_kv::storage::answer::Sender;
-use skerry_kv::storage::{
-    Answer, ApiVersion, DiskSpace, Permit, Permits, ReadPool, RegionView, ReplicatedStorage,
-    RequestContext, Storage,
-};
-use skerry_kv::txn::commands::delete_range::DeletionLog;
-use skerry_kv::txn::lock_waits::Edge;
-use skerry_kv::txn::resolved::ResolvedTs;
-use skerry_kv::txn::{SafePoints, Timestamps, TxnLimits, TxnStore};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::kvrpcpb::{self, BatchGetRequest, FlushRequest, FlushResponse, PrewriteResponse};
 use skerry_proto::metapb::{Peer, Region};
@@ -54,6 +41,19 @@ use skerry_raftstore::engine::{
 use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::UnconfirmedView;
 use skerry_raftstore::store::Store;
+use skerry_server::server::kv_service::{KvService, StoreContext, Timer};
+use skerry_storage::gc::worker::{GcDeps, GcWorker};
+use skerry_storage::mvcc::{Key, Reader};
+use skerry_storage::raw::{RawLimits, RawStore};
+use skerry_storage::storage::answer::Sender;
+use skerry_storage::storage::{
+    Answer, ApiVersion, DiskSpace, Permit, Permits, ReadPool, RegionView, ReplicatedStorage,
+    RequestContext, Storage,
+};
+use skerry_storage::txn::commands::delete_range::DeletionLog;
+use skerry_storage::txn::lock_waits::Edge;
+use skerry_storage::txn::resolved::ResolvedTs;
+use skerry_storage::txn::{SafePoints, Timestamps, TxnLimits, TxnStore};
 use tokio::sync::oneshot;
 
 use super::deadlocks::{Deadlocks, Outgoing};
@@ -647,7 +647,7 @@ impl Stamps {
 }
 
 impl DeletionLog for Stamps {
-    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_kv::Result<Ts>> {
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_storage::Result<Ts>> {
         self.ask(|reply| StampRequest::Record(RangeDeletion::new(range, 0), reply)).map(Ok).boxed()
     }
 
@@ -655,7 +655,7 @@ impl DeletionLog for Stamps {
         &'a self,
         range: KeyBounds<'a>,
         after: Ts,
-    ) -> BoxFuture<'a, skerry_kv::Result<(Vec<RangeDeletion>, Ts)>> {
+    ) -> BoxFuture<'a, skerry_storage::Result<(Vec<RangeDeletion>, Ts)>> {
         let after = RangeDeletion::new(range, after.get());
         self.ask(|reply| StampRequest::List(after, reply)).map(Ok).boxed()
     }

@@ -2,12 +2,12 @@
 //! replicas at exactly those timestamps. [`Records`](crate::invariants::records::Records) checks these reads like any
 //! other: they miss no commit, and no later commit falls below them.
 
-use skerry_kv::mvcc::{Key, ReadRules};
-use skerry_kv::storage::{ApiVersion, RequestContext};
-use skerry_kv::txn::Error;
-use skerry_kv::txn::commands::get::Get;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::region_key;
+use skerry_storage::mvcc::{Key, ReadRules};
+use skerry_storage::storage::{ApiVersion, RequestContext};
+use skerry_storage::txn::Error;
+use skerry_storage::txn::commands::get::Get;
 
 use super::mailbox::Delivery;
 use super::server::{Observation, Server};

@@ -32,7 +32,7 @@ async fn from_elsewhere(address: SocketAddr) -> TcpStream {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_client() {
     let limit = number_from_environment("SKERRY_FLOOD").unwrap_or(200);
-    if skerry_kv::node::limits::raise_open_files() < (2 * limit).max(4_096) {
+    if skerry_server::node::limits::raise_open_files() < (2 * limit).max(4_096) {
         return skerry_tests::not_tested("floods of connections", "too few files may be open");
     }
     let ground = Ground::new();

@@ -124,9 +124,14 @@ pub(super) fn everywhere(grammar: &Grammar) -> Vec<Told> {
             told.extend(by_document(&path, &text, grammar));
         }
     }
-    for (path, text) in
-        files(&["kv/src/*.rs", "kv/cli/*.rs", "scheduler/src/*.rs", "raftstore/src/*.rs"])
-    {
+    for (path, text) in files(&[
+        "kv/src/*.rs",
+        "kv/storage/*.rs",
+        "kv/server/*.rs",
+        "kv/cli/*.rs",
+        "scheduler/src/*.rs",
+        "raftstore/src/*.rs",
+    ]) {
         if !path.contains("/tests/") && !path.ends_with("tests.rs") {
             told.extend(by_messages(&path, &text, grammar));
         }

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use skerry_base::time::{Clock, SystemClock};
-use skerry_kv::scheduler_client::SchedulerClient;
+use skerry_server::scheduler_client::SchedulerClient;
 
 use super::clients::{Background, put_everywhere};
 use super::scene::{Report, Scene};

@@ -3,11 +3,11 @@
 use std::net::IpAddr;
 
 use serde_json::json;
-use skerry_kv::config::address::{is_loopback, port_of};
 use skerry_proto::etcd::{DEFAULT_NAME, common_name};
 use skerry_proto::metapb::StoreState;
 use skerry_scheduler::api::etcd::EtcdTenantShape;
 use skerry_security::authority::{Authority, Folder, Subject};
+use skerry_server::config::address::{is_loopback, port_of};
 
 use crate::cert::bare_host;
 use crate::ctl::answer::Answer;

@@ -10,7 +10,6 @@ use prost::Message as _;
 use serde_json::json;
 use skerry_backup::Meter;
 use skerry_client::grpc::{describe, endpoint};
-use skerry_kv::config::address::plain;
 use skerry_proto::etcdpb::{Lease, Load};
 use skerry_proto::etcdserverpb::auth_client::AuthClient;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
@@ -21,6 +20,7 @@ use skerry_proto::etcdserverpb::{
 use skerry_scheduler::api::etcd::EtcdTenantShape;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 use skerry_security::Dialer;
+use skerry_server::config::address::plain;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};

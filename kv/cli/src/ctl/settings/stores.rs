@@ -1,4 +1,4 @@
-//! The part of `skerry ctl config` for stores ([`skerry_kv::config::online`]). It talks only to the scheduler, and
+//! The part of `skerry ctl config` for stores ([`skerry_server::config::online`]). It talks only to the scheduler, and
 //! shows what the stores have last reported to it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use skerry_base::config::spelling::edits;
-use skerry_kv::config::Config;
-use skerry_kv::config::online::{LOG_LEVEL, is_online};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::cluster::overrides::{
     Overrides, OverridesChange, OverridesStatus, StoreSettings,
 };
+use skerry_server::config::Config;
+use skerry_server::config::online::{LOG_LEVEL, is_online};
 
 use crate::ctl::answer::Answer;
 use crate::error::{Error, Result};

@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use skerry_client::Event;
-use skerry_kv::mvcc::Key;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::Key;
 
 use super::consumers::{Consumer, Verdict, require};
 use super::{Mirror, deletions};

@@ -13,12 +13,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skerry_client::message::{Request, Response};
-use skerry_kv::mvcc::{Key, Reader};
-use skerry_kv::raw::value::StoredValue;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::{Key, Reader};
+use skerry_storage::raw::value::StoredValue;
 
 use self::consumers::Consumer;
 use super::client::App;

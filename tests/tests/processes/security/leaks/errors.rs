@@ -13,13 +13,13 @@ use super::*;
 
 /// The enums of all errors that a store sends to clients.
 const ENUMS: [(&str, &str); 3] = [
-    (include_str!("../../../../../kv/src/mvcc/error.rs"), "pub enum Error {"),
-    (include_str!("../../../../../kv/src/error.rs"), "pub enum Error {"),
+    (include_str!("../../../../../kv/storage/src/mvcc/error.rs"), "pub enum Error {"),
+    (include_str!("../../../../../kv/storage/src/error.rs"), "pub enum Error {"),
     (include_str!("../../../../../raftstore/src/message/reply.rs"), "pub enum Refusal {"),
 ];
 
 /// The errors that no request to a healthy store causes, with what their texts are made of.
-const NOT_PROVOKED: [(&str, &str); 14] = [
+const NOT_PROVOKED: [(&str, &str); 12] = [
     ("Other", "wraps the store's errors"),
     ("Refused", "wraps the replica's"),
     ("NotLeader", "ids"),
@@ -30,9 +30,7 @@ const NOT_PROVOKED: [(&str, &str); 14] = [
     ("Stopping", "a constant"),
     ("Unknown", "a constant"),
     ("Late", "a constant"),
-    ("Startup", "paths and addresses"),
-    ("AddressTaken", "an address"),
-    ("Drained", "an address"),
+    ("Scheduler", "addresses, and the scheduler's refusal"),
     ("Store", "paths, and keys through `Redacted`"),
 ];
 

@@ -1,0 +1,145 @@
+//! Everything a user may set, in one TOML file with one struct: [`Config`].
+//!
+//! A setting goes through these steps:
+//!
+//! 1. [`load`] reads the file and reports, all at once, unknown keys (with file, line and the closest known key) and
+//!    values of the wrong type;
+//! 2. command-line flags override the file, and `sizing` fits the remaining keys to the machine;
+//! 3. [`Config::problems`] validates all values and the constraints between them, before anything is opened or bound;
+//! 4. each component receives its part of the struct. Only the keys in [`online`] change afterwards.
+//!
+//! Each section is declared with [`skerry_base::section!`], which takes a setting's text from its doc comment.
+//! `reference` prints these as `docs/reference/configuration.md`.
+//!
+//! What it does not do: it does not inspect the machine (files, memory); that happens at startup.
+
+use serde::{Deserialize, Serialize};
+use skerry_base::config::{ByteSize, Section};
+use skerry_etcd::host::request_bytes_within;
+use skerry_raftstore::config::{RaftConfig, RaftEngineConfig, RocksConfig};
+use skerry_scheduler::config::SchedulerConfig;
+use skerry_security::SecurityConfig;
+use skerry_storage::gc::GcConfig;
+
+use crate::logging::LogConfig;
+
+pub mod address;
+pub mod load;
+pub mod online;
+pub mod reference;
+pub mod sections;
+mod sizing;
+mod suggest;
+#[cfg(test)]
+mod tests;
+
+pub use sections::{ResponseCompression, ServerConfig, StorageConfig};
+
+/// The configuration of one process. A playground reads all of it, a scheduler or a server its part.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case", deny_unknown_fields, default)]
+pub struct Config {
+    pub log: LogConfig,
+    pub server: ServerConfig,
+    pub security: SecurityConfig,
+    pub storage: StorageConfig,
+    pub rocksdb: RocksConfig,
+    pub raft_engine: RaftEngineConfig,
+    pub raftstore: RaftConfig,
+    pub gc: GcConfig,
+    pub scheduler: SchedulerConfig,
+}
+
+/// At this rate a region takes about half an hour. The raftstore itself allows less, with which tests hold a transfer.
+const SNAPSHOT_RATE_MIN: ByteSize = ByteSize::kib(64);
+
+impl Config {
+    /// Validates the values. Returns one sentence per problem, naming the key.
+    pub fn problems(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        problems.extend(self.server.problems());
+        problems.extend(self.security.problems());
+        problems.extend(self.storage.problems());
+        let rate = self.raftstore.snapshot_bytes_per_second;
+        if rate.bytes() > 0 && rate < SNAPSHOT_RATE_MIN {
+            problems.push(format!(
+                "raftstore.snapshot-bytes-per-second is {rate}; it must be 0 or at least {SNAPSHOT_RATE_MIN}"
+            ));
+        }
+        problems.extend(self.gc.problems());
+        problems.extend(self.relations());
+        problems.extend(self.rocksdb.problems());
+        problems.extend(self.raft_engine.problems());
+        problems.extend(self.raftstore.problems());
+        problems.extend(self.scheduler.problems());
+        problems
+    }
+
+    /// Normalizes all addresses.
+    pub fn with_plain_addresses(mut self) -> Config {
+        let (server, scheduler) = (&mut self.server, &mut self.scheduler);
+        let addresses = [
+            &mut server.addr,
+            &mut server.advertise_addr,
+            &mut server.status_addr,
+            &mut server.etcd_addr,
+            &mut server.advertise_etcd_addr,
+            &mut scheduler.addr,
+            &mut scheduler.advertise_addr,
+        ];
+        for address in addresses {
+            *address = address::plain(address);
+        }
+        scheduler.join.iter_mut().for_each(|entry| *entry = address::of_scheduler(entry));
+        let schedulers = server.scheduler_addr.split(',').map(address::of_scheduler);
+        server.scheduler_addr = Vec::from_iter(schedulers).join(",");
+        self
+    }
+
+    /// Checks constraints that span sections.
+    fn relations(&self) -> Vec<String> {
+        let mut problems = Vec::new();
+        let (entry, request) = (self.storage.entry_size_max, self.server.request_size_max);
+        if entry >= request {
+            problems.push(format!(
+                "storage.entry-size-max is {entry}; it must be smaller than server.request-size-max, \
+                 {request}, or the largest write could not be sent"
+            ));
+        }
+        // The default follows smaller entries by itself.
+        let etcd = self.server.etcd_request_size_max;
+        if etcd != ServerConfig::default().etcd_request_size_max
+            && etcd.length() > request_bytes_within(entry.length())
+        {
+            problems.push(format!(
+                "server.etcd-request-size-max is {etcd}; it must be at most three sixteenths of \
+                 storage.entry-size-max, {entry}, because a key is written up to four times"
+            ));
+        }
+        let heartbeat_ms = u64::from(self.server.store_heartbeat_interval_ms);
+        let disconnected_ms = self.scheduler.store_disconnected_ms;
+        if disconnected_ms < 2 * heartbeat_ms {
+            problems.push(format!(
+                "scheduler.store-disconnected-ms is {disconnected_ms}; it must be at least twice \
+                 server.store-heartbeat-interval-ms, {heartbeat_ms}, or one lost heartbeat makes a store \
+                 look lost"
+            ));
+        }
+        problems
+    }
+
+    /// Returns the reference of every section, in the order of the file.
+    pub fn sections() -> Vec<Section> {
+        vec![
+            LogConfig::reference(),
+            ServerConfig::reference(),
+            SecurityConfig::reference(),
+            StorageConfig::reference(),
+            RocksConfig::reference(),
+            RaftEngineConfig::reference(),
+            RaftConfig::reference(),
+            GcConfig::reference(),
+            SchedulerConfig::reference(),
+        ]
+    }
+}

@@ -1,0 +1,110 @@
+//! The settings of a store that can change while it runs, by *overrides* of its file.
+//!
+//! 1. `skerry ctl config set` tries the change on each store's configuration, with [`Config::overridden`].
+//! 2. The scheduler saves it ([`skerry_scheduler::cluster::overrides`]), and sends a store all its overrides in the
+//!    response to every heartbeat. So a store that was down, restarts or is new needs no other way.
+//! 3. The store calls the same function, hands the result to its components, and reports (`kv/server/src/node/settings.rs`).
+//! 4. Each scheduler reads `log.level` from its own rows.
+//!
+//! **Invariant.** Whatever the overrides are, the result is valid and differs from the file only in online keys.
+//! Checked by `a_store_refuses_overrides_that_ctl_has_not_checked`.
+//!
+//! What it does not do: a store saves no overrides, so it runs by its file until the scheduler first responds.
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use skerry_raftstore::config::RaftConfig;
+use skerry_scheduler::cluster::overrides::Values;
+
+use super::Config;
+
+pub const LOG_LEVEL: &str = "log.level";
+
+/// The sections whose values a store reports. `[security]` has keys of users.
+const SECTIONS: [&str; 7] =
+    ["log", "server", "storage", "rocksdb", "raft-engine", "raftstore", "gc"];
+
+/// Besides [`RaftConfig::ONLINE`].
+const ONLINE: [&str; 17] = [
+    LOG_LEVEL,
+    "server.slow-request-ms",
+    "storage.lock-wait-ms",
+    "storage.resolved-ts-interval-ms",
+    "storage.disk-free-min",
+    "storage.disk-reserve-size",
+    "storage.scrub-interval-seconds",
+    "rocksdb.block-cache-size",
+    "rocksdb.write-buffer-size",
+    "rocksdb.write-buffers-max",
+    "rocksdb.write-buffers-total-size",
+    "rocksdb.level0-slowdown-files",
+    "rocksdb.level0-stop-files",
+    "rocksdb.pending-compaction-slowdown-size",
+    "rocksdb.pending-compaction-stop-size",
+    "gc.poll-interval-ms",
+    "gc.io-bytes-per-second",
+];
+
+/// Whether `section.key` can be overridden.
+pub fn is_online(key: &str) -> bool {
+    match key.strip_prefix("raftstore.") {
+        Some(name) => RaftConfig::ONLINE.iter().any(|field| field.replace('_', "-") == name),
+        None => ONLINE.contains(&key),
+    }
+}
+
+impl Config {
+    /// Returns the settings of a store.
+    pub fn values(&self) -> Values {
+        let (tree, mut values) = (json!(self), Values::new());
+        for section in SECTIONS {
+            for (name, value) in tree[section].as_object().into_iter().flatten() {
+                let text = value.as_str().map_or_else(|| value.to_string(), str::to_string);
+                values.insert(format!("{section}.{name}"), text);
+            }
+        }
+        values
+    }
+
+    /// The reverse of [`Config::values`]. Checks only types, skips unknown keys, and resets the fields without a key.
+    pub fn with_values(&self, values: &Values) -> Result<Config, String> {
+        let mut tree = json!(self);
+        for (key, text) in values {
+            if let Some(slot) = tree.pointer_mut(&format!("/{}", key.replace('.', "/"))) {
+                let parsed =
+                    text.parse::<Value>().ok().filter(|it| it.is_string() || !slot.is_string());
+                // serde's error would name a type of Rust.
+                if slot.is_u64() && !parsed.as_ref().is_some_and(Value::is_u64) {
+                    return Err(format!("{text:?} is not a whole number from 0"));
+                }
+                *slot = parsed.unwrap_or_else(|| json!(text));
+            }
+        }
+        Config::deserialize(tree).map_err(|error| error.to_string())
+    }
+
+    /// Applies `overrides`, and returns the reason for each that is left out. Those of one section depend on each
+    /// other, so they are taken together or not at all.
+    pub fn overridden(&self, overrides: &Values) -> (Config, Values) {
+        let (mut config, mut refused, known) = (self.clone(), Values::new(), self.problems());
+        for key in overrides.keys().filter(|key| !is_online(key)) {
+            refused.insert(key.clone(), format!("this release cannot change {key} while it runs"));
+        }
+        for section in SECTIONS {
+            let mut values = overrides.clone();
+            values.retain(|key, _| is_online(key) && key.split('.').next() == Some(section));
+            let changed = config.with_values(&values).and_then(|changed| {
+                changed
+                    .problems()
+                    .into_iter()
+                    .find(|it| !known.contains(it))
+                    .map_or(Ok(changed), Err)
+            });
+            match changed {
+                Ok(changed) => config = changed,
+                Err(reason) => refused.extend(values.into_keys().map(|key| (key, reason.clone()))),
+            }
+        }
+        (config, refused)
+    }
+}

@@ -1,0 +1,42 @@
+//! Errors that keep a server from starting, or that stop it. Each message is a full sentence for the operator.
+//!
+//! A request fails with a [`skerry_storage::Error`] instead.
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// An error of the server as a whole.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// A storage error that needs the operator, or is unrecoverable.
+    #[error(transparent)]
+    Store(#[from] skerry_raftstore::Error),
+
+    /// The operator must act before the process can start.
+    #[error("{0}")]
+    Startup(String),
+
+    /// A new store cannot start yet, because the scheduler still counts on an old store at its address.
+    #[error("{0}")]
+    AddressTaken(String),
+
+    /// The store was removed from the cluster, and its directory has no replica left.
+    #[error("{0}")]
+    Drained(String),
+}
+
+/// A store is a client of the scheduler, and its own client errors stop it only at startup.
+impl From<skerry_client::Error> for Error {
+    fn from(error: skerry_client::Error) -> Error {
+        Error::Startup(error.to_string())
+    }
+}
+
+/// Scheduler errors are full sentences and become startup errors. Engine errors keep their type.
+impl From<skerry_scheduler::Error> for Error {
+    fn from(error: skerry_scheduler::Error) -> Error {
+        match error {
+            skerry_scheduler::Error::Engine(error) => Error::Store(error),
+            other => Error::Startup(other.to_string()),
+        }
+    }
+}

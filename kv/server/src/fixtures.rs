@@ -1,0 +1,355 @@
+//! Unit test fixtures: a fake scheduler, a store without regions, and manually advanced time.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use skerry_base::config::ByteSize;
+use skerry_base::time::{Clock, ManualClock, SystemClock};
+use skerry_proto::gcpb::gc_server::{Gc, GcServer};
+use skerry_proto::gcpb::{ReportRequest, ReportResponse};
+use skerry_proto::metapb::{self, Peer, Region};
+use skerry_proto::pdpb::pd_server::{Pd, PdServer};
+use skerry_proto::pdpb::*;
+use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::types::StoreId;
+use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::engine::log::memory::MemoryLog;
+use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::message::outside::{self, Transport};
+use skerry_raftstore::store::threads::RunningStore;
+use skerry_raftstore::store::{Store, StoreParts};
+use slog::{Discard, Logger, o};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::codegen::BoxStream;
+use tonic::transport::Server;
+use tonic::transport::server::TcpIncoming;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::scheduler_client::SchedulerClient;
+
+/// The cluster id of all fixtures.
+pub(crate) const CLUSTER: u64 = 7;
+
+/// How long something that happens in milliseconds may take on a busy machine.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+/// A logger that discards everything.
+pub(crate) fn silence() -> Logger {
+    Logger::root(Discard, o!())
+}
+
+/// Polls until the condition holds, with a timeout in real time.
+pub(crate) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
+    let end = SystemClock.monotonic() + PATIENCE;
+    while !is_so() {
+        assert!(SystemClock.monotonic() < end, "in vain: {what}");
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Binds a free local port. Returns the listener and its address.
+pub(crate) async fn port() -> (TcpListener, String) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let address = listener.local_addr().expect("it is bound").to_string();
+    (listener, address)
+}
+
+/// Pauses tokio's clock. Only the test advances it, even while tasks wait on sockets.
+pub(crate) struct StoppedTime {
+    _busy: crossbeam_channel::Sender<Infallible>,
+}
+
+impl StoppedTime {
+    pub(crate) fn now() -> StoppedTime {
+        let (busy, ended) = crossbeam_channel::bounded::<Infallible>(0);
+        tokio::time::pause();
+        // Tokio does not auto-advance its clock while a blocking task runs.
+        tokio::task::spawn_blocking(move || ended.recv());
+        StoppedTime { _busy: busy }
+    }
+
+    /// Advances time in small steps, letting due tasks run after each.
+    pub(crate) async fn pass(&self, time: Duration) {
+        let step = (time / 40).max(Duration::from_millis(50));
+        let mut left = time;
+        while !left.is_zero() {
+            tokio::time::advance(step.min(left)).await;
+            left = left.saturating_sub(step);
+            for _ in 0..100 {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+}
+
+/// A no-op stand-in for the rest of the cluster.
+pub(crate) struct Alone;
+
+impl Transport for Alone {
+    fn send(&self, _: Vec<RaftMessage>) {}
+}
+
+impl outside::ReportSink for Alone {
+    fn report(&self, _: Vec<RegionReport>) {}
+    fn ask_splits(&self, _: Vec<SplitAsk>) {}
+}
+
+/// The parts of an in-memory store with a stopped clock and snapshots in `home`.
+pub(crate) fn store_parts(home: &Path) -> StoreParts {
+    StoreParts {
+        store_id: StoreId::new(1),
+        engine: Arc::new(MemoryEngine::new()),
+        log: Arc::new(MemoryLog::new()),
+        snapshots: home.to_path_buf(),
+        clock: Arc::new(ManualClock::default()),
+        config: RaftConfig::default(),
+        seed: 1,
+        logger: silence(),
+    }
+}
+
+/// Starts a store without regions, with the given snapshot rate limit.
+pub(crate) fn empty_store(home: &Path, snapshot_rate: u64) -> RunningStore {
+    let snapshot_bytes_per_second = ByteSize(snapshot_rate);
+    let config = RaftConfig { snapshot_bytes_per_second, ..RaftConfig::default() };
+    let store = Store::open(StoreParts { config, ..store_parts(home) });
+    store.expect("an empty store opens").run(Arc::new(Alone), Arc::new(Alone))
+}
+
+/// The fake scheduler's state and call log.
+#[derive(Default)]
+pub(crate) struct Knowledge {
+    pub(crate) stores: BTreeMap<u64, metapb::Store>,
+    /// With their leaders.
+    pub(crate) regions: Vec<(Region, Peer)>,
+    /// The last allocated id.
+    pub(crate) last_id: u64,
+    pub(crate) has_begun: bool,
+    /// The leader that it names, if that is another one.
+    pub(crate) leader: Option<Member>,
+    /// Calls fail as unavailable.
+    pub(crate) is_away: bool,
+    /// Bootstrap succeeds, but its response is lost.
+    pub(crate) loses_answer: bool,
+    /// The response to GC reports, and its delay.
+    pub(crate) order: ReportResponse,
+    pub(crate) order_takes: Duration,
+    /// The calls received, in order.
+    pub(crate) asked: Vec<&'static str>,
+    /// The region heartbeats received.
+    pub(crate) beats: Vec<RegionHeartbeatRequest>,
+}
+
+/// A scheduler that the test controls. Clones share state.
+#[derive(Clone, Default)]
+pub(crate) struct StandIn(Arc<Mutex<Knowledge>>);
+
+type Reply<T> = Result<Response<T>, Status>;
+
+impl StandIn {
+    /// The state, for the test to inspect and change.
+    pub(crate) fn knows(&self) -> MutexGuard<'_, Knowledge> {
+        self.0.lock().expect("no holder panics")
+    }
+
+    /// Serves on a new port and returns the address.
+    pub(crate) async fn serve(&self) -> String {
+        let (listener, address) = port().await;
+        let service = Server::builder()
+            .add_service(PdServer::new(self.clone()))
+            .add_service(GcServer::new(self.clone()));
+        tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
+        address
+    }
+
+    /// A client that knows the cluster.
+    pub(crate) async fn client(&self) -> Arc<SchedulerClient> {
+        client_of(&[self.serve().await])
+    }
+
+    /// How often `call` was received.
+    pub(crate) fn count(&self, call: &str) -> usize {
+        self.knows().asked.iter().filter(|asked| **asked == call).count()
+    }
+
+    fn record_call(
+        &self,
+        call: &'static str,
+    ) -> Result<(MutexGuard<'_, Knowledge>, Header), Status> {
+        let mut knows = self.knows();
+        knows.asked.push(call);
+        match knows.is_away {
+            true => Err(Status::unavailable("it cannot now")),
+            false => Ok((knows, Some(ResponseHeader { cluster_id: CLUSTER, error: None }))),
+        }
+    }
+}
+
+type Header = Option<ResponseHeader>;
+
+/// A client of the schedulers at these addresses.
+pub(crate) fn client_of(addresses: &[String]) -> Arc<SchedulerClient> {
+    let client = SchedulerClient::new(addresses).expect("these are addresses");
+    client.expect_cluster(CLUSTER);
+    Arc::new(client)
+}
+
+/// A client whose scheduler is unreachable.
+pub(crate) fn unreachable_scheduler() -> Arc<SchedulerClient> {
+    client_of(&["127.0.0.1:1".to_string()])
+}
+
+#[tonic::async_trait]
+impl Pd for StandIn {
+    async fn get_members(&self, _: Request<GetMembersRequest>) -> Reply<GetMembersResponse> {
+        let (knows, header) = self.record_call("get_members")?;
+        let leader = knows.leader.clone();
+        Ok(Response::new(GetMembersResponse { header, leader, ..Default::default() }))
+    }
+
+    async fn alloc_id(&self, request: Request<AllocIdRequest>) -> Reply<AllocIdResponse> {
+        let (mut knows, header) = self.record_call("alloc_id")?;
+        let count = request.get_ref().count;
+        knows.last_id += u64::from(count);
+        Ok(Response::new(AllocIdResponse { header, id: knows.last_id, count }))
+    }
+
+    async fn is_bootstrapped(
+        &self,
+        _: Request<IsBootstrappedRequest>,
+    ) -> Reply<IsBootstrappedResponse> {
+        let (knows, header) = self.record_call("is_bootstrapped")?;
+        Ok(Response::new(IsBootstrappedResponse { header, bootstrapped: knows.has_begun }))
+    }
+
+    async fn bootstrap(&self, request: Request<BootstrapRequest>) -> Reply<BootstrapResponse> {
+        let (mut knows, mut header) = self.record_call("bootstrap")?;
+        let BootstrapRequest { region, store, .. } = request.into_inner();
+        if std::mem::replace(&mut knows.has_begun, true) {
+            let kind = ErrorType::AlreadyBootstrapped.into();
+            let error = Some(Error { r#type: kind, ..Default::default() });
+            header = Some(ResponseHeader { cluster_id: CLUSTER, error });
+        } else {
+            let region = region.expect("a cluster begins with a region");
+            let leader = region.peers[0];
+            knows.regions.push((region, leader));
+            knows.stores.extend(store.map(|store| (store.id, store)));
+        }
+        match std::mem::take(&mut knows.loses_answer) {
+            true => Err(Status::unavailable("the answer is lost")),
+            false => Ok(Response::new(BootstrapResponse { header })),
+        }
+    }
+
+    async fn put_store(&self, request: Request<PutStoreRequest>) -> Reply<PutStoreResponse> {
+        let (mut knows, header) = self.record_call("put_store")?;
+        let store = request.into_inner().store.expect("a store makes itself known");
+        knows.stores.insert(store.id, store);
+        Ok(Response::new(PutStoreResponse { header, standby_writer: 0 }))
+    }
+
+    async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
+        let (knows, header) = self.record_call("get_store")?;
+        let store = knows.stores.get(&request.get_ref().store_id).cloned();
+        Ok(Response::new(GetStoreResponse { header, store, ..Default::default() }))
+    }
+
+    async fn get_all_stores(&self, _: Request<GetAllStoresRequest>) -> Reply<GetAllStoresResponse> {
+        let (knows, header) = self.record_call("get_all_stores")?;
+        let stores = knows.stores.values().cloned().collect();
+        Ok(Response::new(GetAllStoresResponse { header, stores }))
+    }
+
+    async fn store_heartbeat(
+        &self,
+        _: Request<StoreHeartbeatRequest>,
+    ) -> Reply<StoreHeartbeatResponse> {
+        let (_requests, header) = self.record_call("store_heartbeat")?;
+        Ok(Response::new(StoreHeartbeatResponse { header, ..Default::default() }))
+    }
+
+    async fn region_heartbeat(
+        &self,
+        request: Request<Streaming<RegionHeartbeatRequest>>,
+    ) -> Reply<BoxStream<RegionHeartbeatResponse>> {
+        drop(self.record_call("region_heartbeat")?);
+        let (stand_in, mut beats) = (self.clone(), request.into_inner());
+        let (answers, outgoing) = mpsc::channel(1);
+        tokio::spawn(async move {
+            while let Ok(Some(beat)) = beats.message().await {
+                stand_in.knows().beats.push(beat);
+            }
+            drop(answers);
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(outgoing))))
+    }
+
+    async fn get_region(&self, request: Request<GetRegionRequest>) -> Reply<GetRegionResponse> {
+        let (knows, header) = self.record_call("get_region")?;
+        let key = request.into_inner().region_key;
+        let found = knows.regions.iter().find(|(region, _)| region.contains_key(&key)).cloned();
+        let (region, leader) = found.unzip();
+        Ok(Response::new(GetRegionResponse { header, region, leader, ..Default::default() }))
+    }
+
+    async fn get_region_by_id(
+        &self,
+        request: Request<GetRegionByIdRequest>,
+    ) -> Reply<GetRegionResponse> {
+        let (knows, header) = self.record_call("get_region_by_id")?;
+        let id = request.get_ref().region_id;
+        let (region, leader) =
+            knows.regions.iter().find(|(region, _)| region.id == id).cloned().unzip();
+        Ok(Response::new(GetRegionResponse { header, region, leader, ..Default::default() }))
+    }
+
+    async fn scan_regions(&self, _: Request<ScanRegionsRequest>) -> Reply<ScanRegionsResponse> {
+        let (knows, header) = self.record_call("scan_regions")?;
+        let listed =
+            |(region, _)| skerry_proto::pdpb::Region { region: Some(region), ..Default::default() };
+        let regions = knows.regions.iter().cloned().map(listed).collect();
+        Ok(Response::new(ScanRegionsResponse { header, regions, ..Default::default() }))
+    }
+
+    async fn ask_batch_split(
+        &self,
+        request: Request<AskBatchSplitRequest>,
+    ) -> Reply<AskBatchSplitResponse> {
+        let (mut knows, header) = self.record_call("ask_batch_split")?;
+        let AskBatchSplitRequest { region, split_count, .. } = request.into_inner();
+        let peers = region.map_or(0, |region| region.peers.len() as u64);
+        let ids = (0..split_count).map(|_| {
+            let new_region_id = knows.last_id + 1;
+            knows.last_id = new_region_id + peers;
+            SplitId { new_region_id, new_peer_ids: (new_region_id + 1..=knows.last_id).collect() }
+        });
+        Ok(Response::new(AskBatchSplitResponse { header, ids: ids.collect() }))
+    }
+
+    async fn report_batch_split(
+        &self,
+        _: Request<ReportBatchSplitRequest>,
+    ) -> Reply<ReportBatchSplitResponse> {
+        let (_requests, header) = self.record_call("report_batch_split")?;
+        Ok(Response::new(ReportBatchSplitResponse { header }))
+    }
+}
+
+#[tonic::async_trait]
+impl Gc for StandIn {
+    async fn report(&self, _: Request<ReportRequest>) -> Reply<ReportResponse> {
+        let (order, time) = {
+            let (knows, header) = self.record_call("report")?;
+            (ReportResponse { header, ..knows.order.clone() }, knows.order_takes)
+        };
+        let end = SystemClock.monotonic() + time;
+        until("it has thought", || SystemClock.monotonic() >= end).await;
+        Ok(Response::new(order))
+    }
+}

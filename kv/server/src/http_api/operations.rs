@@ -1,0 +1,263 @@
+//! What a request to the HTTP API does with the client.
+
+use std::sync::Arc;
+
+use axum::http::{HeaderName, StatusCode, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{BoxStream, StreamExt as _};
+use ring::digest::{SHA256, digest};
+use serde::Serialize;
+use skerry_base::hex::hexadecimal;
+use skerry_client::keys::KeyForm;
+use skerry_client::{Client, Pair, Scan, Swapped, Transaction};
+use skerry_proto::codec::KeyMode::{self, Raw, Transactional};
+use skerry_security::Scope;
+use skerry_storage::storage::account::PAIR_BYTES;
+
+use super::plan::Plan;
+use super::reply::{Data, Refusal, Reply, Result};
+
+/// A page of a scan is no larger, unless it has a single pair.
+pub(super) const PAGE_BYTES: usize = 1 << 20;
+/// SHA-256 in base64.
+const TAG_CHARS: usize = 43;
+
+pub(super) enum Operation {
+    Get(KeyMode, Get),
+    Write(KeyMode, Write),
+    Scan(KeyMode, Scan),
+    Transaction(Arc<Plan>),
+}
+
+impl Operation {
+    pub(super) fn take_body(&mut self, body: Bytes) -> Result<()> {
+        match self {
+            Operation::Write(_, Write { value: Some(value), .. }) => *value = body,
+            Operation::Transaction(plan) => *plan = Arc::new(Plan::parse(&body)?),
+            _ if body.is_empty() => {}
+            _ => return Err(Refusal::malformed("only PUT and POST take a body")),
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_within(&self, scope: &Scope, client: &Client) -> bool {
+        let form = |mode: &KeyMode| KeyForm::new(*mode, client.keyspace());
+        match self {
+            Operation::Get(mode, Get { key, .. }) | Operation::Write(mode, Write { key, .. }) => {
+                scope.has_key(&form(mode).wire(key))
+            }
+            Operation::Scan(mode, scan) => {
+                scope.has_range(&form(mode).wire(&scan.start), &form(mode).wire_end(&scan.end))
+            }
+            Operation::Transaction(plan) => {
+                plan.keys().all(|key| scope.has_key(&client.txn_keys().wire(key)))
+            }
+        }
+    }
+
+    /// Makes one attempt, which reads at most `limit` bytes.
+    pub(super) async fn run(&self, client: &Client, limit: usize) -> Result<Reply> {
+        let client = &client.with_response_limit(limit as u32);
+        // Boxed, so that a raw put needs no space for a transaction.
+        let attempt: BoxFuture<'_, _> = match self {
+            Operation::Get(mode, get) => get.run(client, *mode).boxed(),
+            Operation::Write(Raw, write) => write.raw(client).boxed(),
+            Operation::Write(Transactional, write) => {
+                let write = write.clone();
+                client.transaction(async move |txn| write.within(txn).await).boxed()
+            }
+            Operation::Scan(mode, scan) => page(client, *mode, scan).boxed(),
+            Operation::Transaction(plan) => {
+                let plan = plan.clone();
+                client.transaction(async move |txn| plan.run(txn, limit).await).boxed()
+            }
+        };
+        attempt.await
+    }
+}
+
+/// The headers of RFC 9110: each is `*`, or entity tags separated by commas.
+#[derive(Clone)]
+pub(super) struct Preconditions {
+    pub(super) if_match: Option<String>,
+    pub(super) if_none_match: Option<String>,
+}
+
+impl Preconditions {
+    pub(super) fn is_empty(&self) -> bool {
+        self.if_match.is_none() && self.if_none_match.is_none()
+    }
+
+    fn check_match(&self, tag: Option<&str>) -> Result<()> {
+        let sentence = match (&self.if_match, tag) {
+            (Some(_), None) => "the key does not exist, and If-Match needs it to",
+            (Some(list), Some(tag)) if !is_listed(list, tag) => {
+                "the key has another value than If-Match names"
+            }
+            _ => return Ok(()),
+        };
+        Err(Refusal::new(StatusCode::PRECONDITION_FAILED, sentence))
+    }
+
+    fn excludes(&self, tag: &str) -> bool {
+        // Only this header accepts weak tags.
+        self.if_none_match.as_ref().is_some_and(|list| is_listed(&list.replace("W/", ""), tag))
+    }
+
+    /// Fails unless a key with this value may be written.
+    fn check(&self, value: Option<&[u8]>) -> Result<()> {
+        let tag = value.map(entity_tag);
+        self.check_match(tag.as_deref())?;
+        if tag.is_some_and(|tag| self.excludes(&tag)) {
+            let sentence = "the key exists, and If-None-Match excludes its value";
+            return Err(Refusal::new(StatusCode::PRECONDITION_FAILED, sentence));
+        }
+        Ok(())
+    }
+}
+
+/// Our own tags need no quotes, because a shell easily removes them.
+pub(super) fn is_tag(text: &str) -> bool {
+    let text = text.strip_prefix("W/").unwrap_or(text);
+    match text.strip_prefix('"').and_then(|it| it.strip_suffix('"')) {
+        Some(tag) => tag.bytes().all(|it| it.is_ascii_graphic() && it != b'"'),
+        None => {
+            text.len() == TAG_CHARS
+                && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it))
+        }
+    }
+}
+
+fn is_listed(list: &str, tag: &str) -> bool {
+    list.split(',')
+        .any(|listed| ["*", tag.trim_matches('"')].contains(&listed.trim().trim_matches('"')))
+}
+
+fn entity_tag(value: &[u8]) -> String {
+    format!("\"{}\"", URL_SAFE_NO_PAD.encode(digest(&SHA256, value)))
+}
+
+pub(super) struct Get {
+    pub(super) key: Vec<u8>,
+    pub(super) conditions: Preconditions,
+    pub(super) with_ttl: bool,
+}
+
+impl Get {
+    async fn run(&self, client: &Client, mode: KeyMode) -> Result<Reply> {
+        let (value, kind) = match mode {
+            Raw => (client.get(&self.key).await?, "raw"),
+            Transactional => (client.begin().await?.get(&self.key).await?, "transactional"),
+        };
+        let missing = || Refusal::new(StatusCode::NOT_FOUND, format!("no such {kind} key"));
+        let value = value.ok_or_else(missing)?;
+        let tag = entity_tag(&value);
+        self.conditions.check_match(Some(&tag))?;
+        let mut reply = match self.conditions.excludes(&tag) {
+            true => Reply::empty(StatusCode::NOT_MODIFIED),
+            false => Reply::value(value),
+        };
+        if self.with_ttl {
+            let left_s = client.ttl(&self.key).await?.ok_or_else(missing)?;
+            reply = reply.with(HeaderName::from_static("skerry-ttl"), &left_s.to_string());
+        }
+        Ok(reply.with(header::ETAG, &tag))
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Write {
+    pub(super) key: Vec<u8>,
+    /// `None` deletes the key.
+    pub(super) value: Option<Bytes>,
+    pub(super) conditions: Preconditions,
+    /// 0 for never.
+    pub(super) ttl_s: u64,
+}
+
+impl Write {
+    async fn raw(&self, client: &Client) -> Result<Reply> {
+        match &self.value {
+            _ if !self.conditions.is_empty() => Box::pin(self.swap(client)).await?,
+            Some(value) => client.put_with_ttl(&self.key, value.to_vec(), self.ttl_s).await?,
+            None => Box::pin(client.delete_many([self.key.clone()])).await?,
+        }
+        Ok(self.done())
+    }
+
+    /// Stores compare values, not tags. So this swaps exactly the value that has passed the conditions.
+    async fn swap(&self, client: &Client) -> Result<()> {
+        let mut swapped = Swapped::No(client.get(&self.key).await?);
+        while let Swapped::No(found) = swapped {
+            self.conditions.check(found.as_deref())?;
+            swapped = client
+                .compare_and_swap(&self.key, found.as_deref(), self.value.as_deref(), self.ttl_s)
+                .await?;
+        }
+        Ok(())
+    }
+
+    async fn within(&self, txn: &mut Transaction) -> Result<Reply> {
+        if !self.conditions.is_empty() {
+            self.conditions.check(txn.get(&self.key).await?.as_deref())?;
+        }
+        match &self.value {
+            Some(value) => txn.put(&self.key, value.to_vec())?,
+            None => txn.delete(&self.key)?,
+        }
+        Ok(self.done())
+    }
+
+    fn done(&self) -> Reply {
+        let reply = Reply::empty(StatusCode::NO_CONTENT);
+        let Some(value) = &self.value else { return reply };
+        reply.with(header::ETAG, &entity_tag(value))
+    }
+}
+
+#[derive(Serialize)]
+struct Page {
+    items: Vec<Item>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cursor: Option<String>,
+}
+
+#[derive(Serialize)]
+struct Item {
+    key: Data,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<Data>,
+}
+
+async fn page(client: &Client, mode: KeyMode, scan: &Scan) -> Result<Reply> {
+    // One more pair shows whether there is another page.
+    let longer = Scan { limit: scan.limit.map(|limit| limit + 1), ..scan.clone() };
+    match mode {
+        Raw => fill(client.stream(&longer), scan).await,
+        Transactional => fill(client.begin().await?.stream(&longer), scan).await,
+    }
+}
+
+async fn fill(mut pairs: BoxStream<'_, skerry_client::Result<Pair>>, scan: &Scan) -> Result<Reply> {
+    let (mut items, mut bytes) = (Vec::new(), 0);
+    let has_more = loop {
+        let (key, value) = match pairs.next().await.map(|pair| pair.map_err(Refusal::from)) {
+            None => break false,
+            Some(Err(Refusal::ReadsTooMuch)) if !items.is_empty() => break true,
+            Some(pair) => pair?,
+        };
+        bytes += PAIR_BYTES + key.len() + value.len();
+        if Some(items.len()) == scan.limit || bytes > PAGE_BYTES && !items.is_empty() {
+            break true;
+        }
+        items.push(Item { key: Data(key), value: (!scan.keys_only).then_some(Data(value)) });
+    };
+    // The end of the next page in a reverse scan, and otherwise its start. So it is never empty.
+    let boundary = |last: &Item| hexadecimal(&last.key.0) + if scan.reverse { "" } else { "00" };
+    let cursor = items.last().filter(|_| has_more).map(boundary);
+    Ok(Reply::of(&Page { items, cursor }))
+}

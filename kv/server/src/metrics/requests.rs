@@ -1,0 +1,276 @@
+//! Records each finished client request, for three readers:
+//!
+//! 1. `/metrics` gets its duration, and its wait for locks.
+//! 2. The *slow log* gets one line if it took longer than `server.slow-request-ms`, with its time in each
+//!    [stage](skerry_storage::storage::stages).
+//! 3. The next heartbeat takes the durations, the slowest requests and the hottest keys (`hot_keys`) to the
+//!    scheduler's page.
+//!
+//! **Invariant.** Memory is bounded however long heartbeats fail. Only slow and sampled requests take the mutex.
+//! Checked by `only_the_slowest_requests_are_reported_and_their_keys_are_cut`.
+//!
+//! What it does not do: it sees only the first key of a request, and not the time before the request was decoded.
+
+use std::cmp::Reverse;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use prometheus::core::Metric as _;
+use prometheus::{Histogram, HistogramOpts, HistogramVec, Registry};
+use skerry_base::time::{Clock, SystemClock, splitmix64};
+use skerry_proto::activitypb::{Activity, Bucket, HotKey, SlowRequest};
+use skerry_raftstore::shared::latencies::BUCKETS;
+use skerry_storage::storage::stages::{Stage, StageTimes};
+use slog::{Logger, info};
+
+use super::hot_keys::HotKeys;
+use crate::logging::Redacted;
+
+/// One request in this many is counted for hot keys.
+const SAMPLE: u64 = 16;
+/// A key that was sampled less often between two heartbeats may have been sampled by chance.
+const SAMPLED_MIN: u64 = 3;
+/// The slow requests, and the hot keys, in one heartbeat.
+const REPORTED_MAX: usize = 10;
+/// Keys are cut to this length, in the log as in heartbeats.
+const KEY_BYTES_MAX: usize = 128;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    Read,
+    Write,
+}
+
+/// What a request asked for.
+pub struct Subject {
+    pub method: &'static str,
+    pub access: Access,
+    pub region_id: u64,
+    /// The first key; empty if there is none.
+    pub key: Bytes,
+}
+
+/// Where slow requests are logged, and from which duration on.
+pub struct SlowLog {
+    /// 0 turns the log off.
+    pub threshold_ms: AtomicU32,
+    pub logger: Logger,
+}
+
+impl SlowLog {
+    fn is_slow(&self, time: Duration) -> bool {
+        (1..=time.as_millis()).contains(&self.threshold_ms.load(Ordering::Relaxed).into())
+    }
+}
+
+pub struct RequestLog {
+    /// Indexed by [`Access`].
+    seconds: [Histogram; 2],
+    lock_wait_seconds: Histogram,
+    slow_log: Option<SlowLog>,
+    interval: Mutex<Interval>,
+}
+
+/// The time since the last heartbeat.
+#[derive(Default)]
+struct Interval {
+    began: Duration,
+    /// The contents of [`RequestLog::seconds`] at that time.
+    counts: [Counts; 2],
+    slowest: Vec<SlowRequest>,
+    hot_keys: HotKeys,
+}
+
+/// The requests in each of [`BUCKETS`], and those above the last.
+type Counts = [u64; BUCKETS.len() + 1];
+
+impl RequestLog {
+    pub(super) fn new(registry: &Registry, slow_log: Option<SlowLog>) -> RequestLog {
+        const WELL_FORMED: &str = "names and buckets are constants of this file";
+        let options = |name, help| HistogramOpts::new(name, help).buckets(BUCKETS.to_vec());
+        let seconds = options("skerry_request_seconds", "Time to serve a client's read or write.");
+        let seconds = HistogramVec::new(seconds, &["access"]).expect(WELL_FORMED);
+        let waits = options("skerry_lock_wait_seconds", "Time that requests waited for locks.");
+        let lock_wait_seconds = Histogram::with_opts(waits).expect(WELL_FORMED);
+        registry.register(Box::new(seconds.clone())).expect(WELL_FORMED);
+        registry.register(Box::new(lock_wait_seconds.clone())).expect(WELL_FORMED);
+        RequestLog {
+            seconds: ["read", "write"].map(|access| seconds.with_label_values(&[access])),
+            lock_wait_seconds,
+            slow_log,
+            interval: Mutex::new(Interval {
+                began: SystemClock.monotonic(),
+                ..Interval::default()
+            }),
+        }
+    }
+
+    /// Records a request that has ended, however it ended. `began` is on the monotonic clock.
+    pub fn record(&self, subject: &Subject, began: Duration, times: &StageTimes) {
+        let (total, lock_wait) = (times.total(), times.of(Stage::Lock));
+        self.seconds[subject.access as usize].observe(total.as_secs_f64());
+        if !lock_wait.is_zero() {
+            self.lock_wait_seconds.observe(lock_wait.as_secs_f64());
+        }
+        let key = &subject.key[..subject.key.len().min(KEY_BYTES_MAX)];
+        // The clock serves as a source of chance that threads do not have to share.
+        if splitmix64(began.as_nanos() as u64).is_multiple_of(SAMPLE) && !key.is_empty() {
+            self.interval().hot_keys.count(subject.region_id, key, subject.access);
+        }
+        if let Some(slow_log) = self.slow_log.as_ref().filter(|log| log.is_slow(total)) {
+            log_slow(&slow_log.logger, subject, key, times);
+            let slowest = &mut self.interval().slowest;
+            slowest.push(slow_request(subject, key, times));
+            slowest.sort_by_key(|request| Reverse(request.total_us));
+            slowest.truncate(REPORTED_MAX);
+        }
+    }
+
+    pub fn set_slow_ms(&self, threshold_ms: u32) {
+        self.slow_log
+            .iter()
+            .for_each(|log| log.threshold_ms.store(threshold_ms, Ordering::Relaxed));
+    }
+
+    /// Returns the activity since the last call.
+    pub fn take_activity(&self) -> Activity {
+        let mut interval = self.interval();
+        let (began, counts) = (SystemClock.monotonic(), self.seconds.each_ref().map(counts));
+        let past =
+            std::mem::replace(&mut *interval, Interval { began, counts, ..Interval::default() });
+        drop(interval);
+        let [reads, writes] = [0, 1].map(|access| buckets(&past.counts[access], &counts[access]));
+        let estimate =
+            |key: HotKey| HotKey { reads: key.reads * SAMPLE, writes: key.writes * SAMPLE, ..key };
+        let hot_keys = past.hot_keys.hottest(SAMPLED_MIN).into_iter().take(REPORTED_MAX);
+        Activity {
+            interval_ms: microseconds(began.saturating_sub(past.began)) / 1_000,
+            reads,
+            writes,
+            slow: past.slowest,
+            hot_keys: hot_keys.map(estimate).collect(),
+        }
+    }
+
+    fn interval(&self) -> MutexGuard<'_, Interval> {
+        self.interval.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn log_slow(logger: &Logger, subject: &Subject, key: &[u8], times: &StageTimes) {
+    let ms = |time: Duration| (microseconds(time) / 100) as f64 / 10.0;
+    // Pairs are printed from last to first.
+    info!(logger, "slow request";
+        "other_ms" => ms(times.of(Stage::Other)),
+        "apply_ms" => ms(times.of(Stage::Apply)),
+        "log_ms" => ms(times.of(Stage::Log)),
+        "lock_ms" => ms(times.of(Stage::Lock)),
+        "latch_ms" => ms(times.of(Stage::Latch)),
+        "queue_ms" => ms(times.of(Stage::Queue)),
+        "total_ms" => ms(times.total()),
+        "key" => %Redacted(key),
+        "region" => subject.region_id,
+        "method" => subject.method,
+    );
+}
+
+fn slow_request(subject: &Subject, key: &[u8], times: &StageTimes) -> SlowRequest {
+    let us = |stage| microseconds(times.of(stage));
+    SlowRequest {
+        at_ms: SystemClock.wall_ms(),
+        region_id: subject.region_id,
+        method: subject.method.to_string(),
+        key: Bytes::copy_from_slice(key),
+        total_us: microseconds(times.total()),
+        queue_us: us(Stage::Queue),
+        latch_us: us(Stage::Latch),
+        lock_us: us(Stage::Lock),
+        log_us: us(Stage::Log),
+        apply_us: us(Stage::Apply),
+    }
+}
+
+fn counts(histogram: &Histogram) -> Counts {
+    let metric = histogram.metric();
+    let histogram = metric.get_histogram();
+    let cumulative = histogram.get_bucket().iter().map(|bucket| bucket.cumulative_count());
+    let (mut counts, mut below) = (Counts::default(), 0);
+    for (count, up_to) in counts.iter_mut().zip(cumulative.chain([histogram.get_sample_count()])) {
+        *count = up_to - std::mem::replace(&mut below, up_to);
+    }
+    counts
+}
+
+/// Returns the buckets that have grown. The open one at the end is reported at its lower bound.
+fn buckets(before: &Counts, now: &Counts) -> Vec<Bucket> {
+    let bound = |number: usize| (BUCKETS[number.min(BUCKETS.len() - 1)] * 1e6).round() as u64;
+    let bucket = |number: usize| Bucket {
+        from_us: number.checked_sub(1).map_or(0, bound),
+        to_us: bound(number),
+        count: now[number] - before[number],
+    };
+    (0..now.len()).map(bucket).filter(|bucket| bucket.count > 0).collect()
+}
+
+fn microseconds(time: Duration) -> u64 {
+    u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn log() -> RequestLog {
+        let logger = Logger::root(slog::Discard, slog::o!());
+        let slow_log = SlowLog { threshold_ms: 300.into(), logger };
+        RequestLog::new(&Registry::new(), Some(slow_log))
+    }
+
+    fn record(log: &RequestLog, access: Access, key: &[u8], began_ns: u64, log_ms: u64) {
+        let key = Bytes::copy_from_slice(key);
+        let mut times = StageTimes::default();
+        times.add(Stage::Log, Duration::from_millis(log_ms));
+        let subject = Subject { method: "RawPut", access, region_id: 7, key };
+        log.record(&subject, Duration::from_nanos(began_ns), &times);
+    }
+
+    #[test]
+    fn a_heartbeat_has_the_durations_since_the_one_before() {
+        let log = log();
+        record(&log, Access::Write, b"k", 0, 5);
+        log.take_activity();
+        for (access, took) in [(Access::Write, 5), (Access::Write, 60_000), (Access::Read, 0)] {
+            record(&log, access, b"k", 0, took);
+        }
+        let activity = log.take_activity();
+        let one = |from_us, to_us| Bucket { from_us, to_us, count: 1 };
+        assert_eq!(activity.reads, [one(0, 10)]);
+        assert_eq!(activity.writes, [one(3_500, 6_000), one(8_000_000, 8_000_000)]);
+        assert_eq!(log.take_activity().writes, []);
+    }
+
+    #[test]
+    fn only_the_slowest_requests_are_reported_and_their_keys_are_cut() {
+        let log = log();
+        (290..305).for_each(|took| record(&log, Access::Write, b"k", 0, took));
+        assert_eq!(log.take_activity().slow.len(), 5, "those from the threshold on");
+        (300..400).for_each(|took| record(&log, Access::Write, &[1; 999], 0, took));
+        let slow = log.take_activity().slow;
+        let log_ms: Vec<u64> = slow.iter().map(|request| request.log_us / 1_000).collect();
+        assert_eq!(log_ms, (390..400).rev().collect::<Vec<_>>());
+        assert_eq!(slow[0].key.len(), KEY_BYTES_MAX);
+    }
+
+    #[test]
+    fn the_sample_estimates_a_hot_key_and_reports_no_cold_one() {
+        let log = log();
+        for number in 0..10_000_u64 {
+            record(&log, Access::Read, b"hot", 2 * number, 0);
+            record(&log, Access::Write, &number.to_be_bytes(), 2 * number + 1, 0);
+        }
+        let [hot] = &log.take_activity().hot_keys[..] else { panic!("one key is hot") };
+        assert!((8_500..11_500).contains(&hot.reads) && hot.writes == 0, "{hot:?}");
+    }
+}

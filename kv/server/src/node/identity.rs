@@ -1,0 +1,61 @@
+//! A store's identity: its cluster id, store id and API version. [`super::membership`] obtains it once.
+
+use skerry_proto::types::StoreId;
+use skerry_raftstore::engine::directory::{DataDirectory, Identity};
+use skerry_storage::storage::ApiVersion;
+
+use crate::error::{Error, Result};
+use crate::scheduler_client::{Failure, SchedulerClient};
+
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StoreIdentity {
+    pub cluster_id: u64,
+    pub store_id: StoreId,
+    /// Fixed at bootstrap.
+    pub api_version: ApiVersion,
+}
+
+/// Returns the identity saved by an earlier startup, if any. `wanted` is the API version the operator asked for; a
+/// mismatch fails before the scheduler is contacted.
+pub(super) async fn known(
+    directory: &DataDirectory,
+    scheduler: &SchedulerClient,
+    wanted: Option<ApiVersion>,
+) -> Result<Option<StoreIdentity>> {
+    let Identity {
+        cluster_id: Some(cluster_id),
+        store_id: Some(store_id),
+        api_version: Some(number),
+    } = directory.manifest().identity
+    else {
+        return Ok(None);
+    };
+    let api_version = wanted.map(ApiVersion::number);
+    // The manifest already has an identity, so this only checks that the versions match.
+    directory.ensure_identity(Identity { api_version, ..Identity::default() })?;
+    let api_version = ApiVersion::from_number(number).ok_or_else(|| {
+        let reason = format!("API version {number} is not known to this skerry");
+        let path = directory.path().to_path_buf();
+        Error::Store(skerry_raftstore::Error::DirectoryMismatch { path, reason })
+    })?;
+    scheduler.expect_cluster(cluster_id);
+    if let Err(Failure::WrongCluster(_)) = scheduler.cluster_id().await {
+        // Ask again without an expectation, so that the error can name both clusters.
+        scheduler.expect_cluster(0);
+        check_cluster(directory, scheduler).await?;
+        scheduler.expect_cluster(cluster_id);
+    }
+    Ok(Some(StoreIdentity { cluster_id, store_id: StoreId::new(store_id), api_version }))
+}
+
+/// Fails if the scheduler belongs to another cluster. If it is unreachable, the heartbeats check later.
+async fn check_cluster(directory: &DataDirectory, scheduler: &SchedulerClient) -> Result<()> {
+    match scheduler.cluster_id().await {
+        Ok(cluster_id) => {
+            let found = Identity { cluster_id: Some(cluster_id), ..Identity::default() };
+            Ok(directory.ensure_identity(found)?)
+        }
+        Err(Failure::Unreachable(_)) => Ok(()),
+        Err(failure) => Err(Error::from(failure)),
+    }
+}

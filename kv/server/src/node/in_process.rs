@@ -1,0 +1,118 @@
+//! The client's [`Transport`] for stores in the same process: a request is a function call on the caller's thread.
+//!
+//! Clones of the client may outlive the database. They get an error once it is closed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use skerry_base::time::{Clock, SystemClock};
+use skerry_client::blocking::{block_on, runtime};
+use skerry_client::message::{Request, Response};
+use skerry_client::transport::BoxFuture;
+use skerry_client::{Client, Error, Result, Transport};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::{StoreId, Ts};
+use skerry_storage::txn::Timestamps;
+use tokio::sync::watch;
+
+use crate::node::VIEWS_TIMEOUT;
+use crate::scheduler_client::SchedulerClient;
+use crate::server::kv_service::KvService;
+
+/// The running stores of an embedded database.
+pub struct Stores {
+    pub services: BTreeMap<StoreId, KvService>,
+    pub scheduler: Arc<SchedulerClient>,
+    pub timestamps: Arc<dyn Timestamps>,
+    /// See [`Transport::dead_before`].
+    pub dead_before: Ts,
+}
+
+pub struct InProcess(watch::Sender<Option<Arc<Stores>>>);
+
+impl InProcess {
+    /// Returns the transport and a client over it.
+    pub fn open(stores: Stores) -> (Arc<InProcess>, Client) {
+        let transport = Arc::new(InProcess(watch::Sender::new(Some(Arc::new(stores)))));
+        (Arc::clone(&transport), Client::new(transport, None))
+    }
+
+    /// Refuses new requests, and waits a while for those in progress.
+    pub fn close(&self) {
+        let Some(stores) = self.0.send_replace(None) else { return };
+        let deadline = self.now() + VIEWS_TIMEOUT;
+        while Arc::strong_count(&stores) > 1 && self.now() < deadline {
+            block_on(self.sleep(Duration::from_millis(1)));
+        }
+    }
+
+    pub fn stores(&self) -> Result<Arc<Stores>> {
+        self.0.borrow().clone().ok_or_else(closed)
+    }
+
+    async fn until_closed(&self) {
+        let _ = self.0.subscribe().wait_for(Option::is_none).await;
+    }
+}
+
+fn closed() -> Error {
+    Error::Open("the database is closed".to_string())
+}
+
+impl Transport for InProcess {
+    fn send(&self, store: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
+        Box::pin(async move {
+            match self.stores()?.services.get(&store) {
+                // It waits for a change, and `close` must not wait with it.
+                Some(service) if matches!(request, Request::WatchRegions(_)) => tokio::select! {
+                    response = request.serve(service) => response,
+                    () = self.until_closed() => Err(closed()),
+                },
+                Some(service) => request.serve(service).await,
+                None => Err(Error::Busy(format!("{store} does not run in this process"))),
+            }
+        })
+    }
+
+    fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
+        Box::pin(async move {
+            // A replica that lags may still have the region as it was before a split.
+            let stores = self.stores()?;
+            let copies = stores.services.values().flat_map(KvService::regions);
+            let newest = copies
+                .filter(|region| region.contains_key(boundary))
+                .max_by_key(|region| (region.epoch().version, region.epoch().conf_ver))
+                .ok_or_else(|| Error::Busy("no store has the region of this key".to_string()))?;
+            Ok((Region::clone(&newest), None))
+        })
+    }
+
+    fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
+        Box::pin(async move { Ok(self.stores()?.timestamps.newest().await) })
+    }
+
+    fn set_watch_barrier<'a>(
+        &'a self,
+        name: &'a str,
+        checkpoint: Option<Ts>,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move { self.stores()?.scheduler.set_watch_barrier(name, checkpoint).await })
+    }
+
+    fn now(&self) -> Duration {
+        SystemClock.monotonic()
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(async move { tokio::time::sleep(time).await })
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        runtime().spawn(task);
+    }
+
+    fn dead_before(&self) -> Ts {
+        self.stores().map_or(Ts::ZERO, |stores| stores.dead_before)
+    }
+}

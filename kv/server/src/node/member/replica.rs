@@ -1,0 +1,180 @@
+//! A member's raftstore on its threads. It uses the same transport as a store, on the scheduler's port.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use skerry_base::config::ByteSize;
+use skerry_base::time::{Clock, SystemClock, entropy, splitmix64};
+use skerry_proto::memberpb::MemberIdentity;
+use skerry_proto::raft_serverpb::{Done, SnapshotChunk};
+use skerry_proto::tikvpb::tikv_server::Tikv;
+use skerry_proto::types::StoreId;
+use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
+use skerry_raftstore::engine::Engine;
+use skerry_raftstore::engine::directory::{DataDirectory, LogKind};
+use skerry_raftstore::engine::log::LogEngine;
+use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
+use skerry_raftstore::message::outside::ReportSink;
+use skerry_raftstore::shared::environment::Counters;
+use skerry_raftstore::store::threads::RunningStore;
+use skerry_raftstore::store::{Store, StoreParts};
+use skerry_scheduler::members::group::{Group, LastReport, raft_config};
+use skerry_storage::storage::DiskSpace;
+use slog::{Logger, o};
+use tokio::sync::Notify;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::Member;
+use crate::error::Result;
+use crate::transport::RaftTransport;
+use crate::transport::receiver::RaftReceiver;
+use crate::transport::resolver::Resolver;
+
+/// How long a member that gave up leadership because of its disk does not get it back by priority.
+const SLOW_FOR: Duration = Duration::from_secs(300);
+
+pub(super) struct Replica {
+    pub(super) group: Group,
+    pub(super) resolver: Arc<Resolver>,
+    pub(super) receiver: RaftReceiver,
+    transport: Arc<RaftTransport>,
+    counters: Arc<Counters>,
+    /// How often it has given up leadership because of its disk, and until when it counts as slow.
+    evicted: Mutex<(u64, Duration)>,
+    running: Mutex<Option<RunningStore>>,
+}
+
+/// Opens the raft log, first adding one to the directory of a single scheduler.
+pub(super) fn open_log(directory: &DataDirectory) -> Result<Arc<dyn LogEngine>> {
+    let small = RaftEngineConfig {
+        purge_threshold: ByteSize::mib(8),
+        target_file_size: ByteSize::mib(2),
+        ..RaftEngineConfig::default()
+    };
+    if directory.manifest().log == LogKind::None {
+        directory.add_log(&small, &RocksConfig::small())?;
+    }
+    Ok(directory.open_log(&small, &RocksConfig::small())?)
+}
+
+pub(super) fn open_store(
+    directory: &DataDirectory,
+    engine: Arc<dyn Engine>,
+    identity: MemberIdentity,
+    is_strict: bool,
+    logger: Logger,
+) -> Result<Store> {
+    Ok(Store::open(StoreParts {
+        store_id: StoreId::new(identity.member_id),
+        engine,
+        log: open_log(directory)?,
+        snapshots: directory.path().join("snapshots"),
+        clock: Arc::new(SystemClock),
+        config: raft_config(is_strict),
+        seed: entropy(),
+        logger,
+    })?)
+}
+
+impl Replica {
+    pub(super) fn start(member: &Member, identity: MemberIdentity) -> Result<Replica> {
+        let Member { config, directory, engine, gateway, news, .. } = member;
+        let (id, logger) =
+            (StoreId::new(identity.member_id), member.logger.new(o!("group" => "schedulers")));
+        let store = open_store(
+            directory,
+            engine.clone(),
+            identity,
+            config.strict_timestamps,
+            logger.clone(),
+        )?;
+        // Not the cluster id: messages of stores, or of members from before a recovery, must be refused.
+        let group_id = splitmix64(identity.cluster_id).wrapping_add(identity.generation);
+        let (resolver, space) =
+            (Arc::new(Resolver::kept(None, engine.clone())?), DiskSpace::new(id));
+        let transport = RaftTransport::new(
+            group_id,
+            (id, config.advertised()),
+            resolver.clone(),
+            member.security.dialer(),
+            space.clone(),
+            logger.clone(),
+        );
+        let last = LastReport::default();
+        let running = store
+            .run(transport.clone(), Arc::new(Reports { last: last.clone(), news: news.clone() }));
+        transport.serve(&running.handle());
+        Ok(Replica {
+            group: Group::new(identity.member_id, running.handle(), last),
+            receiver: RaftReceiver::new(
+                group_id,
+                id,
+                running.handle(),
+                resolver.clone(),
+                space,
+                gateway.stopping(),
+                logger,
+            ),
+            resolver,
+            transport,
+            counters: running.handle().counters(),
+            evicted: Mutex::default(),
+            running: Mutex::new(Some(running)),
+        })
+    }
+
+    pub(super) fn is_slow(&self) -> bool {
+        let (count, now) = (self.counters.evicted.load(Ordering::Relaxed), SystemClock.monotonic());
+        let mut evicted = self.evicted.lock().expect("no holder panics");
+        if count > evicted.0 {
+            *evicted = (count, now + SLOW_FOR);
+        }
+        now < evicted.1
+    }
+
+    pub(super) fn expect_shutdown(&self) {
+        self.transport.expect_shutdown();
+    }
+
+    /// Blocks until all threads have exited.
+    pub(super) fn stop(&self) {
+        self.running
+            .lock()
+            .expect("no holder panics")
+            .take()
+            .into_iter()
+            .for_each(RunningStore::stop);
+    }
+}
+
+/// Receives the reports that a store would send to the scheduler.
+struct Reports {
+    last: LastReport,
+    news: Arc<Notify>,
+}
+
+impl ReportSink for Reports {
+    fn report(&self, mut reports: Vec<RegionReport>) {
+        if let Some(report) = reports.pop() {
+            *self.last.lock().expect("no holder panics") = Some(report);
+            self.news.notify_one();
+        }
+    }
+
+    fn ask_splits(&self, _: Vec<SplitAsk>) {}
+}
+
+#[tonic::async_trait]
+impl Tikv for Member {
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<SnapshotChunk>>,
+    ) -> tonic::Result<Response<Done>> {
+        self.replica.get().ok_or_else(no_member)?.receiver.snapshot(request).await
+    }
+}
+
+fn no_member() -> Status {
+    Status::unavailable("this scheduler is not a member of a group")
+}

@@ -1,0 +1,131 @@
+//! What a store reports about itself beyond PD's statistics (`proto/proto/nodepb.proto`), and what it learns in return.
+
+use std::path::Path;
+use std::sync::{Arc, LazyLock, Mutex};
+use std::time::Duration;
+
+use skerry_base::metrics::process;
+use skerry_base::time::{CLOCK_TOLERANCE_MS, Clock, ClusterClock, SystemClock, cores, entropy};
+use skerry_proto::nodepb::{ProcessStats, StoreReport};
+use skerry_proto::pdpb::StoreHeartbeatResponse;
+use skerry_raftstore::store::threads::StoreHandle;
+use skerry_scheduler::members::clock::node_report;
+use skerry_security::Dialer;
+use skerry_storage::storage::Quotas;
+
+use super::generation::Generation;
+use super::{Link, limits};
+use crate::tasks::scrub::Inconsistent;
+
+/// Tells the scheduler which nodes share a clock.
+pub(super) static PROCESS: LazyLock<u64> = LazyLock::new(entropy);
+
+/// The kernel counts processor time in hundredths of a second, so a rate needs this long.
+const MEASURED_MS_MIN: u64 = 2_000;
+
+/// Returns the latest measurement of this process, which all its nodes share.
+pub(super) fn process_stats() -> ProcessStats {
+    /// With the processor seconds until then.
+    static LAST: Mutex<Option<(ProcessStats, f64)>> = Mutex::new(None);
+    let mut last = LAST.lock().expect("no holder panics");
+    let is_first = last.is_none();
+    let (stats, used) = last.get_or_insert_default();
+    let uptime_ms = SystemClock.monotonic().saturating_sub(process::started()).as_millis() as u64;
+    let passed_ms = uptime_ms.saturating_sub(stats.uptime_ms);
+    if is_first || passed_ms >= MEASURED_MS_MIN {
+        let before = std::mem::replace(used, process::cpu_seconds(None));
+        *stats = ProcessStats {
+            version: env!("CARGO_PKG_VERSION").into(),
+            uptime_ms,
+            used_millicores: (1e6 * (*used - before)) as u64 / passed_ms.max(MEASURED_MS_MIN),
+            resident_bytes: process::resident_bytes().unwrap_or(0),
+            cores: cores() as u64,
+            memory_bytes: limits::memory(),
+        };
+    }
+    ProcessStats { uptime_ms, ..stats.clone() }
+}
+
+#[derive(Clone)]
+pub(super) struct ReportSources {
+    pub(super) clock: Arc<ClusterClock>,
+    pub(super) generation: Arc<Generation>,
+    pub(super) inconsistent: Inconsistent,
+    pub(super) quotas: Arc<Quotas>,
+    dialer: Dialer,
+}
+
+impl ReportSources {
+    pub(super) fn new(link: &Link, directory: &Path) -> ReportSources {
+        let (clock, dialer) = match link {
+            Link::Ports(ports) => {
+                (ClusterClock::unknown(Arc::new(SystemClock)), ports.security.dialer())
+            }
+            // There is no other clock to wait for.
+            Link::InProcess(_) => (ClusterClock::new(Arc::new(SystemClock)), Dialer::default()),
+        };
+        ReportSources {
+            clock: Arc::new(clock),
+            generation: Generation::load(directory),
+            inconsistent: Inconsistent::default(),
+            quotas: Arc::default(),
+            dialer,
+        }
+    }
+
+    pub(super) fn report(&self, store: &StoreHandle, safe_point: u64) -> StoreReport {
+        let (regions, (generation, watermark)) = (store.regions(), self.generation.get());
+        let ids = || regions.iter().map(|region| region.id);
+        let peer_ids = regions.iter().flat_map(|region| &region.peers).map(|peer| peer.id);
+        let led = regions.iter().filter(|region| store.led(region.region_id()).is_some());
+        let inconsistent = self.inconsistent.lock().expect("no holder panics");
+        StoreReport {
+            node: Some(node_report(*PROCESS, &self.clock, &self.dialer, Some(process_stats()))),
+            generation,
+            watermark: Some(watermark),
+            id_max: ids().chain(peer_ids).max().unwrap_or(0),
+            safe_point,
+            led_regions: led.map(|region| region.id).collect(),
+            inconsistent_regions: ids().filter(|id| inconsistent.contains(id)).collect(),
+        }
+    }
+
+    /// Handles the response to a heartbeat that took `delay`.
+    pub(super) fn hear(&self, response: &StoreHeartbeatResponse, delay: Duration) {
+        response.watermark.into_iter().for_each(|watermark| self.generation.hear(watermark));
+        response.quotas.iter().for_each(|quotas| self.quotas.set(quotas.clone()));
+        // A PD does not tell the time.
+        let now_ms = response.now_ms.unwrap_or_else(|| self.clock.steady_ms());
+        // A late response is behind by its delay, so it can only show that this store is further behind.
+        let is_late = delay > Duration::from_millis(CLOCK_TOLERANCE_MS / 2);
+        if now_ms > if is_late { self.clock.wall_ms() } else { 0 } {
+            self.clock.set(now_ms);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_base::time::ManualClock;
+
+    use super::*;
+
+    #[test]
+    fn a_late_response_can_only_move_the_clock_forward() {
+        let directory = tempfile::tempdir().unwrap();
+        let sources = ReportSources {
+            clock: Arc::new(ClusterClock::new(Arc::new(ManualClock::at(500_000)))),
+            generation: Generation::load(directory.path()),
+            inconsistent: Inconsistent::default(),
+            quotas: Arc::default(),
+            dialer: Dialer::default(),
+        };
+        for (told, delay_s, believed) in
+            [(400_000, 100, 500_000), (600_000, 100, 600_000), (400_000, 0, 400_000)]
+        {
+            let response = StoreHeartbeatResponse { now_ms: Some(told), ..Default::default() };
+            sources.hear(&response, Duration::from_secs(delay_s));
+            assert_eq!(sources.clock.wall_ms(), believed);
+        }
+    }
+}

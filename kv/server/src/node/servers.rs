@@ -1,0 +1,109 @@
+//! Starts the servers on a store's ports, as a step of [`Node::start`].
+
+use std::sync::Arc;
+
+use skerry_base::time;
+use skerry_security::Security;
+use skerry_security::admission::Admission;
+use skerry_storage::storage::Storage as _;
+use skerry_storage::storage::etcd::EtcdReplicas;
+use tokio::task::JoinHandle;
+
+use super::replicas::Replicas;
+use super::stats::StoreStatsSource;
+use super::{Listeners, Node, leads, shutdown_signal};
+use crate::config::Config;
+use crate::error::Result;
+use crate::metrics::Metrics;
+use crate::server::deadlocks::{DeadlockService, IsDetector};
+use crate::server::etcd::{self, EtcdService};
+use crate::server::repair::RepairService;
+use crate::server::{self, Services, status};
+
+impl Node {
+    pub(super) fn start_servers(
+        &mut self,
+        config: &Config,
+        listeners: Listeners,
+        stats_source: &Arc<StoreStatsSource>,
+    ) {
+        let deadlocks =
+            DeadlockService::new(is_detector(&self.replicas), self.stopping.subscribe())
+                .with_scopes(listeners.security.scopes());
+        let repair = RepairService::new(self.receiver(), self.replicas.handle(), self.scheduler());
+        let resolver = self.replicas.receiver.resolver.clone();
+        let admission = server::admission(&config.server);
+        let service = self.etcd.insert(self.start_etcd(config, admission.clone())).clone();
+        let services = Services {
+            store: self.service(),
+            deadlocks,
+            repair,
+            resolver,
+            admission,
+            etcd: self.etcd.clone(),
+        };
+        let server = config.server.clone();
+        let (metrics, stop) = (Arc::clone(&self.metrics), shutdown_signal(&self.stopping));
+        let pages = pages(config, stats_source, &metrics, &listeners.security);
+        let Listeners { store, status, etcd, security } = listeners;
+        self.etcd_port = etcd.map(|port| {
+            tokio::spawn(etcd::port::serve(port, security.clone(), service, config.clone()))
+        });
+        let pages = status::serve(status, pages, shutdown_signal(&self.stopping));
+        self.servers = vec![
+            tokio::spawn(async move {
+                server::serve(store, &security, services, &server, metrics, stop).await;
+            }),
+            spawn_server(pages),
+        ];
+    }
+
+    fn start_etcd(&self, config: &Config, admission: Arc<Admission>) -> Arc<EtcdService> {
+        let parts = etcd::Parts {
+            own: self.receiver(),
+            replicas: EtcdReplicas::new(self.replicas.storage.clone()),
+            scheduler: self.scheduler(),
+            resolver: self.replicas.receiver.resolver.clone(),
+            reporter: self.replicas.reporter.clone(),
+            reads: self.raw.read_pool().clone(),
+            admission,
+            metrics: self.metrics.clone(),
+        };
+        EtcdService::start(parts, config)
+    }
+}
+
+/// Returns a predicate for whether this store is the deadlock detector, that is, leads the first region.
+fn is_detector(replicas: &Replicas) -> IsDetector {
+    let (storage, leads) = (replicas.storage.clone(), leads(replicas));
+    Arc::new(move || {
+        let first = storage.regions().into_iter().find(|region| region.start_key.is_empty());
+        first.is_some_and(|region| leads(region.region_id()))
+    })
+}
+
+/// A server failure terminates the process: an unreachable store must not look alive.
+fn spawn_server(serving: impl Future<Output = Result<()>> + Send + 'static) -> JoinHandle<()> {
+    tokio::spawn(async move {
+        if let Err(error) = serving.await {
+            time::fatal(&error.to_string());
+        }
+    })
+}
+
+fn pages(
+    config: &Config,
+    stats_source: &Arc<StoreStatsSource>,
+    metrics: &Arc<Metrics>,
+    security: &Security,
+) -> status::Pages {
+    let stats_source = Arc::clone(stats_source);
+    status::Pages {
+        metrics: Arc::clone(metrics),
+        security: security.clone(),
+        config: stats_source.settings.watch(),
+        status: Arc::new(move || stats_source.status()),
+        address: config.server.advertised_status(),
+        allowed_hosts: config.scheduler.allowed_hosts.clone(),
+    }
+}

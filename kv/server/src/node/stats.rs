@@ -1,0 +1,493 @@
+//! A store's statistics, for heartbeats, `/status` and `/metrics`.
+
+use std::path::{Path, PathBuf, absolute};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use skerry_base::time::{Clock, SystemClock};
+use skerry_proto::codec::{KeyMode, decode_bytes, keyspace_prefix};
+use skerry_proto::types::{KeyspaceId, Ts};
+use skerry_proto::{metapb, pdpb};
+use skerry_raftstore::engine::directory::DataDirectory;
+use skerry_raftstore::engine::disk::{Disk, Reserve};
+use skerry_raftstore::engine::format;
+use skerry_raftstore::engine::rocks::{FamilyStatistics, RocksEngine, Statistics};
+use skerry_raftstore::store::threads::StoreHandle;
+use skerry_scheduler::state::keyspace::VERSION_LABEL;
+use skerry_storage::storage::{ApiVersion, DiskSpace, Storage};
+use skerry_storage::txn::TxnStore;
+
+use super::PROTOCOL_VERSION;
+use super::identity::StoreIdentity;
+use super::replicas::Replicas;
+use super::report::ReportSources;
+use super::settings::Settings;
+use crate::config::{Config, ServerConfig};
+use crate::logging::{Escaped, Redacted};
+use crate::metrics::slow_score::slow_score;
+use crate::metrics::{self, Metrics, Reading};
+use crate::scheduler_client::heartbeats::StatsSource;
+use crate::scheduler_client::reporter::Reporter;
+
+/// Lists the schedulers that a store has learned of, so that it can start while the configured ones are down.
+pub(super) const SCHEDULERS_FILE: &str = "schedulers";
+
+/// Supplies the contents of heartbeats and of `/status`.
+pub(super) struct StoreStatsSource {
+    identity: StoreIdentity,
+    engine: Arc<RocksEngine>,
+    txn: Arc<TxnStore>,
+    metrics: Arc<Metrics>,
+    storage: Arc<dyn Storage>,
+    space: Arc<DiskSpace>,
+    reporter: Arc<Reporter>,
+    sources: ReportSources,
+    config: ServerConfig,
+    directory: PathBuf,
+    /// Holds the manifest. Weak, because a late heartbeat must not keep the directory locked.
+    opened: Weak<DataDirectory>,
+    pub(super) settings: Arc<Settings>,
+    entry_size_max: u64,
+}
+
+impl StoreStatsSource {
+    pub(super) fn new(
+        identity: StoreIdentity,
+        (engine, txn, metrics): (Arc<RocksEngine>, Arc<TxnStore>, Arc<Metrics>),
+        replicas: &Replicas,
+        config: &Config,
+        directory: &Arc<DataDirectory>,
+    ) -> Arc<StoreStatsSource> {
+        Arc::new(StoreStatsSource {
+            identity,
+            engine,
+            txn,
+            metrics,
+            storage: replicas.storage.clone(),
+            space: replicas.space.clone(),
+            reporter: replicas.reporter.clone(),
+            sources: replicas.sources.clone(),
+            config: config.server.clone(),
+            directory: directory.path().to_path_buf(),
+            opened: Arc::downgrade(directory),
+            settings: replicas.settings.clone(),
+            entry_size_max: config.storage.entry_size_max.bytes(),
+        })
+    }
+}
+
+/// Builds the record with which a store registers at the scheduler.
+pub(super) fn store_record(
+    identity: &StoreIdentity,
+    config: &ServerConfig,
+    directory: &Path,
+) -> metapb::Store {
+    let version = metapb::StoreLabel {
+        key: VERSION_LABEL.to_string(),
+        value: identity.api_version.number().to_string(),
+    };
+    let labels =
+        config.labels.clone().into_iter().map(|(key, value)| metapb::StoreLabel { key, value });
+    metapb::Store {
+        id: identity.store_id.get(),
+        address: config.advertised().to_string(),
+        version: PROTOCOL_VERSION.to_string(),
+        status_address: config.advertised_status(),
+        etcd_address: config.advertised_etcd().unwrap_or_default(),
+        git_hash: format!("skerry-{}", env!("CARGO_PKG_VERSION")),
+        start_timestamp: i64::try_from(metrics::start_time_seconds()).unwrap_or(i64::MAX),
+        // Absolute, because its readers have other working directories.
+        deploy_path: absolute(directory).as_deref().unwrap_or(directory).display().to_string(),
+        labels: [version].into_iter().chain(labels).collect(),
+        newest_format: format::NEWEST,
+        ..Default::default()
+    }
+}
+
+/// Lists the followers that lag far behind leaders on this store.
+fn behind_status(store: &StoreHandle) -> Value {
+    let list = store.behind().list().into_iter().map(|(region_id, peer_id, lag)| {
+        json!({
+            "region": region_id.get(),
+            "peer": peer_id.get(),
+            "store": lag.store_id.get(),
+            "bytes": lag.bytes,
+            "needs_snapshot": lag.needs_snapshot,
+            "seconds_left": lag.remaining().map(|time| time.as_secs()),
+        })
+    });
+    list.collect()
+}
+
+/// Lists the snapshot operations in progress.
+fn snapshots_status(store: &StoreHandle) -> Value {
+    let manager = store.snapshots();
+    let list = manager.list().into_iter().map(|(id, activity)| {
+        json!({ "region": id.region_id, "term": id.term, "index": id.index, "state": activity.name() })
+    });
+    json!({ "active": list.collect::<Vec<_>>() })
+}
+
+impl StoreStatsSource {
+    /// The replicas, while they run.
+    fn store(&self) -> Option<StoreHandle> {
+        self.reporter.store()
+    }
+
+    fn region_status(&self, region: &metapb::Region, store: Option<&StoreHandle>) -> Value {
+        let peer = region.peer_on_store(self.identity.store_id).map_or(0, |peer| peer.id);
+        let led = store.and_then(|store| store.led(region.region_id()));
+        let peer_of = |peer: &metapb::Peer| json!({ "id": peer.id, "store_id": peer.store_id, "role": peer.role().as_str_name() });
+        json!({
+            "id": region.id,
+            "start_key": self.boundary(&region.start_key),
+            "end_key": self.boundary(&region.end_key),
+            "version": region.epoch().version,
+            "conf_version": region.epoch().conf_ver,
+            "peer": peer,
+            "peers": region.peers.iter().map(peer_of).collect::<Vec<_>>(),
+            "leads": led.is_some(),
+            "term": led.map(|(_, term)| term.get()),
+        })
+    }
+
+    /// The bounds of keyspaces hold nothing of users, and `skerry scheduler --recover` needs them.
+    fn boundary(&self, key: &[u8]) -> String {
+        let prefix_bytes = keyspace_prefix(KeyMode::Raw, KeyspaceId::DEFAULT).len();
+        let is_of_keyspace = self.identity.api_version == ApiVersion::V2
+            && decode_bytes(key)
+                .is_ok_and(|(key, rest)| key.len() <= prefix_bytes && rest.is_empty());
+        match key.is_empty() || is_of_keyspace {
+            true => Escaped(key).to_string(),
+            false => Redacted(key).to_string(),
+        }
+    }
+
+    /// `/status`.
+    pub(super) fn status(&self) -> Value {
+        let (identity, store) = (&self.identity, self.store());
+        let regions = self.storage.regions();
+        let regions = regions.iter().map(|region| self.region_status(region, store.as_ref()));
+        let stats = self.stats();
+        let uptime = SystemClock.monotonic().saturating_sub(metrics::started());
+        let engine = self.engine.statistics().ok().map(|statistics| {
+            let sum = |number: fn(&FamilyStatistics) -> u64| {
+                statistics.families.iter().map(number).sum::<u64>()
+            };
+            json!({
+                "name": "rocksdb",
+                "table_bytes": sum(|family| family.table_bytes),
+                "write_buffers_bytes": statistics.write_buffers_bytes,
+                "block_cache_bytes": statistics.block_cache_bytes,
+                "pending_compaction_bytes": sum(|family| family.pending_compaction_bytes),
+                "estimated_keys": sum(|family| family.estimated_keys),
+                "write_stopped": statistics.write_stopped,
+            })
+        });
+        json!({
+            "version": env!("CARGO_PKG_VERSION"),
+            "git_hash": option_env!("SKERRY_GIT_HASH"),
+            "protocol_version": PROTOCOL_VERSION,
+            "cluster_id": identity.cluster_id,
+            "store_id": identity.store_id.get(),
+            "api_version": identity.api_version.number(),
+            "address": self.config.advertised(),
+            "data_dir": self.directory,
+            "start_timestamp": metrics::start_time_seconds(),
+            "uptime_seconds": uptime.as_secs(),
+            // A recovered scheduler resumes above these values.
+            "now_ms": self.sources.clock.wall_ms().max(self.sources.generation.get().1.timestamp_limit_ms),
+            "newest_timestamp": self.txn.horizon().map(Ts::get),
+            "gc_safe_point": self.txn.safe_points().enforced().get(),
+            "regions": regions.collect::<Vec<_>>(),
+            "replicas_behind": store.as_ref().map(behind_status),
+            "snapshots": store.map(|store| snapshots_status(&store)),
+            "disk": {
+                "capacity": stats.capacity,
+                "available": stats.available,
+                "used": stats.used_size,
+                "space": stats.disk_usage().as_str_name().to_lowercase(),
+            },
+            "engine": engine,
+            "resident_bytes": metrics::resident_bytes(),
+        })
+    }
+}
+
+impl StoreStatsSource {
+    /// The format that the data directory is marked with.
+    fn format(&self) -> u32 {
+        self.opened.upgrade().map_or(0, |directory| directory.manifest().format)
+    }
+
+    /// Returns the statistics that do not depend on the time of the last report.
+    fn stats(&self) -> pdpb::StoreStats {
+        let disk = Disk::of(&self.directory).unwrap_or_default();
+        let regions = self.storage.regions();
+        let used_size = self.engine.statistics().map_or(0, |statistics| {
+            let bytes = |family: &FamilyStatistics| family.table_bytes + family.memtable_bytes;
+            statistics.families.iter().map(bytes).sum()
+        });
+        let snapshots = self.store().map(|store| store.snapshots().counts()).unwrap_or_default();
+        let raft = self.settings.watch().borrow().raftstore.clone();
+        let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+        pdpb::StoreStats {
+            store_id: self.identity.store_id.get(),
+            start_time: u32::try_from(metrics::start_time_seconds()).unwrap_or(u32::MAX),
+            capacity: disk.capacity,
+            available: disk.free,
+            disk_usage: self.space.own().into(),
+            used_size,
+            used_memory: metrics::resident_bytes().unwrap_or(0),
+            region_count: count(regions.len()),
+            sending_snap_count: count(snapshots.generating + snapshots.sending),
+            receiving_snap_count: count(snapshots.receiving),
+            applying_snap_count: count(snapshots.applying),
+            slow_score: u64::from(slow_score(self.storage.as_ref(), self.store().as_ref())),
+            format: self.format(),
+            split_size: raft.split_size.bytes(),
+            split_keys: raft.split_keys,
+            key_size_max: self.txn.keys().key_bytes_max as u64,
+            entry_size_max: self.entry_size_max,
+            ..Default::default()
+        }
+    }
+}
+
+impl StatsSource for StoreStatsSource {
+    fn store_stats(&self) -> pdpb::StoreStats {
+        let activity = Some(self.metrics.requests.take_activity());
+        let safe_point = self.txn.safe_points().enforced().get();
+        let report = self.store().map(|store| self.sources.report(&store, safe_point));
+        let usage = self.sources.quotas.usage();
+        self.reporter.take_flow().add_to(pdpb::StoreStats {
+            activity,
+            report,
+            usage,
+            settings: Some(self.settings.report()),
+            ..self.stats()
+        })
+    }
+
+    fn prompt_reports(&self, sleepers: bool) {
+        self.store().into_iter().for_each(|store| store.report(sleepers));
+    }
+
+    fn registration(&self) -> metapb::Store {
+        metapb::Store {
+            generation: self.sources.generation.get().0,
+            ..store_record(&self.identity, &self.config, &self.directory)
+        }
+    }
+
+    fn save_schedulers(&self, addresses: String) {
+        let file = self.directory.join(SCHEDULERS_FILE);
+        if addresses.contains(',') {
+            // Only a hint, so neither a failure nor a torn file matters.
+            tokio::task::spawn_blocking(move || std::fs::write(file, addresses));
+        }
+    }
+
+    fn accepted(&self, response: pdpb::StoreHeartbeatResponse, delay: Duration) {
+        self.sources.hear(&response, delay);
+        if let Some(config) =
+            response.overrides.and_then(|it| self.settings.update(it.values, &self.engine))
+        {
+            self.metrics.requests.set_slow_ms(config.server.slow_request_ms);
+            self.txn.set_lock_wait(config.storage.txn_limits().lock_wait);
+            self.store().into_iter().for_each(|store| store.reconfigure(&config.raftstore));
+        }
+        let format = response.format;
+        if let Some(directory) = self.opened.upgrade().filter(|_| format > self.format()) {
+            // If this fails, the next heartbeat tries again. Until then the scheduler keeps the new format away.
+            let _ = tokio::task::block_in_place(|| directory.raise_format(format));
+        }
+    }
+
+    fn take_news(&self) -> bool {
+        self.settings.take_news()
+    }
+
+    fn instructed(&self, answer: pdpb::RegionHeartbeatResponse) {
+        self.reporter.instructed(answer);
+    }
+}
+
+impl StoreStatsSource {
+    /// Adds the replicas, transactions, engine and disk to `/metrics`.
+    pub(super) fn export(&self, replicas: &Replicas) {
+        let latencies = &replicas.handle().counters().latencies;
+        for histogram in [&latencies.log_sync, &latencies.commit, &latencies.apply] {
+            self.metrics.register(histogram.clone());
+        }
+        let (engine, txn, space) = (self.engine.clone(), self.txn.clone(), self.space.clone());
+        let (store_id, directory) = (self.identity.store_id.get(), self.directory.clone());
+        let of_raft = replicas.source();
+        self.metrics.add_source(Box::new(move || {
+            let waiters = txn.waiting() as u64;
+            let mut readings = vec![
+                Reading::new("skerry_store_id", "The id of this store.", store_id),
+                Reading::new("skerry_lock_waiters", "Requests that wait for a lock now.", waiters),
+            ];
+            readings.extend(of_raft());
+            readings.extend(of_disk(&directory, &space));
+            // Skip errors: a broken engine also fails its writes, which terminates the process.
+            if let Ok(statistics) = engine.statistics() {
+                readings.extend(of_engine(&statistics));
+            }
+            readings
+        }));
+    }
+}
+
+fn of_disk(directory: &Path, space: &DiskSpace) -> Vec<Reading> {
+    let Disk { capacity, free } = Disk::of(directory).unwrap_or_default();
+    let state = i32::from(space.own()).unsigned_abs().into();
+    vec![
+        Reading::new("skerry_disk_capacity_bytes", "Size of the data disk.", capacity),
+        Reading::new("skerry_disk_free_bytes", "Free space on the data disk.", free),
+        Reading::new(
+            "skerry_disk_reserve_bytes",
+            "Reserved space, which is released when the disk is full.",
+            Reserve::of(directory).held(),
+        ),
+        Reading::new("skerry_disk_space_state", DISK_SPACE_STATE, state),
+        Reading::new(
+            "skerry_storage_disk_full_refusals_total",
+            "Writes that were refused because this disk, or that of another replica, is full.",
+            space.refused(),
+        ),
+    ]
+}
+
+const DISK_SPACE_STATE: &str =
+    "0 enough, 1 short, 2 full: nothing is added, 3 exhausted: nothing is written for clients.";
+
+fn of_engine(statistics: &Statistics) -> Vec<Reading> {
+    let stopped = u64::from(statistics.write_stopped);
+    let slowed = statistics.delayed_write_bytes_per_second;
+    let mut readings = vec![
+        Reading::new(
+            "skerry_engine_block_cache_bytes",
+            "Blocks of table files in memory.",
+            statistics.block_cache_bytes,
+        ),
+        Reading::new(
+            "skerry_engine_write_buffers_bytes",
+            "Newest writes in memory, of all families.",
+            statistics.write_buffers_bytes,
+        ),
+        Reading::new("skerry_engine_views", "Views that are held now.", statistics.views),
+        Reading::new(
+            "skerry_engine_running_flushes",
+            "Write buffers being written out.",
+            statistics.running_flushes,
+        ),
+        Reading::new(
+            "skerry_engine_running_compactions",
+            "Merges of table files under way.",
+            statistics.running_compactions,
+        ),
+        Reading::new(
+            "skerry_engine_background_errors_total",
+            "Flushes and merges that failed.",
+            statistics.background_errors,
+        ),
+        Reading::new(
+            "skerry_engine_delayed_write_bytes_per_second",
+            "Rate to which writers are slowed down; 0 when they are not.",
+            slowed,
+        ),
+        Reading::new("skerry_engine_write_stopped", "1 while writers are stopped.", stopped),
+    ];
+    type Number = fn(&FamilyStatistics) -> u64;
+    let numbers: [(&str, &str, Number); 5] = [
+        ("skerry_engine_table_bytes", "Table files.", |family| family.table_bytes),
+        ("skerry_engine_memtable_bytes", "Newest writes in memory.", |family| {
+            family.memtable_bytes
+        }),
+        ("skerry_engine_level0_files", "Table files at level 0.", |family| family.level0_files),
+        ("skerry_engine_pending_compaction_bytes", "Bytes that wait to be merged.", |family| {
+            family.pending_compaction_bytes
+        }),
+        ("skerry_engine_estimated_keys", "Roughly how many keys there are.", |family| {
+            family.estimated_keys
+        }),
+    ];
+    for (name, help, number) in numbers {
+        readings.extend(statistics.families.iter().map(|family| {
+            Reading::new(name, help, number(family)).with("family", family.family.name())
+        }));
+    }
+    readings
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_proto::metapb::DiskUsage;
+    use skerry_proto::types::StoreId;
+    use skerry_raftstore::store::bootstrap::bootstrap;
+    use skerry_storage::raw::RawStore;
+    use skerry_storage::storage::local::two_regions;
+    use tonic::transport::Endpoint;
+
+    use super::*;
+    use crate::fixtures::{CLUSTER, silence, unreachable_scheduler};
+    use crate::node::{Link, Opened, VIEWS_TIMEOUT};
+    use crate::scheduler_client::timestamps::PatientTimestamps;
+
+    /// The scheduler uses these values to decide whether to send replicas and clients here.
+    #[tokio::test]
+    async fn what_a_store_tells_of_itself_is_so() {
+        let home = tempfile::tempdir().expect("a temporary directory can be made");
+        let (config, version) = (Config::default(), ApiVersion::V1);
+        let link = Link::InProcess(Endpoint::from_static("http://127.0.0.1:1").connect_lazy());
+        let opened =
+            Opened::open(&config, &link, home.path(), &silence()).expect("an empty directory");
+        let engine = opened.engine.clone();
+        let store_id = StoreId::new(1);
+        let identity = StoreIdentity { cluster_id: CLUSTER, store_id, api_version: version };
+        for region in two_regions(store_id) {
+            bootstrap(&*engine, &*opened.log, &region).expect("it is written");
+        }
+        let stopping = tokio::sync::watch::channel(false).1;
+        let (replicas, _) = Replicas::start(
+            &opened,
+            &identity,
+            &unreachable_scheduler(),
+            &config,
+            stopping,
+            &silence(),
+        )
+        .expect("it starts");
+        let (clock, limits) = (Arc::new(SystemClock), config.storage.raw_limits());
+        let raw = RawStore::new(replicas.storage.clone(), version, clock, limits);
+        let (limits, reads) = (config.storage.txn_limits(), raw.read_pool().clone());
+        let timestamps = PatientTimestamps::new(unreachable_scheduler(), silence());
+        let txn =
+            Arc::new(TxnStore::new(replicas.storage.clone(), version, limits, timestamps, reads));
+        let directory = Arc::new(opened.directory);
+        let stats_source = StoreStatsSource::new(
+            identity,
+            (engine.clone(), txn, Metrics::new(None)),
+            &replicas,
+            &config,
+            &directory,
+        );
+
+        replicas.space.set_own(DiskUsage::Full);
+        let stats = stats_source.store_stats();
+        assert_eq!((stats.store_id, stats.region_count, stats.slow_score), (1, 2, 1));
+        assert_eq!(stats.disk_usage(), DiskUsage::Full);
+        let disk = Disk::of(home.path()).expect("a disk");
+        assert!(stats.capacity.abs_diff(disk.capacity) < disk.capacity / 10);
+        assert!((1..stats.capacity).contains(&stats.available), "{stats:?}");
+        assert_eq!(stats_source.registration().id, 1);
+
+        drop(stats_source);
+        raw.stop();
+        replicas.stop();
+        engine.close(VIEWS_TIMEOUT).expect("the engine is no longer in use");
+    }
+}

@@ -1,0 +1,142 @@
+//! Fetches timestamps from the scheduler, retrying until it succeeds, and periodically polls the scheduler's time.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use skerry_base::time::{Clock as _, SystemClock};
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::Ts;
+use skerry_storage::txn::commands::delete_range::DeletionLog;
+use skerry_storage::txn::{Timestamps, TxnStore};
+use slog::{Logger, warn};
+
+use crate::scheduler_client::{SchedulerClient, patiently};
+
+/// The pause after a rejection or an empty response.
+const REFUSED_PAUSE: Duration = Duration::from_secs(1);
+
+/// How often the scheduler's time is polled.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+
+/// A timestamp source that retries forever. Callers enforce their own deadlines.
+pub(crate) struct PatientTimestamps {
+    scheduler: Arc<SchedulerClient>,
+    logger: Logger,
+}
+
+impl PatientTimestamps {
+    pub(crate) fn new(scheduler: Arc<SchedulerClient>, logger: Logger) -> Arc<PatientTimestamps> {
+        Arc::new(PatientTimestamps { scheduler, logger })
+    }
+
+    pub(crate) fn scheduler(&self) -> Arc<SchedulerClient> {
+        Arc::clone(&self.scheduler)
+    }
+}
+
+impl Timestamps for PatientTimestamps {
+    fn newest(&self) -> Pin<Box<dyn Future<Output = Ts> + Send + '_>> {
+        Box::pin(async {
+            loop {
+                let asked = patiently(&self.logger, || self.scheduler.timestamp());
+                let reason = match asked.await {
+                    Ok(newest) => return newest,
+                    Err(failure) => failure.to_string(),
+                };
+                // For example, a scheduler of another cluster. A different one may respond next time.
+                warn!(self.logger, "the scheduler refuses timestamps; retrying"; "reason" => reason);
+                tokio::time::sleep(REFUSED_PAUSE).await;
+            }
+        })
+    }
+
+    fn passed(&self) -> Duration {
+        SystemClock.monotonic()
+    }
+}
+
+impl DeletionLog for PatientTimestamps {
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_storage::Result<Ts>> {
+        Box::pin(async move {
+            Ok(patiently(&self.logger, || self.scheduler.record_range_deletion(range)).await?)
+        })
+    }
+
+    fn list<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        after: Ts,
+    ) -> BoxFuture<'a, skerry_storage::Result<(Vec<RangeDeletion>, Ts)>> {
+        Box::pin(async move {
+            let list = || self.scheduler.list_range_deletions(range, after.get());
+            let listed = patiently(&self.logger, list).await?;
+            Ok((listed.deletions, listed.safe_point.into()))
+        })
+    }
+}
+
+/// Keeps a store close to the scheduler's time, so that it can judge locally whether a timestamp could have been
+/// issued, even before any read. Runs until the future is dropped.
+pub(crate) async fn keep_time(store: Arc<TxnStore>) {
+    loop {
+        store.fresh_ts().await;
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use skerry_proto::pdpb::pd_server::{Pd, PdServer};
+    use skerry_proto::pdpb::{ResponseHeader, Timestamp, TsoRequest, TsoResponse};
+    use slog::{Discard, o};
+    use tonic::codegen::BoxStream;
+    use tonic::transport::Server;
+    use tonic::transport::server::TcpIncoming;
+    use tonic::{Request, Response, Status, Streaming};
+
+    use super::*;
+    use crate::fixtures::{StoppedTime, port};
+
+    /// A scheduler that first rejects, then sends an empty response, then a timestamp.
+    #[derive(Default)]
+    struct Reluctant {
+        asked: AtomicU32,
+    }
+
+    #[tonic::async_trait]
+    impl Pd for Reluctant {
+        async fn tso(
+            &self,
+            _: Request<Streaming<TsoRequest>>,
+        ) -> Result<Response<BoxStream<TsoResponse>>, Status> {
+            let header = Some(ResponseHeader::default());
+            let timestamp = match self.asked.fetch_add(1, Ordering::SeqCst) {
+                0 => return Err(Status::failed_precondition("of another cluster")),
+                1 => None,
+                _ => Some(Timestamp { physical: 7, logical: 3, suffix_bits: 0 }),
+            };
+            let answer = TsoResponse { header, count: 1, timestamp };
+            Ok(Response::new(Box::pin(tokio_stream::once(Ok(answer)))))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_scheduler_that_refuses_is_asked_until_it_does_not() {
+        let (listener, address) = port().await;
+        let service = Server::builder().add_service(PdServer::new(Reluctant::default()));
+        tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
+        let scheduler = SchedulerClient::new(&[address]).expect("an address");
+        let timestamps = PatientTimestamps::new(Arc::new(scheduler), Logger::root(Discard, o!()));
+        let time = StoppedTime::now();
+        tokio::select! {
+            newest = timestamps.newest() => assert_eq!(newest, Ts::compose(7, 3)),
+            () = time.pass(Duration::from_secs(6)) => panic!("transactions wait for this"),
+        }
+    }
+}

@@ -1,0 +1,138 @@
+//! The [`Runtime`] of a server: tokio, and the store's read pool.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use skerry_base::time::{Clock as _, SystemClock, entropy};
+use skerry_etcd::TenantId;
+use skerry_etcd::host::{Lane, Runtime};
+use skerry_security::admission::Tenant;
+use skerry_storage::storage::ReadPool;
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+
+use super::locked;
+
+/// One read may keep a thread for seconds, so a tenant gets only a few of the pool's 32 or more.
+const THREADS_PER_LANE: usize = 4;
+
+type Key = (TenantId, Lane);
+
+/// The work in one lane of one tenant.
+#[derive(Default)]
+struct Blocking {
+    waiting: VecDeque<Box<dyn FnOnce() + Send>>,
+    threads: usize,
+}
+
+pub(super) struct Tasks {
+    /// Raft's threads spawn tasks too.
+    handle: Handle,
+    /// `None` once the store stops.
+    running: Mutex<Option<JoinSet<()>>>,
+    reads: Arc<ReadPool>,
+    blocking: Arc<Mutex<BTreeMap<Key, Blocking>>>,
+}
+
+impl Tasks {
+    pub(super) fn new(reads: Arc<ReadPool>) -> Tasks {
+        Tasks {
+            handle: Handle::current(),
+            running: Mutex::new(Some(JoinSet::new())),
+            reads,
+            blocking: Arc::default(),
+        }
+    }
+
+    pub(super) async fn stop(&self) {
+        let running = locked(&self.running).take();
+        running.unwrap_or_default().shutdown().await;
+    }
+}
+
+impl Runtime for Tasks {
+    fn now(&self) -> Duration {
+        SystemClock.monotonic()
+    }
+
+    fn random(&self) -> u64 {
+        entropy()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
+        let _entered = self.handle.enter();
+        Box::pin(tokio::time::sleep(duration))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        if let Some(running) = &mut *locked(&self.running) {
+            while running.try_join_next().is_some() {}
+            running.spawn_on(task, &self.handle);
+        }
+    }
+
+    fn spawn_blocking(&self, tenant: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {
+        if locked(&self.running).is_none() {
+            return;
+        }
+        let mut all = locked(&self.blocking);
+        let own = all.entry((tenant, lane)).or_default();
+        own.waiting.push_back(work);
+        if own.threads < THREADS_PER_LANE {
+            own.threads += 1;
+            let all = self.blocking.clone();
+            self.reads.spawn(Tenant::Etcd(tenant.0), move || run_next(&all, (tenant, lane)));
+        }
+    }
+}
+
+/// Returns `false`, and gives up the thread, if the lane has no more work.
+fn run_next(all: &Mutex<BTreeMap<Key, Blocking>>, key: Key) -> bool {
+    let mut all = locked(all);
+    let own = all.get_mut(&key).expect("it counts this thread");
+    let Some(work) = own.waiting.pop_front() else {
+        own.threads -= 1;
+        if own.threads == 0 {
+            all.remove(&key);
+        }
+        return false;
+    };
+    drop(all);
+    work();
+    true
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn scans_that_do_not_end_leave_threads_for_writes_and_for_other_tenants() {
+        let tasks = Tasks::new(ReadPool::start(1, 1));
+        let (release, stuck) = crossbeam_channel::bounded::<()>(0);
+        let (done, finished) = crossbeam_channel::bounded(200);
+        for _ in 0..100 {
+            let (stuck, done) = (stuck.clone(), done.clone());
+            tasks.spawn_blocking(
+                TenantId(1),
+                Lane::Scans,
+                Box::new(move || done.send(stuck.recv()).unwrap()),
+            );
+        }
+        for (tenant, lane) in [(2, Lane::Scans), (1, Lane::Urgent)] {
+            let done = done.clone();
+            tasks.spawn_blocking(
+                TenantId(tenant),
+                lane,
+                Box::new(move || done.send(Ok(())).unwrap()),
+            );
+            assert_eq!(finished.recv_timeout(Duration::from_secs(60)), Ok(Ok(())));
+        }
+        assert_eq!(locked(&tasks.blocking)[&(TenantId(1), Lane::Scans)].threads, THREADS_PER_LANE);
+        drop(release);
+        tasks.reads.stop();
+        assert_eq!((finished.len(), locked(&tasks.blocking).len()), (100, 0));
+    }
+}

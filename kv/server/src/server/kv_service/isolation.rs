@@ -1,0 +1,110 @@
+//! Keeps a limited client from reaching the transactions of others through timestamps. [`super::scope`] checks keys.
+//!
+//! | a limited client names | which could | so |
+//! | --- | --- | --- |
+//! | a future timestamp | raise `max_ts`, and hide the commits of others | the scheduler must have reached it |
+//! | another's start timestamp | mislead a client of all keys | that client's outcomes are checked ([`Resolver`]) |
+//! | the same, in lock waits | forge a deadlock | such cycles do not count ([`skerry_storage::txn::lock_waits`]) |
+//! | a huge TTL | block backups long after the client has gone | it is shortened |
+//!
+//! What it does not do: it does not separate clients that may write the same keys. So the outcomes that a limited
+//! client names for its keys are believed: it has met only locks in its own scope.
+
+use skerry_proto::types::Ts;
+use skerry_storage::mvcc::rules::PassedLocks;
+use skerry_storage::mvcc::{Key, ReadRules};
+use skerry_storage::txn::contention::Blocked;
+use skerry_storage::txn::resolver::{Resolver, Wanted, primary_unreachable};
+use skerry_storage::txn::{Result, TxnStore, WriteCommand};
+
+use super::call::Call;
+
+/// How long a limited client's lock may outlive its request. TiKV's clients ask for no more, and then send heartbeats.
+const TTL_LEFT_MS_MAX: u64 = 120_000;
+
+impl Call<'_> {
+    /// Checks a timestamp that may raise `max_ts`. [`Ts::MAX`] never does.
+    pub(super) async fn check_ts(&self, store: &TxnStore, ts: Ts) -> Result<()> {
+        if self.limited.is_none() || ts == Ts::MAX {
+            return Ok(());
+        }
+        // Boxed, so that the futures of all calls need no space for it.
+        Box::pin(store.check_reached(ts)).await
+    }
+
+    /// Like [`Call::check_ts`], until the deadline. A lock's start timestamp raises `max_ts` when others check it.
+    pub(super) async fn check_command(
+        &self,
+        store: &TxnStore,
+        command: &impl WriteCommand,
+    ) -> Result<()> {
+        if self.limited.is_none() {
+            return Ok(());
+        }
+        let ts = command.raises_to().max(command.locks_for().unwrap_or(Ts::ZERO));
+        self.read(self.check_ts(store, ts)).await
+    }
+
+    /// Returns the TTL that the caller gets for a lock of transaction `start_ts`.
+    pub(super) fn allowed_ttl(&self, store: &TxnStore, start_ts: Ts, ttl_ms: u64) -> u64 {
+        if self.limited.is_none() {
+            return ttl_ms;
+        }
+        let now = store.horizon().unwrap_or(start_ts);
+        ttl_ms.min(now.physical_ms().saturating_sub(start_ts.physical_ms()) + TTL_LEFT_MS_MAX)
+    }
+
+    /// Returns a resolver if the caller may have learned the outcomes that it names from forged locks.
+    pub(super) fn resolver<'a>(&self, store: &'a TxnStore) -> Option<Resolver<'a>> {
+        store.resolver().filter(|_| store.has_limited_clients() && self.limited.is_none())
+    }
+
+    /// Runs `read` by `rules`. If it has passed a lock by a wrong outcome, runs it again so that it reports the lock.
+    pub(super) async fn read_by<T: Blocked, F: Future<Output = Result<T>>>(
+        &self,
+        store: &TxnStore,
+        mut rules: ReadRules,
+        read: impl Fn(ReadRules) -> F,
+    ) -> Result<T> {
+        self.check_ts(store, rules.ts).await?;
+        let names_outcomes = !rules.resolved.is_empty() || !rules.committed.is_empty();
+        if let Some(mut resolver) = self.resolver(store).filter(|_| names_outcomes) {
+            let passed = PassedLocks::default();
+            let answer = read(ReadRules { passed: Some(passed.clone()), ..rules.clone() }).await?;
+            let mut is_right = true;
+            for lock in passed.take() {
+                is_right = is_right && Box::pin(resolver.confirms(&rules, &lock)).await;
+            }
+            if is_right {
+                return Ok(answer);
+            }
+            rules.resolved.clear();
+            rules.committed.clear();
+        }
+        store
+            .contention()
+            .past_locks(rules.ts, || read(rules.clone()), |time| self.pause(time))
+            .await
+    }
+
+    /// Resolves those `wanted` locks whose transactions have ended: on `keys`, or without any in the whole region.
+    pub(super) async fn resolve_checked(
+        &self,
+        mut resolver: Resolver<'_>,
+        keys: Result<Vec<Key>>,
+        wanted: impl Wanted,
+    ) -> Result<()> {
+        let keys = self.region_first(keys).await?;
+        let resolve = async {
+            match keys.is_empty() {
+                true => resolver.resolve_region(&self.context, wanted).await,
+                false => resolver.resolve_keys(&self.context, &keys, wanted).await,
+            }
+        };
+        self.read(Box::pin(resolve)).await?;
+        match resolver.failure() {
+            Some(_) => Err(primary_unreachable()),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,364 @@
+//! Calls about regions and the store itself, and the service's handles to its store.
+//!
+//! * UnsafeDestroyRange applies to the whole store and bypasses raft. It waits for local replicas to apply all
+//!   acknowledged writes, deletes from the data engine on a blocking thread, and responds when that is durable.
+//! * SplitRegion splits a region at the client's keys. This store must lead it; the new ids come from the scheduler.
+//! * GetStoreSafeTS returns, and CheckLeader advances, [resolved timestamps](skerry_storage::txn::resolved).
+//! * Health is reported as a [slow score](crate::metrics::slow_score).
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::stream::{self, StreamExt};
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::{errorpb, metapb, split_limits};
+use skerry_raftstore::engine::keys::data_key;
+use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
+use skerry_storage::error::{Error, Refusal, Result};
+use skerry_storage::raw::cut::Cuts;
+use skerry_storage::storage::quotas::Quotas;
+use skerry_storage::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
+use skerry_storage::txn::TxnStore;
+use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
+use skerry_storage::txn::commands::read_index::ReadIndex;
+use skerry_storage::txn::lock_waits::Edge;
+use tokio::sync::watch;
+use tonic::{Request, Response, Status};
+
+use super::call::{Call, CallSetup, Timer, finish, finish_txn};
+use super::txn::into_text;
+use super::{Reply, txn_wire};
+use crate::metrics::Metrics;
+use crate::metrics::slow_score::slow_score;
+use crate::scheduler_client::reporter::Reporter;
+use crate::transport::receiver::RaftReceiver;
+
+/// A region without a majority holds up the splits of others for no longer.
+const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long a replica may take to catch up before a range is destroyed. One without a leader would take forever.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replicas that catch up concurrently.
+const CATCH_UP_TOGETHER: usize = 64;
+
+/// The store that a service belongs to.
+pub struct StoreContext {
+    /// 0 serves clients of any cluster.
+    pub cluster_id: u64,
+    pub store_id: StoreId,
+    pub engine: Arc<dyn Engine>,
+    pub storage: Arc<dyn Storage>,
+    /// Receives raft messages. `None` in tests without a network.
+    pub receiver: Option<RaftReceiver>,
+    /// Gets split ids from the scheduler. `None` in tests without a network.
+    pub reporter: Option<Arc<Reporter>>,
+    /// Set to true at shutdown.
+    pub stopping: watch::Receiver<bool>,
+    pub metrics: Arc<Metrics>,
+    pub quotas: Arc<Quotas>,
+    /// The id of a standby's only client, or 0.
+    pub standby_writer: Arc<AtomicU64>,
+    /// `None` outside the simulator.
+    pub timer: Option<Timer>,
+}
+
+impl StoreContext {
+    /// A context with only the data: it never stops, and its metrics are not exported.
+    pub fn bare(
+        store_id: StoreId,
+        engine: Arc<dyn Engine>,
+        storage: Arc<dyn Storage>,
+    ) -> StoreContext {
+        StoreContext {
+            cluster_id: 0,
+            store_id,
+            engine,
+            storage,
+            receiver: None,
+            reporter: None,
+            stopping: watch::channel(false).1,
+            metrics: Metrics::new(None),
+            quotas: Arc::default(),
+            standby_writer: Arc::default(),
+            timer: None,
+        }
+    }
+}
+
+/// Handles region and store calls.
+pub(super) struct StoreCalls {
+    pub(super) setup: CallSetup,
+    pub(super) store_id: StoreId,
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) storage: Arc<dyn Storage>,
+    reporter: Option<Arc<Reporter>>,
+    pub(super) txn: Arc<TxnStore>,
+    pub(super) receiver: Option<RaftReceiver>,
+    stopping: watch::Receiver<bool>,
+    /// The sequence number of the last health feedback.
+    feedbacks: AtomicU64,
+    pub(super) backup_worker: std::sync::OnceLock<super::BackupWorker>,
+    splitting: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl StoreCalls {
+    pub(super) fn new(context: StoreContext, txn: Arc<TxnStore>) -> StoreCalls {
+        StoreCalls {
+            setup: CallSetup {
+                cluster_id: context.cluster_id,
+                timer: context.timer,
+                metrics: context.metrics,
+                quotas: context.quotas,
+                standby_writer: context.standby_writer,
+                storage: context.storage.clone(),
+            },
+            store_id: context.store_id,
+            engine: context.engine,
+            storage: context.storage,
+            reporter: context.reporter,
+            txn,
+            receiver: context.receiver,
+            stopping: context.stopping,
+            feedbacks: AtomicU64::new(0),
+            backup_worker: Default::default(),
+            splitting: Arc::default(),
+        }
+    }
+
+    /// Resolves when the store stops.
+    pub(super) async fn stop(&self) {
+        if self.stopping.clone().wait_for(|stopping| *stopping).await.is_err() {
+            // The sender is gone, so the store can no longer be stopped.
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Returns the store's current health.
+    pub(super) fn feedback(&self) -> HealthFeedback {
+        let store = self.reporter.as_ref().and_then(|reporter| reporter.store());
+        let score = slow_score(self.storage.as_ref(), store.as_ref());
+        HealthFeedback {
+            store_id: self.store_id.get(),
+            feedback_seq_no: 1 + self.feedbacks.fetch_add(1, Ordering::Relaxed),
+            slow_score: i32::try_from(score).expect("at most a hundred"),
+        }
+    }
+
+    pub(super) async fn unsafe_destroy_range(
+        &self,
+        request: Request<UnsafeDestroyRangeRequest>,
+        cuts: &Cuts,
+    ) -> Reply<UnsafeDestroyRangeResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let UnsafeDestroyRangeRequest { start_key: start, end_key: end, .. } = request;
+        let command = UnsafeDestroyRange { start, end };
+        let destroy = async {
+            let ranges = command.ranges(self.txn.keys().version)?;
+            self.catch_up(&command).await;
+            let (_, locks) = ranges
+                .iter()
+                .find(|(family, _)| *family == ColumnFamily::Lock)
+                .expect("they are among the ranges");
+            // With API V1 the raw keys may lie in other regions than the transactional ones.
+            let (resolved, raw) =
+                (self.txn.resolved().cloned(), KeyBounds::new(&command.start, &command.end));
+            let hold = resolved.as_ref().map(|it| it.hold(raw));
+            let latches = (hold, self.txn.begin_deletion(locks).await?);
+            // Dropping whole files also takes them from older views. While a backup has some, tombstones must do.
+            let no_cuts = cuts.exclude();
+            let engine = Arc::clone(&self.engine);
+            let destroyed = tokio::task::spawn_blocking(move || {
+                skerry_storage::storage::incremental::note_destruction(&*engine)?;
+                let (_latches, mut tombstones) = (latches, WriteBatch::new());
+                for (family, range) in ranges.into_iter().filter(|(_, range)| !range.is_empty()) {
+                    match family == ColumnFamily::Raw && no_cuts.is_none() {
+                        true => tombstones.delete_range(family, range),
+                        false => engine.destroy_range(family, &range)?,
+                    }
+                }
+                let written = engine.write(tombstones, Durability::Synced);
+                resolved.iter().for_each(|it| it.note_destruction());
+                written
+            });
+            let unknown = |_| Error::Unknown("the store stopped meanwhile".to_string());
+            Ok(destroyed.await.map_err(unknown)?.map_err(Error::from)?)
+        };
+        finish(
+            call.read(destroy).await.map_err(into_text),
+            |()| UnsafeDestroyRangeResponse::default(),
+            |region_error, error| UnsafeDestroyRangeResponse { region_error, error },
+        )
+    }
+
+    /// Waits until the range's local replicas have applied all writes acknowledged before this call.
+    async fn catch_up(&self, command: &UnsafeDestroyRange) {
+        let version = self.txn.keys().version;
+        let regions = self.storage.regions().into_iter().filter(|region| command.overlaps(region));
+        let views = regions.map(|region| {
+            let context = RequestContext::inside(&region, self.store_id, version);
+            let view =
+                self.storage.async_snapshot(&RequestContext { replica_read: true, ..context });
+            tokio::time::timeout(CATCH_UP_TIMEOUT, view)
+        });
+        // Skip replicas that fail or time out: the command is called unsafe for a reason.
+        stream::iter(views).buffer_unordered(CATCH_UP_TOGETHER).for_each(|_| async {}).await;
+    }
+
+    pub(super) async fn split_region(
+        &self,
+        request: Request<SplitRegionRequest>,
+    ) -> Reply<SplitRegionResponse> {
+        let (call, mut request) = Call::open(&self.setup, request)?;
+        if request.split_keys.is_empty() {
+            request.split_keys.push(request.split_key);
+        }
+        let version = self.txn.keys().version;
+        let is_boundary = request.is_raw_kv && version == ApiVersion::V1;
+        let boundary = |key: Bytes| match is_boundary {
+            true => key,
+            false => Bytes::from(encode_bytes(&key)),
+        };
+        let split = async {
+            request.split_keys.iter().try_for_each(|key| self.check_split_key(&call, key))?;
+            let keys = request.split_keys.into_iter().filter(|key| !key.is_empty());
+            let keys = keys.map(boundary).collect();
+            self.split(&call.context, keys).await
+        };
+        finish(
+            call.read(split).await,
+            |regions| {
+                let (left, right) = match &regions[..] {
+                    [left, right] => (Some(left.clone()), Some(right.clone())),
+                    _ => (None, None),
+                };
+                SplitRegionResponse { left, right, regions, ..Default::default() }
+            },
+            |region_error, abort| {
+                let errors = match region_error {
+                    Some(_) => Vec::new(),
+                    None => vec![KeyError { abort, ..Default::default() }],
+                };
+                SplitRegionResponse { region_error, errors, ..Default::default() }
+            },
+        )
+    }
+
+    /// A missing right is an error in the response, not a gRPC status, which clients would take for a broken store.
+    fn check_split_key(&self, call: &Call<'_>, key: &[u8]) -> Result<()> {
+        if call.limited.as_ref().is_some_and(|peer| !peer.may_split_at(key)) {
+            let reason = "this client may not split regions; that needs split = true in security.limited-clients";
+            return Err(Error::Refused(Refusal::Admin(reason.to_string())));
+        }
+        self.txn.keys().check_size(key)
+    }
+
+    /// Splits a region at `keys`, ignoring its own start key. Returns the resulting regions in key order.
+    async fn split(
+        &self,
+        context: &RequestContext,
+        mut keys: Vec<Bytes>,
+    ) -> Result<Vec<metapb::Region>> {
+        self.txn.keys().version.check(context.api_version)?;
+        let context = RequestContext { replica_read: false, ..*context };
+        // Taking a view checks that the client's region is current and that this store leads it.
+        let region = self.storage.async_snapshot(&context).await?.region;
+        keys.sort();
+        keys.dedup();
+        keys.retain(|key| *key != region.start_key);
+        let is_outside = |key: &&Bytes| !region.contains_key(key);
+        if let Some(outside) = keys.iter().find(is_outside) {
+            return Err(Error::Refused(Refusal::KeyNotInRegion { key: outside.clone(), region }));
+        }
+        if keys.is_empty() {
+            return Ok(vec![metapb::Region::clone(&region)]);
+        }
+        keys.iter().try_for_each(|key| check_not_reserved(&data_key(key)))?;
+        split_limits::check_keys(&keys).map_err(Refusal::Admin)?;
+        let reporter = self.reporter.as_ref().ok_or_else(|| {
+            Error::Refused(Refusal::Admin("a split needs a scheduler".to_string()))
+        })?;
+        // One at a time, and to its end even if the caller goes, so that each counts the replicas of those before it.
+        let alone = self.splitting.clone().lock_owned().await;
+        split_limits::check_replicas(&keys, self.storage.regions().len())
+            .map_err(Refusal::Admin)?;
+        let reporter = reporter.clone();
+        let split = async move {
+            (tokio::time::timeout(SPLIT_TIMEOUT, reporter.split(&region, keys)).await, alone)
+        };
+        let Ok((Ok(parts), _)) = tokio::spawn(split).await else {
+            return Err(Error::Late("the split has not finished: its outcome is unknown"));
+        };
+        Ok(parts?.into_iter().map(|part| metapb::Region::clone(&part)).collect())
+    }
+
+    pub(super) async fn read_index(
+        &self,
+        request: Request<ReadIndexRequest>,
+    ) -> Reply<ReadIndexResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let read = async {
+            let rules = txn_wire::rules(&request.context, request.start_ts)?;
+            let ranges = request.ranges.into_iter().map(|range| (range.start_key, range.end_key));
+            let ranges = Vec::from_iter(ranges);
+            let read =
+                |rules| self.txn.read(&call.context, ReadIndex { rules, ranges: ranges.clone() });
+            call.read_by(&self.txn, rules, read).await
+        };
+        finish_txn(
+            call.read(read).await,
+            |read_index| ReadIndexResponse { read_index, ..Default::default() },
+            |region_error, error| {
+                let (locked, words) = error.map(|error| (error.locked, error.abort)).unzip();
+                let (locked, message) = (locked.flatten(), words.unwrap_or_default());
+                // The response has no field for an error text, and without an error it would pass for an index.
+                let with_message = || errorpb::Error { message, ..Default::default() };
+                let region_error = region_error.or_else(|| locked.is_none().then(with_message));
+                ReadIndexResponse { region_error, locked, ..Default::default() }
+            },
+        )
+    }
+
+    pub(super) fn get_store_safe_ts(
+        &self,
+        request: StoreSafeTsRequest,
+    ) -> Reply<StoreSafeTsResponse> {
+        let KeyRange { start_key, end_key } = request.key_range.unwrap_or_default();
+        let ts = self.txn.resolved().map_or(Ts::ZERO, |it| it.of_range(&start_key, &end_key));
+        Ok(Response::new(StoreSafeTsResponse { safe_ts: ts.get() }))
+    }
+
+    pub(super) fn check_leader(&self, request: CheckLeaderRequest) -> Reply<CheckLeaderResponse> {
+        let is_meant =
+            (request.cluster_id, request.store_id) == (self.setup.cluster_id, self.store_id.get());
+        let Some(resolved) = self.txn.resolved().filter(|_| is_meant) else {
+            let reason = format!("this is {} of cluster {}", self.store_id, self.setup.cluster_id);
+            return Err(Status::failed_precondition(reason));
+        };
+        Ok(Response::new(resolved.check(&request)))
+    }
+
+    pub(super) fn get_health_feedback(&self) -> Reply<GetHealthFeedbackResponse> {
+        let health_feedback = Some(self.feedback());
+        Ok(Response::new(GetHealthFeedbackResponse { health_feedback, ..Default::default() }))
+    }
+
+    pub(super) fn get_lock_wait_info(&self) -> Reply<GetLockWaitInfoResponse> {
+        let edges = self.txn.lock_waits();
+        let entries: skerry_storage::txn::Result<Vec<_>> =
+            edges.iter().map(Edge::to_wire).collect();
+        finish(
+            entries.map_err(into_text),
+            |entries| GetLockWaitInfoResponse { entries, ..Default::default() },
+            |region_error, error| GetLockWaitInfoResponse {
+                region_error,
+                error,
+                ..Default::default()
+            },
+        )
+    }
+}

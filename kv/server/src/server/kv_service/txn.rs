@@ -1,0 +1,606 @@
+//! The transactional calls. Each converts its request to a command ([`super::txn_wire`]), runs it on [`TxnStore`], and
+//! builds the response.
+//!
+//! Key errors go in the response's `error` or `errors`; other errors are sent as for raw calls. A response with pairs
+//! repeats a request-level error in its first pair, where older clients look for it.
+//!
+//! A blocked lock request is retried on each of its turns, with a new permit each time, until it succeeds or has
+//! waited for as long as its client wants or can ([`skerry_storage::txn::lock_retry`]).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skerry_base::time::{Clock, SystemClock};
+use skerry_client::message::REQUEST_SOURCE;
+use skerry_proto::errorpb;
+use skerry_proto::kvrpcpb::*;
+use skerry_proto::types::Ts;
+use skerry_storage::error::Refusal;
+use skerry_storage::mvcc::{Key, Lock, Version};
+use skerry_storage::raw::INLINE_KEYS_MAX;
+use skerry_storage::storage::stages::Stage;
+use skerry_storage::txn::commands::check_secondary_locks::CheckSecondaryLocks;
+use skerry_storage::txn::commands::check_txn_status::CheckTxnStatus;
+use skerry_storage::txn::commands::commit::Commit;
+use skerry_storage::txn::commands::delete_range::DeleteRange;
+use skerry_storage::txn::commands::get::{BatchGet, Get};
+use skerry_storage::txn::commands::heartbeat::HeartBeat;
+use skerry_storage::txn::commands::pessimistic_lock::{KeyLocked, PessimisticLock};
+use skerry_storage::txn::commands::pessimistic_rollback::{
+    PessimisticRollback, PessimisticRollbackRegion,
+};
+use skerry_storage::txn::commands::prewrite::{Prewrite, Prewritten};
+use skerry_storage::txn::commands::scan_lock::ScanLock;
+use skerry_storage::txn::error::{Error, Result, lock_infos};
+use skerry_storage::txn::form::TxnKeys;
+use skerry_storage::txn::lock_retry::until_locked;
+use skerry_storage::txn::lock_waits::Turn;
+use skerry_storage::txn::{TxnStore, WriteCommand};
+use tonic::{Request, Response};
+
+use super::call::{Call, CallSetup, finish_encoded, finish_txn};
+use super::past_waits::PastWaits;
+use super::scope::InScope;
+use super::{Reply, txn_wire as wire};
+
+mod outcomes;
+mod pipelined;
+
+/// What a key counts for in a write permit, besides its bytes: its latch, reads and lock take as long as these would.
+const KEY_COST: usize = 1 << 10;
+
+/// Handles transactional calls.
+#[derive(Clone)]
+pub(super) struct TxnCalls {
+    store: Arc<TxnStore>,
+    setup: CallSetup,
+    past_waits: Arc<PastWaits>,
+}
+
+impl TxnCalls {
+    pub(super) fn new(store: Arc<TxnStore>, setup: CallSetup) -> TxnCalls {
+        TxnCalls { store, setup, past_waits: Arc::default() }
+    }
+
+    /// Runs a write command of size `bytes`, or returns the error from building it.
+    async fn write<C: WriteCommand>(
+        &self,
+        call: &Call<'_>,
+        bytes: usize,
+        command: Result<C>,
+    ) -> Result<C::Answer> {
+        let command = call.region_first(command).await?;
+        call.check_command(&self.store, &command).await?;
+        let write = |permit| self.store.write(&call.context, &command, permit);
+        call.write(self.store.permits(), bytes, write).await
+    }
+
+    pub(super) async fn get(&self, request: Request<GetRequest>) -> Reply<GetResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (version, need_commit_ts) = (request.version, request.need_commit_ts);
+        let read = async {
+            let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
+            let key = self.store.keys().key(&request.key)?;
+            let get = |rules| self.store.read(&call.context, Get { key: key.clone(), rules });
+            call.read_by(&self.store, rules, get).await
+        };
+        finish_txn(
+            call.read(read).await,
+            |gotten| {
+                let not_found = gotten.version.is_none();
+                let Version { value, commit_ts } = gotten.version.unwrap_or_default();
+                let commit_ts = if need_commit_ts { commit_ts.get() } else { 0 };
+                GetResponse { value, not_found, commit_ts, ..Default::default() }
+            },
+            |region_error, error| GetResponse { region_error, error, ..Default::default() },
+        )
+    }
+
+    pub(super) async fn batch_get(
+        &self,
+        request: Request<BatchGetRequest>,
+    ) -> Reply<BatchGetResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (version, need_commit_ts) = (request.version, request.need_commit_ts);
+        let (call, request) = (&call, &request);
+        let get = |rules| async move {
+            let keys = self.store.keys().keys(&request.keys)?;
+            let is_short = keys.len() <= INLINE_KEYS_MAX;
+            let command = BatchGet { keys, rules, reply_bytes_max: self.store.reply_bytes_max() };
+            match is_short {
+                true => self.store.read(&call.context, command).await,
+                false => self.store.read_long(&call.context, command).await,
+            }
+        };
+        let read = async {
+            let rules = wire::rules_for_get(&request.context, version, need_commit_ts)?;
+            pairs(call.read_by(&self.store, rules, get).await?.found, need_commit_ts)
+        };
+        finish_txn(
+            call.read(read).await,
+            |pairs| BatchGetResponse { pairs, ..Default::default() },
+            |region_error, error| {
+                let pairs = error_pair(&error);
+                BatchGetResponse { region_error, pairs, error, ..Default::default() }
+            },
+        )
+    }
+
+    pub(super) async fn scan(&self, request: Request<ScanRequest>) -> Reply<ScanResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let is_own_client = is_own_client(&request.context);
+        let read = async {
+            let command = wire::scan(request, self.store.reply_bytes_max())?;
+            let scan = |rules| {
+                let mut command = command.clone();
+                command.rules = rules;
+                self.store.scan(&call.context, command)
+            };
+            pairs(call.read_by(&self.store, command.rules.clone(), scan).await?.found, false)
+        };
+        let scanned = call.read(read).await;
+        // When a scan below the safe point returns, a Go client fails it itself, with an error that lets JuiceFS resume
+        // at a new timestamp. The store's own error would be fatal, so it waits until clients know the safe point.
+        if let Err(Error::TooOld { ts, .. }) = &scanned
+            && !is_own_client
+        {
+            call.sleep(self.store.safe_points().until_clients_know(*ts)).await;
+        }
+        finish_txn(
+            scanned,
+            |pairs| ScanResponse { pairs, ..Default::default() },
+            |region_error, error| {
+                let pairs = error_pair(&error);
+                ScanResponse { region_error, pairs, error }
+            },
+        )
+    }
+
+    pub(super) async fn prewrite(
+        &self,
+        request: Request<PrewriteRequest>,
+    ) -> Reply<PrewriteResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let bytes = mutation_sizes(&request.mutations);
+        self.run_prewrite(&call, bytes, wire::prewrite(self.store.keys(), request)).await
+    }
+
+    async fn run_prewrite(
+        &self,
+        call: &Call<'_>,
+        bytes: usize,
+        command: Result<Prewrite>,
+    ) -> Reply<PrewriteResponse> {
+        let command = call.region_first(command).await.map(|it| Prewrite {
+            ttl_ms: call.allowed_ttl(&self.store, it.start_ts, it.ttl_ms),
+            ..it
+        });
+        let written = async { self.prewrite_in_turn(call, bytes, &command?).await }.await;
+        finish_txn(
+            written.and_then(|it| prewritten_to_wire(self.store.keys(), it)),
+            |response| response,
+            |region_error, error| {
+                let errors = error.into_iter().collect();
+                PrewriteResponse { region_error, errors, ..Default::default() }
+            },
+        )
+        .inspect(|reply| self.setup.metrics.count_conflict(&reply.get_ref().errors))
+    }
+
+    /// Runs a prewrite with the waits of [`skerry_storage::txn::contention`].
+    async fn prewrite_in_turn(
+        &self,
+        call: &Call<'_>,
+        bytes: usize,
+        command: &Prewrite,
+    ) -> Result<Prewritten> {
+        call.check_command(&self.store, command).await?;
+        let (contention, pause) = (self.store.contention(), |time| call.pause(time));
+        let write = |permit| self.store.write(&call.context, command, permit);
+        let attempt = || call.write(self.store.permits(), bytes, write);
+        let result = contention.past_locks(command.start_ts, attempt, pause).await;
+        if let Err(Error::WriteConflict(conflict)) = &result
+            && command.seems_complete()
+        {
+            let _waiting = call.timeline.span(Stage::Lock);
+            contention.wait_for_turn(Key::of(&conflict.key), command.start_ts, pause).await;
+        }
+        result
+    }
+
+    pub(super) async fn pessimistic_lock(
+        &self,
+        request: Request<PessimisticLockRequest>,
+    ) -> Reply<PessimisticLockResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let longest = self.store.lock_wait();
+        let patience = match request.wait_timeout {
+            0 => longest,
+            wait => Duration::from_millis(wait.max(0).unsigned_abs()).min(longest),
+        };
+        let tag = request.context.as_ref().map(|context| context.resource_group_tag.clone());
+        let failed = failed_results(&request);
+        let mut lock_age = LockAge::default();
+        let locked = match wire::pessimistic_lock(self.store.keys(), request) {
+            Ok(mut command) => {
+                command.ttl_ms = call.allowed_ttl(&self.store, command.start_ts, command.ttl_ms);
+                let tag = tag.unwrap_or_default();
+                let results = self.lock(&call, &command, &tag, patience, &mut lock_age).await;
+                results.map(|results| locked_to_wire(&command, results))
+            }
+            Err(error) => call.region_first(Err(error)).await,
+        };
+        finish_txn(
+            locked,
+            |response| response,
+            |region_error, error| {
+                let results = if error.is_some() { failed } else { Vec::new() };
+                let error = error.map(|error| wire::fit_to_client(self.store.keys(), error));
+                let errors = error.into_iter().map(|error| lock_age.add_to(error)).collect();
+                PessimisticLockResponse { region_error, errors, results, ..Default::default() }
+            },
+        )
+        .inspect(|reply| self.setup.metrics.count_conflict(&reply.get_ref().errors))
+    }
+
+    /// Retries a lock request until it succeeds or the wait times out.
+    async fn lock(
+        &self,
+        call: &Call<'_>,
+        command: &PessimisticLock,
+        tag: &bytes::Bytes,
+        patience: Duration,
+        lock_age: &mut LockAge,
+    ) -> Result<Vec<KeyLocked>> {
+        call.check_command(&self.store, command).await?;
+        let bytes = command.keys.iter().map(|(key, _)| key.as_bytes().len()).sum();
+        let ask = |turn: Option<Turn>| async move {
+            let lock = |permit| self.store.lock_tagged(&call.context, command, tag, turn, permit);
+            call.write(self.store.permits(), bytes, lock).await
+        };
+        let patience = call.sleep(patience);
+        let waits = |locked: &Error| {
+            lock_age.note(locked);
+            (call.timeline.span(Stage::Lock), self.past_waits.begin(command.start_ts, locked, tag))
+        };
+        until_locked(ask, patience, waits).await
+    }
+
+    pub(super) fn get_lock_wait_history(&self) -> Reply<GetLockWaitHistoryResponse> {
+        let entries = self.past_waits.list();
+        Ok(Response::new(GetLockWaitHistoryResponse { entries, ..Default::default() }))
+    }
+
+    pub(super) async fn pessimistic_rollback(
+        &self,
+        request: Request<PessimisticRollbackRequest>,
+    ) -> Reply<PessimisticRollbackResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (start_ts, for_update_ts) =
+            (Ts::from(request.start_version), Ts::from(request.for_update_ts));
+        // A transaction that releases its own locks names their keys.
+        let resolver = call.resolver(&self.store).filter(|_| request.keys.is_empty());
+        let done = if let Some(resolver) = resolver {
+            let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
+            call.resolve_checked(resolver, Ok(Vec::new()), move |lock: &Lock| {
+                command.releases(lock)
+            })
+            .await
+        } else if request.keys.is_empty() {
+            let search = PessimisticRollbackRegion::new(start_ts, for_update_ts);
+            let steps =
+                InScope { search, caller: call.limited.clone(), keys_of: |it| &mut it.keys };
+            call.read(self.store.walk(&call.context, steps)).await
+        } else {
+            let keys = self.store.keys().keys(&request.keys);
+            let command = keys.map(|keys| PessimisticRollback { keys, start_ts, for_update_ts });
+            self.write(&call, sizes(&request.keys), command).await
+        };
+        finish_txn(
+            done,
+            |()| PessimisticRollbackResponse::default(),
+            |region_error, error| {
+                let errors = error.into_iter().collect();
+                PessimisticRollbackResponse { region_error, errors, ..Default::default() }
+            },
+        )
+    }
+
+    pub(super) async fn commit(&self, request: Request<CommitRequest>) -> Reply<CommitResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (start_ts, commit_ts) =
+            (Ts::from(request.start_version), Ts::from(request.commit_version));
+        let keys = self.store.keys().keys(&request.keys);
+        let command = keys.map(|keys| Commit { keys, start_ts, commit_ts });
+        finish_txn(
+            self.write(&call, sizes(&request.keys), command).await,
+            |at| CommitResponse { commit_version: at.get(), ..Default::default() },
+            |region_error, error| CommitResponse { region_error, error, ..Default::default() },
+        )
+    }
+
+    pub(super) async fn txn_heart_beat(
+        &self,
+        request: Request<TxnHeartBeatRequest>,
+    ) -> Reply<TxnHeartBeatResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let command = self.store.keys().key(&request.primary_lock).map(|primary| HeartBeat {
+            primary,
+            start_ts: Ts::from(request.start_version),
+            ttl_ms: call.allowed_ttl(
+                &self.store,
+                request.start_version.into(),
+                request.advise_lock_ttl,
+            ),
+            min_commit_ts: Ts::from(request.min_commit_ts),
+        });
+        finish_txn(
+            self.write(&call, request.primary_lock.len(), command).await,
+            |lock_ttl| TxnHeartBeatResponse { lock_ttl, ..Default::default() },
+            |region_error, error| TxnHeartBeatResponse {
+                region_error,
+                error,
+                ..Default::default()
+            },
+        )
+    }
+
+    pub(super) async fn check_txn_status(
+        &self,
+        request: Request<CheckTxnStatusRequest>,
+    ) -> Reply<CheckTxnStatusResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        self.store.contention().on_status_check(request.lock_ts.into());
+        let primary = self.store.keys().key(&request.primary_key);
+        let command = primary.map(|primary| CheckTxnStatus::asked(primary, &request));
+        finish_txn(
+            self.write(&call, request.primary_key.len(), command).await,
+            |status| status.to_wire(&request.primary_key),
+            |region_error, error| CheckTxnStatusResponse {
+                region_error,
+                error,
+                ..Default::default()
+            },
+        )
+    }
+
+    pub(super) async fn check_secondary_locks(
+        &self,
+        request: Request<CheckSecondaryLocksRequest>,
+    ) -> Reply<CheckSecondaryLocksResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let start_ts = Ts::from(request.start_version);
+        let keys = self.store.keys().keys(&request.keys);
+        let command = keys.map(|keys| CheckSecondaryLocks { keys, start_ts });
+        let checked = self.write(&call, sizes(&request.keys), command).await;
+        finish_txn(
+            checked.and_then(|checked| checked.to_wire()),
+            |response| response,
+            |region_error, error| {
+                // The Go client takes an answer without locks for a rollback, whatever `error` says.
+                let as_region_error =
+                    |it: KeyError| errorpb::Error { message: it.abort, ..Default::default() };
+                let region_error = region_error.or(error.map(as_region_error));
+                CheckSecondaryLocksResponse { region_error, ..Default::default() }
+            },
+        )
+    }
+
+    pub(super) async fn scan_lock(
+        &self,
+        request: Request<ScanLockRequest>,
+    ) -> Reply<ScanLockResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let ScanLockRequest { max_version, start_key, end_key, limit, .. } = request;
+        let max_ts = wire::read_ts(max_version);
+        let command = ScanLock::new(max_ts, start_key, end_key, limit as usize);
+        let read = async {
+            call.check_ts(&self.store, max_ts).await?;
+            let found = self.store.read_long(&call.context, command).await?;
+            lock_infos(&found)
+        };
+        finish_txn(
+            call.read(read).await,
+            |locks| ScanLockResponse { locks, ..Default::default() },
+            |region_error, error| ScanLockResponse { region_error, error, ..Default::default() },
+        )
+    }
+
+    pub(super) async fn delete_range(
+        &self,
+        request: Request<DeleteRangeRequest>,
+    ) -> Reply<DeleteRangeResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let (start, end) = (request.start_key, request.end_key);
+        let (bytes, command) = (start.len() + end.len(), DeleteRange { start, end });
+        let done = if request.notify_only {
+            Ok(())
+        } else {
+            let write = |permit| self.store.delete_range(&call.context, &command, permit);
+            call.write(self.store.permits(), bytes, write).await
+        };
+        finish_encoded(
+            done.map_err(into_text),
+            |()| DeleteRangeResponse::default(),
+            |region_error, error| DeleteRangeResponse { region_error, error },
+        )
+    }
+
+    pub(super) async fn mvcc_get_by_key(
+        &self,
+        request: Request<MvccGetByKeyRequest>,
+    ) -> Reply<MvccGetByKeyResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let read = async {
+            let key = self.store.keys().key(&request.key)?;
+            self.store.history(&call.context, &key).await
+        };
+        finish_encoded(
+            call.read(read).await.map_err(into_text),
+            |info| MvccGetByKeyResponse { info: Some(info), ..Default::default() },
+            |region_error, error| MvccGetByKeyResponse {
+                region_error,
+                error,
+                ..Default::default()
+            },
+        )
+    }
+
+    pub(super) async fn mvcc_get_by_start_ts(
+        &self,
+        request: Request<MvccGetByStartTsRequest>,
+    ) -> Reply<MvccGetByStartTsResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let read = async {
+            let found = self.store.history_of(&call.context, Ts::from(request.start_ts)).await?;
+            let named = found.map(|(key, info)| Ok::<_, Error>((key.user_key()?, info)));
+            named.transpose()
+        };
+        finish_encoded(
+            call.read(read).await.map_err(into_text),
+            |found| {
+                let (key, info) =
+                    found.map_or_else(Default::default, |(key, info)| (key, Some(info)));
+                MvccGetByStartTsResponse { key, info, ..Default::default() }
+            },
+            |region_error, error| MvccGetByStartTsResponse {
+                region_error,
+                error,
+                ..Default::default()
+            },
+        )
+    }
+}
+
+/// Tracks how long the same lock has blocked a request. Clients briefly hold off resolving a lock that was just taken
+/// or renewed.
+#[derive(Default)]
+struct LockAge {
+    seen: Option<(Ts, Duration)>,
+}
+
+impl LockAge {
+    /// Records the blocking lock. Restarts the timer if the holder has changed.
+    fn note(&mut self, locked: &Error) {
+        if let Error::Locked { lock, .. } = locked
+            && self.seen.is_none_or(|(holder, _)| holder != lock.start_ts)
+        {
+            self.seen = Some((lock.start_ts, SystemClock.monotonic()));
+        }
+    }
+
+    /// Adds the lock's age to `error`, if it is about the same lock.
+    fn add_to(&self, mut error: KeyError) -> KeyError {
+        if let (Some(locked), Some((holder, since))) = (&mut error.locked, self.seen)
+            && locked.lock_version == holder.get()
+        {
+            let lasting = SystemClock.monotonic().saturating_sub(since).as_millis();
+            locked.duration_to_last_update_ms = u64::try_from(lasting).unwrap_or(u64::MAX);
+        }
+        error
+    }
+}
+
+/// Converts key errors to text, for responses without a `KeyError` field.
+pub(super) fn into_text(error: Error) -> skerry_storage::Error {
+    match error {
+        Error::Other(error) => *error,
+        about_key => Refusal::Admin(about_key.to_string()).into(),
+    }
+}
+
+fn is_own_client(context: &Option<Context>) -> bool {
+    context.as_ref().is_some_and(|it| it.request_source == REQUEST_SOURCE)
+}
+
+fn sizes(keys: &[bytes::Bytes]) -> usize {
+    keys.iter().map(|key| KEY_COST + key.len()).sum()
+}
+
+fn mutation_sizes(mutations: &[Mutation]) -> usize {
+    mutations.iter().map(|one| KEY_COST + one.key.len() + one.value.len()).sum()
+}
+
+/// Converts read results to pairs, each with a value or a lock error.
+fn pairs(found: Vec<(Key, Result<Version>)>, need_commit_ts: bool) -> Result<Vec<KvPair>> {
+    let pair = |(key, answer): (Key, Result<Version>)| {
+        let key = key.user_key()?;
+        match answer {
+            Ok(Version { value, commit_ts }) => {
+                let commit_ts = if need_commit_ts { commit_ts.get() } else { 0 };
+                Ok(KvPair { key, value, commit_ts, ..Default::default() })
+            }
+            Err(error) => {
+                let error = Some(Box::new(about_key(error)?));
+                Ok(KvPair { error, key, ..Default::default() })
+            }
+        }
+    };
+    found.into_iter().map(pair).collect()
+}
+
+/// Converts a key error to its wire form. Returns any other error as `Err`.
+fn about_key(error: Error) -> Result<KeyError> {
+    match error {
+        Error::Other(error) => Err(Error::Other(error)),
+        about_key => Ok(about_key.to_wire().expect("only the variant above has no such form")),
+    }
+}
+
+fn error_pair(error: &Option<KeyError>) -> Vec<KvPair> {
+    let pair =
+        |error: &KeyError| KvPair { error: Some(Box::new(error.clone())), ..Default::default() };
+    error.iter().map(pair).collect()
+}
+
+fn prewritten_to_wire(keys: TxnKeys, prewritten: Prewritten) -> Result<PrewriteResponse> {
+    match prewritten {
+        Prewritten::Done { min_commit_ts, one_phase_commit_ts } => Ok(PrewriteResponse {
+            min_commit_ts: min_commit_ts.get(),
+            one_pc_commit_ts: one_phase_commit_ts.get(),
+            ..Default::default()
+        }),
+        Prewritten::Locked(in_the_way) => {
+            let to_wire = |error| Ok(wire::fit_to_client(keys, about_key(error)?));
+            let errors = in_the_way.into_iter().map(to_wire).collect::<Result<_>>()?;
+            Ok(PrewriteResponse { errors, ..Default::default() })
+        }
+    }
+}
+
+/// Returns the per-key results that clients expect with the error of a force-lock request.
+fn failed_results(request: &PessimisticLockRequest) -> Vec<PessimisticLockKeyResult> {
+    let force = PessimisticLockWakeUpMode::WakeUpModeForceLock as i32;
+    let keys = if request.wake_up_mode == force { request.mutations.len() } else { 0 };
+    let kind = PessimisticLockKeyResultType::LockResultFailed.into();
+    vec![PessimisticLockKeyResult { r#type: kind, ..Default::default() }; keys]
+}
+
+/// Each list is empty or has one entry per key. Only force-lock requests get `results`.
+fn locked_to_wire(command: &PessimisticLock, locked: Vec<KeyLocked>) -> PessimisticLockResponse {
+    let mut response = PessimisticLockResponse::default();
+    for KeyLocked { value, exists, locked_with_conflict_ts } in locked {
+        let (exists, value) = (exists.unwrap_or_default(), value.unwrap_or_default());
+        if command.force {
+            let kind = match locked_with_conflict_ts {
+                Ts::ZERO => PessimisticLockKeyResultType::LockResultNormal,
+                _ => PessimisticLockKeyResultType::LockResultLockedWithConflict,
+            };
+            response.results.push(PessimisticLockKeyResult {
+                r#type: kind.into(),
+                value,
+                existence: exists,
+                locked_with_conflict_ts: locked_with_conflict_ts.get(),
+                ..Default::default()
+            });
+            continue;
+        }
+        if command.return_values {
+            response.values.push(value);
+        }
+        if command.return_values || command.check_existence {
+            response.not_founds.push(!exists);
+        }
+    }
+    response
+}

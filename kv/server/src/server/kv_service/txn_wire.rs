@@ -1,0 +1,367 @@
+//! Converts transactional requests to commands.
+//!
+//! [`TxnKeys`] validates and encodes the keys. Fields that this store does not need are ignored. Invalid requests fail
+//! with [`Error::Invalid`].
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_proto::kvrpcpb::prewrite_request::PessimisticAction;
+use skerry_proto::kvrpcpb::{self, Assertion, AssertionLevel, IsolationLevel, Op};
+use skerry_proto::types::Ts;
+use skerry_storage::mvcc::{Isolation, Lock, ReadRules};
+use skerry_storage::storage::ApiVersion;
+use skerry_storage::txn::commands::pessimistic_lock::{LockMode, PessimisticLock};
+use skerry_storage::txn::commands::prewrite::{Change, CommitMode, Mutation, Prewrite};
+use skerry_storage::txn::commands::scan::Scan;
+use skerry_storage::txn::error::{Error, Result};
+use skerry_storage::txn::form::TxnKeys;
+
+/// Returns the rules for a read at `version`. Rejects the isolation level RCCheckTS, which requires reporting all newer
+/// versions.
+pub(super) fn rules(context: &Option<kvrpcpb::Context>, version: u64) -> Result<ReadRules> {
+    let none = kvrpcpb::Context::default();
+    let context = context.as_ref().unwrap_or(&none);
+    let level = context.isolation_level;
+    let isolation = match IsolationLevel::try_from(level) {
+        Ok(IsolationLevel::Si) => Isolation::Snapshot,
+        Ok(IsolationLevel::Rc) => Isolation::ReadCommitted,
+        Ok(IsolationLevel::RcCheckTs) | Err(_) => {
+            let text = format!("isolation level {level} is not served: 0 is SI, 1 is RC");
+            return Err(Error::Invalid(text));
+        }
+    };
+    Ok(ReadRules {
+        ts: read_ts(version),
+        isolation,
+        resolved: context.resolved_locks.iter().map(|ts| Ts::from(*ts)).collect(),
+        committed: context.committed_locks.iter().map(|ts| Ts::from(*ts)).collect(),
+        passed: None,
+    })
+}
+
+/// The largest number asks for the newest version. In Java, which has no unsigned numbers, that is `Long.MAX_VALUE`.
+pub(super) fn read_ts(version: u64) -> Ts {
+    if version == i64::MAX as u64 { Ts::MAX } else { Ts::from(version) }
+}
+
+/// Like [`rules`], but a read that needs commit timestamps cannot read through committed locks, which have none.
+pub(super) fn rules_for_get(
+    context: &Option<kvrpcpb::Context>,
+    version: u64,
+    need_commit_ts: bool,
+) -> Result<ReadRules> {
+    let mut rules = rules(context, version)?;
+    if need_commit_ts {
+        rules.committed.clear();
+    }
+    Ok(rules)
+}
+
+/// A reverse scan has its upper bound in `start_key`.
+pub(super) fn scan(request: kvrpcpb::ScanRequest, reply_bytes_max: usize) -> Result<Scan> {
+    let rules = rules(&request.context, request.version)?;
+    let kvrpcpb::ScanRequest { start_key, end_key, limit, reverse, key_only, sample_step, .. } =
+        request;
+    let (start, end) = if reverse { (end_key, start_key) } else { (start_key, end_key) };
+    let mut scan = Scan::new(start, end, limit as usize, rules);
+    scan.reply_bytes_max = reply_bytes_max;
+    scan.reverse = reverse;
+    scan.key_only = key_only;
+    scan.sample_step = sample_step as usize;
+    Ok(scan)
+}
+
+pub(super) fn prewrite(keys: TxnKeys, request: kvrpcpb::PrewriteRequest) -> Result<Prewrite> {
+    let constraints = &request.for_update_ts_constraints;
+    let expected: BTreeMap<usize, Ts> = constraints
+        .iter()
+        .map(|constraint| (constraint.index as usize, Ts::from(constraint.expected_for_update_ts)))
+        .collect();
+    let mut mutations = Vec::with_capacity(request.mutations.len());
+    for (index, wire) in request.mutations.into_iter().enumerate() {
+        let action = request.pessimistic_actions.get(index).copied().unwrap_or_default();
+        let pessimistic = PessimisticAction::try_from(action)
+            .map_err(|_| Error::Invalid(format!("pessimistic action {action} is not known")))?;
+        let key = keys.key(&wire.key)?;
+        mutations.push(Mutation {
+            assertion: assertion(wire.assertion)?,
+            pessimistic,
+            expected_for_update_ts: expected.get(&index).copied(),
+            ..Mutation::new(key, change(wire.op, wire.value)?)
+        });
+    }
+    let level = request.assertion_level;
+    let assertion_level = AssertionLevel::try_from(level)
+        .map_err(|_| Error::Invalid(format!("assertion level {level} is not known")))?;
+    // Clients send the secondaries even when they do not ask for async commit.
+    let way = match (request.try_one_pc, request.use_async_commit) {
+        (true, _) => CommitMode::OnePhase,
+        (false, true) => CommitMode::Async(secondaries(keys, request.secondaries)?),
+        (false, false) => CommitMode::TwoPhases,
+    };
+    // The Rust clients, which send no `min_commit_ts`, count a key that is only checked among the keys of an async
+    // commit. Without a lock there, a resolver would roll back what they have acknowledged.
+    if matches!(way, CommitMode::Async(_)) && request.min_commit_ts == 0 {
+        let checks = mutations.iter_mut().filter(|it| it.change == Change::CheckNotExists);
+        checks.for_each(|it| it.change = Change::LockIfAbsent);
+    }
+    Ok(Prewrite {
+        mutations,
+        primary: primary(keys, request.primary_lock)?,
+        start_ts: Ts::from(request.start_version),
+        ttl_ms: request.lock_ttl,
+        txn_size: request.txn_size,
+        for_update_ts: Ts::from(request.for_update_ts),
+        min_commit_ts: Ts::from(request.min_commit_ts),
+        max_commit_ts: Ts::from(request.max_commit_ts),
+        assertion_level,
+        way,
+    })
+}
+
+pub(super) fn flush(keys: TxnKeys, request: kvrpcpb::FlushRequest) -> Result<Prewrite> {
+    let generation = request.generation;
+    if generation == 0 {
+        return Err(Error::Invalid("the generation of a flush must be at least 1".to_string()));
+    }
+    let request = kvrpcpb::PrewriteRequest {
+        mutations: request.mutations,
+        primary_lock: request.primary_key,
+        start_version: request.start_ts,
+        lock_ttl: request.lock_ttl,
+        // Not known yet. Clients resolve the locks of a large transaction by region instead of by key.
+        txn_size: u64::MAX,
+        // Without one, readers could not push the commit above themselves and would wait for it.
+        min_commit_ts: request.min_commit_ts.max(request.start_ts.saturating_add(1)),
+        assertion_level: request.assertion_level,
+        ..Default::default()
+    };
+    Ok(Prewrite { way: CommitMode::Pipelined { generation }, ..prewrite(keys, request)? })
+}
+
+pub(super) fn pessimistic_lock(
+    keys: TxnKeys,
+    request: kvrpcpb::PessimisticLockRequest,
+) -> Result<PessimisticLock> {
+    let is_shared = |wire: &kvrpcpb::Mutation| wire.op == Op::SharedPessimisticLock as i32;
+    let (mode, op) = match request.mutations.first().is_some_and(is_shared) {
+        true => (LockMode::SHARED, Op::SharedPessimisticLock),
+        false => (LockMode::Exclusive, Op::PessimisticLock),
+    };
+    let mut locked = Vec::with_capacity(request.mutations.len());
+    for wire in &request.mutations {
+        if wire.op != op as i32 {
+            return Err(Error::Invalid(format!(
+                "a lock request with a mutation of kind {}: all must be {op:?}",
+                wire.op
+            )));
+        }
+        locked.push((keys.key(&wire.key)?, assertion(wire.assertion)? == Assertion::NotExist));
+    }
+    Ok(PessimisticLock {
+        keys: locked,
+        primary: primary(keys, request.primary_lock)?,
+        start_ts: Ts::from(request.start_version),
+        ttl_ms: request.lock_ttl,
+        for_update_ts: Ts::from(request.for_update_ts),
+        min_commit_ts: Ts::from(request.min_commit_ts),
+        return_values: request.return_values,
+        check_existence: request.check_existence,
+        lock_only_if_exists: request.lock_only_if_exists,
+        force: request.wake_up_mode
+            == kvrpcpb::PessimisticLockWakeUpMode::WakeUpModeForceLock as i32,
+        no_wait: request.wait_timeout < 0,
+        mode,
+    })
+}
+
+/// With keyspaces, the Go client does not strip the prefix from the keys in a shared lock's holder list. It would query
+/// a nonexistent primary key and roll back a committed transaction. Without the list it resolves the holders one by
+/// one.
+pub(super) fn fit_to_client(keys: TxnKeys, mut error: kvrpcpb::KeyError) -> kvrpcpb::KeyError {
+    if let Some(locked) = error.locked.as_mut().filter(|_| keys.version == ApiVersion::V2) {
+        locked.shared_lock_infos.clear();
+    }
+    error
+}
+
+/// Validates the primary key, which is queried to resolve any of the transaction's locks.
+fn primary(keys: TxnKeys, primary: Bytes) -> Result<Bytes> {
+    keys.key(&primary)?;
+    Ok(primary)
+}
+
+/// Validates the secondary keys of an async commit, which are queried likewise.
+fn secondaries(keys: TxnKeys, secondaries: Vec<Bytes>) -> Result<Vec<Bytes>> {
+    let (bytes, limit) = (Lock::secondaries_bytes(&secondaries), Lock::SECONDARIES_BYTES_MAX);
+    if bytes > limit {
+        // Not every client would notice a fallback to two phases.
+        return Err(Error::Invalid(format!(
+            "secondary keys of {bytes} bytes are over the limit of {limit} bytes: commit without async commit"
+        )));
+    }
+    secondaries.into_iter().map(|key| primary(keys, key)).collect()
+}
+
+fn change(op: i32, value: Bytes) -> Result<Change> {
+    match Op::try_from(op) {
+        Ok(Op::Put) => Ok(Change::Put(value)),
+        Ok(Op::Insert) => Ok(Change::Insert(value)),
+        Ok(Op::Del) => Ok(Change::Delete),
+        Ok(Op::Lock) => Ok(Change::Lock),
+        Ok(Op::SharedLock) => Ok(Change::SharedLock),
+        Ok(Op::CheckNotExists) => Ok(Change::CheckNotExists),
+        _ => Err(Error::Invalid(format!("a prewrite with a mutation of kind {op}"))),
+    }
+}
+
+fn assertion(wire: i32) -> Result<Assertion> {
+    Assertion::try_from(wire).map_err(|_| Error::Invalid(format!("assertion {wire} is not known")))
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_proto::kvrpcpb::prewrite_request::ForUpdateTsConstraint;
+    use skerry_storage::mvcc::{Key, Lock, LockKind};
+
+    use super::*;
+
+    const KEYS: TxnKeys = TxnKeys { version: ApiVersion::V1, key_bytes_max: 100 };
+
+    /// The Go client sends a `min_commit_ts`, and neither lists nor commits such a key.
+    #[test]
+    fn a_checked_key_is_locked_only_for_an_async_commit_of_a_rust_client() {
+        let change = |use_async_commit, min_commit_ts| {
+            let op = Op::CheckNotExists.into();
+            let request = kvrpcpb::PrewriteRequest {
+                mutations: vec![kvrpcpb::Mutation { op, key: "a".into(), ..Default::default() }],
+                primary_lock: "p".into(),
+                use_async_commit,
+                min_commit_ts,
+                ..Default::default()
+            };
+            prewrite(KEYS, request).expect("it is served").mutations.remove(0).change
+        };
+        assert_eq!(change(true, 0), Change::LockIfAbsent);
+        assert_eq!(change(true, 5), Change::CheckNotExists);
+        assert_eq!(change(false, 0), Change::CheckNotExists);
+    }
+
+    /// Sets every request field, each to a distinct value.
+    #[test]
+    fn what_a_client_says_about_its_locks_is_what_they_become() {
+        let wire = |op: Op, key: &'static str, assertion: Assertion| kvrpcpb::Mutation {
+            op: op.into(),
+            key: key.into(),
+            value: "v".into(),
+            assertion: assertion.into(),
+        };
+        let constraint = ForUpdateTsConstraint { index: 1, expected_for_update_ts: 44 };
+        let request = kvrpcpb::PrewriteRequest {
+            mutations: vec![
+                wire(Op::Del, "a", Assertion::Exist),
+                wire(Op::Insert, "b", Assertion::NotExist),
+            ],
+            pessimistic_actions: vec![PessimisticAction::DoPessimisticCheck.into()],
+            for_update_ts_constraints: vec![constraint],
+            primary_lock: "p".into(),
+            secondaries: vec!["a".into(), "b".into()],
+            use_async_commit: true,
+            start_version: 40,
+            lock_ttl: 41,
+            txn_size: 42,
+            for_update_ts: 43,
+            min_commit_ts: 45,
+            max_commit_ts: 46,
+            assertion_level: AssertionLevel::Strict.into(),
+            ..Default::default()
+        };
+        let made = prewrite(KEYS, request.clone()).expect("all of it is served");
+        let [first, second] = &made.mutations[..] else { panic!("{made:?}") };
+        assert_eq!((&first.key, &first.change), (&Key::of(b"a"), &Change::Delete));
+        assert_eq!((&second.key, &second.change), (&Key::of(b"b"), &Change::Insert("v".into())));
+        assert_eq!([first.assertion, second.assertion], [Assertion::Exist, Assertion::NotExist]);
+        let checks =
+            [PessimisticAction::DoPessimisticCheck, PessimisticAction::SkipPessimisticCheck];
+        assert_eq!([first.pessimistic, second.pessimistic], checks);
+        let expected = [first.expected_for_update_ts, second.expected_for_update_ts];
+        assert_eq!(expected, [None, Some(Ts::from(44))]);
+        assert_eq!((made.start_ts.get(), made.ttl_ms, made.txn_size), (40, 41, 42));
+        let bounds = [made.for_update_ts, made.min_commit_ts, made.max_commit_ts];
+        assert_eq!(bounds, [43, 45, 46].map(Ts::from));
+        assert_eq!((&made.primary[..], made.assertion_level), (&b"p"[..], AssertionLevel::Strict));
+        assert_eq!(made.way, CommitMode::Async(vec!["a".into(), "b".into()]));
+        let one_phase = kvrpcpb::PrewriteRequest { try_one_pc: true, ..request };
+        assert_eq!(prewrite(KEYS, one_phase).expect("it is served").way, CommitMode::OnePhase);
+
+        let request = kvrpcpb::PessimisticLockRequest {
+            mutations: vec![
+                wire(Op::PessimisticLock, "a", Assertion::None),
+                wire(Op::PessimisticLock, "b", Assertion::NotExist),
+            ],
+            primary_lock: "p".into(),
+            start_version: 40,
+            lock_ttl: 41,
+            for_update_ts: 43,
+            min_commit_ts: 45,
+            ..Default::default()
+        };
+        let made = pessimistic_lock(KEYS, request).expect("all of it is served");
+        assert_eq!(made.keys, [(Key::of(b"a"), false), (Key::of(b"b"), true)]);
+        assert_eq!((&made.primary[..], made.ttl_ms), (&b"p"[..], 41));
+        let times = [made.start_ts, made.for_update_ts, made.min_commit_ts];
+        assert_eq!(times, [40, 43, 45].map(Ts::from));
+    }
+
+    #[test]
+    fn holders_of_a_shared_lock_are_listed_only_without_keyspaces() {
+        let holder = Lock::new(LockKind::Lock, "p".into(), Ts::from(5), 0);
+        let locked = Error::locked(&Key::of(b"k"), &Lock { is_shared: true, ..holder });
+        for (version, listed) in [(ApiVersion::V1, 1), (ApiVersion::V2, 0)] {
+            let error = fit_to_client(TxnKeys { version, ..KEYS }, locked.to_wire().unwrap());
+            let info = error.locked.expect("it is locked");
+            assert_eq!((info.lock_version, info.shared_lock_infos.len()), (5, listed));
+        }
+    }
+
+    #[test]
+    fn a_flush_has_a_generation_and_locks_that_readers_can_push() {
+        let request = |generation| kvrpcpb::FlushRequest {
+            primary_key: "p".into(),
+            start_ts: 40,
+            lock_ttl: 7,
+            generation,
+            assertion_level: AssertionLevel::Strict.into(),
+            ..Default::default()
+        };
+        assert!(matches!(flush(KEYS, request(0)), Err(Error::Invalid(_))));
+        let made = flush(KEYS, request(3)).expect("it is served");
+        assert_eq!(
+            (made.way, made.assertion_level),
+            (CommitMode::Pipelined { generation: 3 }, AssertionLevel::Strict)
+        );
+        assert_eq!((made.min_commit_ts.get(), made.ttl_ms, made.txn_size), (41, 7, u64::MAX));
+    }
+
+    /// The reader sees the new value of a committed transaction's lock, and the old value under any other lock.
+    #[test]
+    fn a_reader_that_knows_how_transactions_have_ended_is_believed() {
+        let context = kvrpcpb::Context {
+            resolved_locks: vec![7, 8],
+            committed_locks: vec![9],
+            isolation_level: IsolationLevel::Rc.into(),
+            ..Default::default()
+        };
+        let made = rules(&Some(context), 50).expect("it is served");
+        let expected = ReadRules {
+            ts: Ts::from(50),
+            isolation: Isolation::ReadCommitted,
+            resolved: [7, 8].map(Ts::from).into(),
+            committed: [Ts::from(9)].into(),
+            passed: None,
+        };
+        assert_eq!(made, expected);
+        assert_eq!(rules(&None, 50).expect("it is served"), ReadRules::at(Ts::from(50)));
+    }
+}

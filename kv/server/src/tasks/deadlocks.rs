@@ -1,0 +1,130 @@
+//! Sends this store's lock waits to the cluster's deadlock detector ([`skerry_storage::txn::deadlock`]), and receives the
+//! responses.
+//!
+//! The detector is the store that leads the first region. One task keeps one stream to it (`deadlock.Deadlock/Detect`):
+//!
+//! 1. When there is a message but no stream, the task asks the scheduler for that region's leader and connects.
+//! 2. When the stream breaks or times out, or the other store no longer leads that region, the task pauses, discards
+//!    the queued messages (waits are reported repeatedly) and starts over.
+//!
+//! While no transaction waits, the task neither sends nor connects.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skerry_base::time::{Clock, SystemClock};
+use skerry_client::grpc::describe;
+use skerry_proto::deadlock::DeadlockRequest;
+use skerry_proto::deadlock::deadlock_client::DeadlockClient;
+use skerry_storage::txn::deadlock_reporter::{
+    DeadlockReporter, DetectorTransport, Pause, ReportedWaits,
+};
+use slog::{Logger, debug};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::Endpoint;
+
+use crate::scheduler_client::SchedulerClient;
+use crate::transport::resolver::Resolver;
+
+/// Capacity of the message queue.
+const QUEUED_MAX: usize = 4_096;
+/// The pause after a stream breaks.
+const PAUSE: Duration = Duration::from_millis(200);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The keep-alive interval and timeout. Short, so that reports do not go to a dead machine for minutes.
+const KEEP_ALIVE: Duration = Duration::from_millis(500);
+
+/// Spawns the streaming task on the current runtime. It exits when the last clone of the reporter is dropped.
+pub(crate) fn start(scheduler: Arc<SchedulerClient>, logger: Logger) -> DeadlockReporter {
+    let (queue, waiting) = mpsc::channel(QUEUED_MAX);
+    let telling = DeadlockReporter::new(Arc::new(DetectorQueue { queue }));
+    let resolver = Resolver::new(scheduler.clone());
+    let task = StreamTask { scheduler, resolver, waiting, watched: telling.watched(), logger };
+    tokio::spawn(task.run());
+    telling
+}
+
+/// Queues messages for the streaming task.
+struct DetectorQueue {
+    queue: mpsc::Sender<DeadlockRequest>,
+}
+
+impl DetectorTransport for DetectorQueue {
+    fn send(&self, message: DeadlockRequest) {
+        // Safe to drop if the queue is full: waits are reported again, and stale ones expire.
+        let _ = self.queue.try_send(message);
+    }
+
+    fn pause(&self, span: Duration) -> Pause {
+        Box::pin(tokio::time::sleep(span))
+    }
+
+    fn now(&self) -> Duration {
+        SystemClock.monotonic()
+    }
+}
+
+/// The task that owns the stream.
+struct StreamTask {
+    scheduler: Arc<SchedulerClient>,
+    resolver: Resolver,
+    waiting: mpsc::Receiver<DeadlockRequest>,
+    watched: Arc<ReportedWaits>,
+    logger: Logger,
+}
+
+impl StreamTask {
+    /// Runs until the queue closes.
+    async fn run(mut self) {
+        while let Some(first) = self.waiting.recv().await {
+            if let Err(reason) = self.stream(first).await {
+                debug!(self.logger, "no connection to the deadlock detector"; "reason" => reason);
+                tokio::time::sleep(PAUSE).await;
+                while self.waiting.try_recv().is_ok() {}
+            }
+        }
+    }
+
+    /// Sends until the stream breaks or the queue closes.
+    async fn stream(&mut self, first: DeadlockRequest) -> Result<(), String> {
+        let mut client = self.connect().await?;
+        let (requests, outgoing) = mpsc::channel(QUEUED_MAX);
+        let _ = requests.try_send(first);
+        let answers = client.detect(ReceiverStream::new(outgoing)).await;
+        let mut answers = answers.map_err(|status| describe(&status))?.into_inner();
+        loop {
+            tokio::select! {
+                answer = answers.message() => match answer.map_err(|status| describe(&status))? {
+                    None => return Err("the detector has closed it".to_string()),
+                    Some(answer) => self.watched.on_deadlock(&answer),
+                },
+                request = self.waiting.recv() => match request {
+                    None => return Ok(()),
+                    // If the stream is full, drop the message: waits are reported again.
+                    Some(request) => drop(requests.try_send(request)),
+                },
+            }
+        }
+    }
+
+    async fn connect(&self) -> Result<DeadlockClient, String> {
+        let found = self.scheduler.region(b"").await.map_err(|failure| failure.to_string())?;
+        let leader = found.leader.ok_or("the first region has no leader")?.store();
+        // Refresh the address, in case the store has moved.
+        self.resolver.doubt(leader);
+        let address = self.resolver.address(leader).await.map_err(|failure| failure.to_string())?;
+        let endpoint = Endpoint::from_shared(format!("http://{address}"));
+        let endpoint = endpoint.map_err(|error| error.to_string())?;
+        let endpoint = endpoint
+            .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+            .tcp_nodelay(true);
+        let channel = self.scheduler.dialer().channel(&endpoint).await;
+        Ok(DeadlockClient::new(channel.map_err(|error| error.to_string())?))
+    }
+}
+
+#[cfg(test)]
+mod tests;

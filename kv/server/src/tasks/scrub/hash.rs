@@ -1,0 +1,171 @@
+//! Hashes a replica piece by piece, and judges whether it differs from the others. [`crate::tasks::scrub`] drives this.
+//!
+//! Replicas are never read at the same moment, and nothing is written to the log to make them. So a difference counts
+//! only if it *stands still*: round after round the own hash is the same, the others all have one other hash, and the
+//! applied indexes show that each replica has caught up with the others' previous reads. A piece that changes meanwhile
+//! proves nothing, and is compared in the next pass.
+//!
+//! `UnsafeDestroyRange` reaches each store by itself, so replicas may differ for a good reason. A store that has
+//! executed one takes no part in comparisons for a day, which gives the client time to reach the others.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use skerry_base::time::{SystemClock, now_seconds};
+use skerry_proto::etcd::TenantId;
+use skerry_proto::metapb::Region;
+use skerry_proto::repairpb::{DigestRequest, DigestResponse};
+use skerry_proto::types::RegionId;
+use skerry_raftstore::Result;
+use skerry_raftstore::engine::keys::DataSpace;
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
+use skerry_raftstore::store::stored::StoredReplicas;
+use skerry_storage::raw::value::expiry_of;
+use skerry_storage::storage::incremental::destroyed_at;
+
+/// For how many rounds a difference must stand still. A key that is set and deleted in turns could fake a few.
+pub(crate) const ROUNDS: usize = 8;
+
+const UNCOMPARED_SECONDS: u64 = 86_400;
+
+/// A hashed piece of a replica.
+pub(crate) struct Piece {
+    /// Has the applied index 0 if it must not be compared.
+    pub digest: DigestResponse,
+    /// Where it ends: where the request does, unless it has become too large before.
+    pub end: Bytes,
+    pub bytes: u64,
+}
+
+/// The requests that together cover all data of a region.
+pub(crate) fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestRequest> {
+    let request = |family: ColumnFamily, space: DataSpace| {
+        let (start, end) = space.range(&region.start_key, &region.end_key);
+        let (region_id, version, family) =
+            (region.id, region.epoch().version, family.name().to_string());
+        DigestRequest { receiver: None, region_id, version, family, start, end, expiry_min }
+    };
+    let spaces = |family| match family {
+        ColumnFamily::Raw if TenantId::of_region(region).is_some() => &DataSpace::ALL[..],
+        ColumnFamily::Raw => &DataSpace::RAW,
+        _ => &[DataSpace::Main],
+    };
+    ColumnFamily::DATA
+        .into_iter()
+        .flat_map(|it| spaces(it).iter().map(move |space| request(it, *space)))
+        .collect()
+}
+
+/// Hashes about `bytes_max` of the requested range. Returns `None` if this store has no such replica. Blocks on the
+/// disk.
+pub(crate) fn hash(
+    replicas: &dyn StoredReplicas,
+    request: &DigestRequest,
+    bytes_max: u64,
+) -> Result<Option<Piece>> {
+    let family = ColumnFamily::DATA.into_iter().find(|family| family.name() == request.family);
+    let replica = replicas.replica(RegionId::new(request.region_id))?;
+    let replica = replica.filter(|it| it.view.region.epoch().version == request.version);
+    let Some((family, replica)) = family.zip(replica) else { return Ok(None) };
+    let range = KeyRange { start: request.start.clone(), end: request.end.clone() };
+    let mut cursor = replica.view.view.cursor_once(family, &range)?;
+    let (mut hash, mut bytes) = (crc64fast::Digest::new(), 0);
+    let mut is_valid = cursor.seek_to_first()?;
+    while is_valid && bytes < bytes_max {
+        let (key, value) = (cursor.key(), cursor.value());
+        let expires = family == ColumnFamily::Raw
+            && !DataSpace::Etcd.contains(key)
+            && expiry_of(value).is_some_and(|at| at < request.expiry_min);
+        for part in [key, value].into_iter().filter(|_| !expires) {
+            hash.write(&(part.len() as u64).to_le_bytes());
+            hash.write(part);
+        }
+        bytes += (key.len() + value.len()) as u64;
+        is_valid = cursor.next()?;
+    }
+    let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
+    let applied_index =
+        if has_just_destroyed(&*replica.view.view)? { 0 } else { replica.applied_index };
+    Ok(Some(Piece { digest: DigestResponse { applied_index, hash: hash.sum64() }, end, bytes }))
+}
+
+fn has_just_destroyed(view: &dyn View) -> Result<bool> {
+    let at = destroyed_at(view)?;
+    Ok(at.is_some_and(|at| now_seconds(&SystemClock).abs_diff(at) < UNCOMPARED_SECONDS))
+}
+
+/// Whether the first replica of each round is the odd one out, as the module documentation describes it. Needs at least
+/// two others: of two replicas that differ, either may be wrong.
+pub(crate) fn is_outvoted(rounds: &[Vec<DigestResponse>]) -> bool {
+    differs(rounds)
+        && rounds[0].len() > 2
+        && rounds[0][2..].iter().all(|it| it.hash == rounds[0][1].hash)
+}
+
+/// Whether the first replica of each round differs from the second for another reason than lag.
+pub(crate) fn differs(rounds: &[Vec<DigestResponse>]) -> bool {
+    let Some([own, other, ..]) = rounds.first().map(Vec::as_slice) else { return false };
+    let stands_still = |round: &Vec<DigestResponse>| {
+        round.iter().map(|it| it.hash).eq(rounds[0].iter().map(|it| it.hash))
+    };
+    let has_caught_up = |pair: &[Vec<DigestResponse>]| {
+        let [before, after] =
+            [&pair[0], &pair[1]].map(|round| round.iter().map(|it| it.applied_index));
+        after.min() >= before.max()
+    };
+    own.hash != other.hash
+        && rounds.iter().all(stands_still)
+        && rounds.windows(2).all(has_caught_up)
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_proto::metapb::Peer;
+    use skerry_raftstore::engine::{Durability, WriteBatch};
+    use skerry_raftstore::store::Store;
+    use skerry_raftstore::store::bootstrap::bootstrap;
+    use skerry_storage::raw::value::StoredValue;
+
+    use super::*;
+
+    #[test]
+    fn a_row_of_an_etcd_tenant_counts_even_if_it_looks_expired() {
+        let (home, tenant) = (tempfile::tempdir().unwrap(), TenantId(1));
+        let parts = crate::fixtures::store_parts(home.path());
+        let [start_key, end_key] =
+            [tenant.start_key(), tenant.end_key()].map(|it| it.to_vec().into());
+        let peers = vec![Peer { id: 3, store_id: parts.store_id.get(), ..Peer::default() }];
+        let region = Arc::new(Region { id: 2, start_key, end_key, peers, ..Region::default() });
+        bootstrap(&*parts.engine, &*parts.log, &region).unwrap();
+        let (mut batch, expired) = (WriteBatch::new(), StoredValue::new("v".into(), 1, 1).encode());
+        for space in DataSpace::ALL {
+            batch.put(ColumnFamily::Raw, space.key(&region.start_key), expired.clone());
+        }
+        parts.engine.write(batch, Durability::Buffered).unwrap();
+        let stored = Store::open(parts).unwrap().handle().stored();
+        let mut counted = requests(&region, 100);
+        counted.retain(|it| hash(&*stored, it, u64::MAX).unwrap().unwrap().digest.hash != 0);
+        assert!(matches!(&counted[..], [only] if DataSpace::Etcd.contains(&only.start)));
+    }
+
+    /// Each replica is given as its applied index and its hash.
+    fn is_odd(rounds: &[&[(u64, u64)]]) -> bool {
+        let digest = |&(applied_index, hash): &(u64, u64)| DigestResponse { applied_index, hash };
+        is_outvoted(&Vec::from_iter(rounds.iter().map(|round| round.iter().map(digest).collect())))
+    }
+
+    #[test]
+    fn only_a_difference_that_stands_still_against_two_others_counts() {
+        let first: &[_] = &[(10, 1), (11, 2), (12, 2)];
+        assert!(
+            is_odd(&[first, &[(12, 1), (15, 2), (14, 2)]]),
+            "writes to other pieces do not matter"
+        );
+        assert!(!is_odd(&[first, &[(11, 1), (15, 2), (14, 2)]]), "this replica only lags");
+        assert!(!is_odd(&[first, &[(12, 1), (11, 2), (14, 2)]]), "another one lags");
+        assert!(!is_odd(&[first, &[(12, 3), (15, 2), (14, 2)]]), "the piece is being written");
+        assert!(!is_odd(&[&[(10, 1), (10, 2), (10, 3)]]), "the others disagree");
+        assert!(!is_odd(&[&[(10, 1), (10, 2)]]), "either may be wrong");
+        assert!(!is_odd(&[&[(10, 1), (10, 1), (10, 1)]]));
+    }
+}

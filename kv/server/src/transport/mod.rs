@@ -1,0 +1,244 @@
+//! Raft messages and snapshots between stores. This file sends the messages and `receiver` receives them, in the format
+//! of `framing`. `snapshots` does both for snapshots, and `resolver` finds the address of a store.
+//!
+//! For each store there is a `queue`, and a task that keeps a `connection` open. An actor offers all of a round's
+//! messages for a store at once, and they leave as one batch; a slower connection gets larger batches. A full queue
+//! drops the excess, counts it ([`RaftTransport::unsent`]) and reports it: raft resends what matters, and sends less to
+//! unreachable peers.
+//!
+//! Every batch carries this store's disk space state (see [`skerry_storage::storage::disk_space`]).
+//!
+//! Snapshots use their own connection (see `snapshots`), so that they do not delay other messages.
+//!
+//! **Invariant.** Messages on one connection arrive in order or not at all. Those from a broken one may interleave with
+//! those of the next, which raft tolerates. Checked by
+//! `messages_arrive_in_their_order_with_the_name_of_their_sender_and_the_space_on_its_disk`.
+//!
+//! What it does not do: it never retries, and does not know whether a message was processed.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
+
+use skerry_client::grpc::describe;
+use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_proto::types::{PeerId, RegionId, StoreId};
+use skerry_raftstore::message::outside::Transport;
+use skerry_raftstore::snapshot::is_snapshot;
+use skerry_raftstore::store::threads::{StoreHandle, WeakStoreHandle};
+use skerry_security::Dialer;
+use skerry_storage::storage::DiskSpace;
+use slog::Logger;
+use tokio::runtime::Handle;
+use tokio::task::AbortHandle;
+use tonic::transport::Endpoint;
+use tonic::{Request, Status};
+
+use self::connection::ConnectionTask;
+use self::framing::KEEP_ALIVE;
+use self::queue::Queue;
+use self::resolver::Resolver;
+
+mod connection;
+pub mod framing;
+mod queue;
+pub(crate) mod receiver;
+pub(crate) mod resolver;
+pub(crate) mod snapshots;
+
+/// The header with the cluster id of a stream between stores.
+pub const CLUSTER_HEADER: &str = "skerry-cluster-id";
+/// The header with the sender's store id and address: `8 HOST:PORT`.
+pub const SENDER_HEADER: &str = "skerry-sender";
+
+/// How long a store may take to accept a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The sending side of the raft transport.
+pub struct RaftTransport {
+    shared: Arc<Shared>,
+    /// The queue and the task for each store.
+    connections: Mutex<BTreeMap<StoreId, (Arc<Queue>, AbortHandle)>>,
+    runtime: Handle,
+}
+
+/// State shared by connections and snapshot transfers.
+pub(super) struct Shared {
+    cluster_id: u64,
+    /// This store's id and address, as in [`SENDER_HEADER`].
+    sender: String,
+    pub(super) resolver: Arc<Resolver>,
+    dialer: Dialer,
+    /// This store's disk space.
+    space: Arc<DiskSpace>,
+    /// Set when the store runs. Weak, because the store holds its transport.
+    store: OnceLock<WeakStoreHandle>,
+    /// Called for each replica that a message did not reach.
+    unreachable: OnceLock<Unreachable>,
+    /// Messages that were dropped.
+    unsent: AtomicU64,
+    /// Whether this store or the others are shutting down, so that broken connections are expected.
+    is_ending: AtomicBool,
+    pub(super) logger: Logger,
+}
+
+type Unreachable = Box<dyn Fn(RegionId, PeerId) + Send + Sync>;
+
+impl RaftTransport {
+    /// Creates a transport whose tasks run on the current runtime. `address` is this store's own address.
+    pub fn new(
+        cluster_id: u64,
+        (store_id, address): (StoreId, &str),
+        resolver: Arc<Resolver>,
+        dialer: Dialer,
+        space: Arc<DiskSpace>,
+        logger: Logger,
+    ) -> Arc<RaftTransport> {
+        let sender = format!("{} {address}", store_id.get());
+        let shared = Shared {
+            cluster_id,
+            sender,
+            resolver,
+            dialer,
+            space,
+            store: OnceLock::new(),
+            unreachable: OnceLock::new(),
+            unsent: AtomicU64::new(0),
+            is_ending: AtomicBool::new(false),
+            logger,
+        };
+        Arc::new(RaftTransport {
+            shared: Arc::new(shared),
+            connections: Mutex::default(),
+            runtime: Handle::current(),
+        })
+    }
+
+    /// How many messages were dropped because a queue was full or a store unreachable. Excludes messages lost after
+    /// they were written to a connection.
+    pub fn unsent(&self) -> u64 {
+        self.shared.unsent.load(Ordering::Relaxed)
+    }
+
+    /// Stops warning about broken connections, because this store or the others are shutting down.
+    pub fn expect_shutdown(&self) {
+        self.shared.is_ending.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether [`RaftTransport::expect_shutdown`] was called.
+    pub fn expects_shutdown(&self) -> bool {
+        self.shared.is_ending.load(Ordering::Relaxed)
+    }
+
+    /// Sets the store that is notified of undelivered messages.
+    pub fn serve(&self, store: &StoreHandle) {
+        let store = store.downgrade();
+        let notified = store.clone();
+        let is_first = self.shared.store.set(store).is_ok();
+        assert!(is_first, "a transport serves one store");
+        self.shared.on_unreachable(Box::new(move |region_id, to_peer| {
+            if let Some(store) = notified.upgrade() {
+                store.unreachable(region_id, to_peer);
+            }
+        }));
+    }
+
+    fn queue(&self, store_id: StoreId) -> Arc<Queue> {
+        let open = || {
+            let queue = Arc::new(Queue::new(self.shared.space.clone()));
+            let task = ConnectionTask::new(self.shared.clone(), store_id, queue.clone());
+            (queue, self.runtime.spawn(task.run()).abort_handle())
+        };
+        let mut connections = self.connections.lock().expect("no holder panics");
+        connections.entry(store_id).or_insert_with(open).0.clone()
+    }
+}
+
+impl Drop for RaftTransport {
+    fn drop(&mut self) {
+        let connections = self.connections.get_mut().expect("no holder panics");
+        connections.values().for_each(|(_, task)| task.abort());
+    }
+}
+
+impl Transport for RaftTransport {
+    fn send(&self, messages: Vec<RaftMessage>) {
+        let mut of_stores: BTreeMap<StoreId, Vec<RaftMessage>> = BTreeMap::new();
+        for message in messages {
+            if is_snapshot(&message) {
+                self.runtime.spawn(snapshots::send(self.shared.clone(), message));
+                continue;
+            }
+            of_stores.entry(message.to_peer.unwrap_or_default().store()).or_default().push(message);
+        }
+        let offered =
+            of_stores.into_iter().map(|(store_id, of_store)| self.queue(store_id).offer(of_store));
+        let lost: Vec<RaftMessage> = offered.flatten().collect();
+        self.shared.report_lost(&lost);
+    }
+}
+
+impl Shared {
+    /// The store that sends, while it runs.
+    pub(super) fn store(&self) -> Option<StoreHandle> {
+        self.store.get()?.upgrade()
+    }
+
+    fn on_unreachable(&self, unreachable: Unreachable) {
+        assert!(self.unreachable.set(unreachable).is_ok(), "the callback is set only once");
+    }
+
+    /// Counts dropped messages, and reports each unreachable replica to the store once.
+    fn report_lost(&self, messages: &[RaftMessage]) {
+        self.unsent.fetch_add(messages.len() as u64, Ordering::Relaxed);
+        let receiver =
+            |message: &RaftMessage| (message.region_id, message.to_peer.map_or(0, |peer| peer.id));
+        let Some(unreachable) = self.unreachable.get() else { return };
+        let receivers: BTreeSet<(u64, u64)> = messages.iter().map(receiver).collect();
+        for (region_id, peer_id) in receivers {
+            unreachable(RegionId::new(region_id), PeerId::new(peer_id));
+        }
+    }
+
+    async fn address(&self, store_id: StoreId) -> std::result::Result<String, String> {
+        self.resolver.address(store_id).await.map_err(|error| error.to_string())
+    }
+
+    /// Opens a gRPC connection.
+    pub(super) async fn connect(
+        &self,
+        store_id: StoreId,
+    ) -> std::result::Result<TikvClient, String> {
+        let address = self.address(store_id).await?;
+        let endpoint = Endpoint::from_shared(format!("http://{address}"));
+        let endpoint = endpoint
+            .map_err(|error| format!("{address} is not a valid address: {error}"))?
+            .connect_timeout(CONNECT_TIMEOUT)
+            .tcp_nodelay(true)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
+            .keep_alive_while_idle(true);
+        match self.dialer.channel(&endpoint).await {
+            Ok(channel) => Ok(TikvClient::new(channel)),
+            Err(error) => {
+                self.resolver.doubt(store_id);
+                Err(format!("{address}: {}", describe(&Status::from_error(error.into()))))
+            }
+        }
+    }
+
+    /// A request that names the cluster and this store.
+    pub(super) fn request<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert(CLUSTER_HEADER, self.cluster_id.into());
+        let sender =
+            self.sender.parse().expect("the configuration's check lets only addresses pass");
+        request.metadata_mut().insert(SENDER_HEADER, sender);
+        request
+    }
+}
+
+#[cfg(test)]
+mod tests;

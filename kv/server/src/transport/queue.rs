@@ -1,0 +1,186 @@
+//! The messages that wait for one store.
+//!
+//! While a raft connection is open, the thread that offers messages also writes them to the socket, so no other thread
+//! is woken for them. What the socket does not take stays here, and the connection's task writes it when there is
+//! space.
+//!
+//! **Invariants.** Messages leave in the order of their arrival. No call waits for the network. Checked by
+//! `a_receiver_that_does_not_read_blocks_no_sender_and_later_gets_what_was_kept_in_order`.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker, ready};
+
+use skerry_proto::raft_serverpb::RaftMessage;
+use skerry_proto::tikvpb::BatchRaftMessage;
+use skerry_storage::storage::DiskSpace;
+use tokio::io::AsyncWrite;
+use tokio::sync::Notify;
+
+use crate::transport::framing;
+
+pub(super) const MESSAGES_MAX: usize = 16_384;
+/// A queue below this limit accepts one more message of any size.
+pub(super) const BYTES_MAX: usize = 64 << 20;
+pub(super) const BATCH_MESSAGES_MAX: usize = 1_024;
+/// A batch exceeds this only if it holds a single message.
+pub(super) const BATCH_BYTES_MAX: usize = 4 << 20;
+/// A connection keeps a buffer of up to this size between batches.
+const KEPT_BYTES_MAX: usize = 1 << 20;
+
+pub(super) struct Queue {
+    state: Mutex<State>,
+    /// Signals messages while no connection is open.
+    arrived: Notify,
+}
+
+struct State {
+    waiting: Waiting,
+    connection: Option<RaftConnection>,
+}
+
+struct Waiting {
+    messages: VecDeque<RaftMessage>,
+    bytes: usize,
+    /// This store's disk space, which every batch reports.
+    space: Arc<DiskSpace>,
+}
+
+/// The writing half of a raft connection.
+struct RaftConnection {
+    socket: Pin<Box<dyn AsyncWrite + Send>>,
+    /// The batch that is being written, and how much of it the socket has taken.
+    frame: Vec<u8>,
+    written: usize,
+    /// Wakes the connection's task when the socket has space again.
+    task: Waker,
+}
+
+impl Queue {
+    pub(super) fn new(space: Arc<DiskSpace>) -> Queue {
+        let waiting = Waiting { messages: VecDeque::new(), bytes: 0, space };
+        Queue { state: Mutex::new(State { waiting, connection: None }), arrived: Notify::new() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder panics")
+    }
+
+    /// Accepts the messages that fit, and returns the rest.
+    pub(super) fn offer(&self, messages: Vec<RaftMessage>) -> Vec<RaftMessage> {
+        let mut state = self.lock();
+        let refused = messages.into_iter().filter_map(|it| state.waiting.push(it).err()).collect();
+        match state.connection {
+            Some(_) => state.write(),
+            None => self.arrived.notify_one(),
+        }
+        refused
+    }
+
+    /// Resolves when a message is queued. Only for a queue without a connection.
+    pub(super) async fn has_messages(&self) {
+        while self.lock().waiting.messages.is_empty() {
+            self.arrived.notified().await;
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn take_batch(&self) -> BatchRaftMessage {
+        self.lock().waiting.take_batch()
+    }
+
+    /// Closes the connection, if there is one, and takes all messages.
+    pub(super) fn clear(&self) -> VecDeque<RaftMessage> {
+        let mut state = self.lock();
+        (state.connection, state.waiting.bytes) = (None, 0);
+        std::mem::take(&mut state.waiting.messages)
+    }
+
+    /// Writes all messages to `socket` from now on, until [`Queue::clear`]. Never resolves: the caller learns of a
+    /// broken connection from its reading half, which also has the reason.
+    pub(super) async fn write_to<Never>(&self, socket: impl AsyncWrite + Send + 'static) -> Never {
+        let (socket, task) = (Box::pin(socket), Waker::noop().clone());
+        self.lock().connection =
+            Some(RaftConnection { socket, frame: Vec::new(), written: 0, task });
+        poll_fn(|context| {
+            let mut state = self.lock();
+            state
+                .connection
+                .iter_mut()
+                .for_each(|connection| connection.task.clone_from(context.waker()));
+            state.write();
+            Poll::Pending
+        })
+        .await
+    }
+
+    /// Sends an empty batch, unless the connection is busy with another.
+    pub(super) fn ping(&self) {
+        let mut state = self.lock();
+        if let Some(connection) =
+            state.connection.as_mut().filter(|connection| connection.frame.is_empty())
+        {
+            framing::encode(&BatchRaftMessage::default(), &mut connection.frame);
+            state.write();
+        }
+    }
+}
+
+impl State {
+    /// Writes until the queue is empty or the socket is full.
+    fn write(&mut self) {
+        let State { waiting, connection: Some(connection) } = self else { return };
+        while matches!(connection.poll_frame(), Poll::Ready(Ok(()))) && !waiting.messages.is_empty()
+        {
+            framing::encode(&waiting.take_batch(), &mut connection.frame);
+        }
+    }
+}
+
+impl RaftConnection {
+    /// Writes the rest of the current frame.
+    fn poll_frame(&mut self) -> Poll<io::Result<()>> {
+        let context = &mut Context::from_waker(&self.task);
+        while self.written < self.frame.len() {
+            match ready!(self.socket.as_mut().poll_write(context, &self.frame[self.written..]))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => self.written += count,
+            }
+        }
+        self.frame.clear();
+        self.frame.shrink_to(KEPT_BYTES_MAX);
+        self.written = 0;
+        // TLS has a buffer of its own.
+        self.socket.as_mut().poll_flush(context)
+    }
+}
+
+impl Waiting {
+    #[allow(clippy::result_large_err, reason = "the message is handed back, not propagated")]
+    fn push(&mut self, message: RaftMessage) -> Result<(), RaftMessage> {
+        if self.messages.len() >= MESSAGES_MAX || self.bytes > BYTES_MAX {
+            return Err(message);
+        }
+        self.bytes += message.message.len();
+        self.messages.push_back(message);
+        Ok(())
+    }
+
+    /// Takes as many messages as fit in a batch.
+    fn take_batch(&mut self) -> BatchRaftMessage {
+        let (mut count, mut bytes) = (0, 0);
+        while count < BATCH_MESSAGES_MAX
+            && let Some(next) = self.messages.get(count)
+            && (count == 0 || bytes + next.message.len() <= BATCH_BYTES_MAX)
+        {
+            count += 1;
+            bytes += next.message.len();
+        }
+        self.bytes -= bytes;
+        let msgs = self.messages.drain(..count).collect();
+        BatchRaftMessage { msgs, disk_usage: self.space.own().into() }
+    }
+}

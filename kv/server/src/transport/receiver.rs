@@ -1,0 +1,133 @@
+//! Receives raft messages and snapshots from other stores.
+//!
+//! Messages arrive on a raft connection (`connections`), snapshots on gRPC streams. Each connection names its sender's
+//! store id and address, so the sender can be reached while the scheduler is down.
+//!
+//! A connection from another cluster is rejected. A message for another store closes its connection and is counted. All
+//! other messages go to the region's worker, which validates them before raft sees them. An overloaded store drops
+//! messages, and a store without disk space rejects snapshots; raft retries both. A stopping store closes the
+//! connections, or its shutdown would wait for them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use skerry_proto::metapb::DiskUsage;
+use skerry_proto::raft_serverpb::{Done, RaftMessage, SnapshotChunk};
+use skerry_proto::tikvpb::BatchRaftMessage;
+use skerry_proto::types::StoreId;
+use skerry_raftstore::store::threads::StoreHandle;
+use slog::{Logger, warn};
+use tokio::sync::watch;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Response, Status, Streaming};
+
+pub(crate) use self::connections::divert_raft_connections;
+use skerry_storage::storage::DiskSpace;
+
+use super::resolver::Resolver;
+use super::snapshots;
+use crate::config::address::is_address;
+use crate::transport::{CLUSTER_HEADER, SENDER_HEADER};
+
+mod connections;
+
+/// The receiving side of the raft transport. Cheap to clone.
+#[derive(Clone)]
+pub struct RaftReceiver {
+    cluster_id: u64,
+    store_id: StoreId,
+    store: StoreHandle,
+    pub(crate) resolver: Arc<Resolver>,
+    /// Disk space of this store and the others.
+    space: Arc<DiskSpace>,
+    /// True when this store stops.
+    stopping: watch::Receiver<bool>,
+    logger: Logger,
+    misdirected: Arc<AtomicU64>,
+}
+
+impl RaftReceiver {
+    /// Accepts messages for a running store until `stopping` is true.
+    pub fn new(
+        cluster_id: u64,
+        store_id: StoreId,
+        store: StoreHandle,
+        resolver: Arc<Resolver>,
+        space: Arc<DiskSpace>,
+        stopping: watch::Receiver<bool>,
+        logger: Logger,
+    ) -> RaftReceiver {
+        let misdirected = Arc::default();
+        RaftReceiver { cluster_id, store_id, store, resolver, space, stopping, logger, misdirected }
+    }
+
+    /// How many messages were for another store.
+    pub fn misdirected(&self) -> u64 {
+        self.misdirected.load(Ordering::Relaxed)
+    }
+
+    /// Hands a batch to the store. Fails if the sender has a stale address, which it then resolves again.
+    fn deliver(&self, batch: BatchRaftMessage) -> Result<(), String> {
+        let is_misdirected =
+            |message: &&RaftMessage| message.to_peer.unwrap_or_default().store() != self.store_id;
+        let misdirected = batch.msgs.iter().filter(is_misdirected).count();
+        if misdirected > 0 {
+            self.misdirected.fetch_add(misdirected as u64, Ordering::Relaxed);
+            return Err(format!("this is {}", self.store_id));
+        }
+        if let Some(sender) = batch.msgs.first().and_then(|message| message.from_peer) {
+            self.space.on_report(sender.store(), batch.disk_usage());
+        }
+        self.store.receive(batch.msgs);
+        Ok(())
+    }
+
+    /// Receives one snapshot.
+    pub async fn snapshot(
+        &self,
+        request: Request<Streaming<SnapshotChunk>>,
+    ) -> Result<Response<Done>, Status> {
+        self.check_headers(request.metadata())?;
+        if self.space.own() == DiskUsage::Exhausted {
+            return Err(Status::resource_exhausted("there is no space for a snapshot"));
+        }
+        let mut stopping = self.stopping.clone();
+        let (stream, logger) = (request.into_inner(), &self.logger);
+        tokio::select! {
+            received = snapshots::receive(self.store_id, &self.store, logger, stream) => received,
+            _ = stopping.wait_for(|stopping| *stopping) => {
+                Err(Status::unavailable("the store stops"))
+            }
+        }
+    }
+
+    fn check_headers(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        let header = |name| metadata.get(name).and_then(|value| value.to_str().ok());
+        let admitted = self.admit(header(CLUSTER_HEADER), header(SENDER_HEADER));
+        admitted.map_err(Status::failed_precondition)
+    }
+
+    /// Checks the cluster id that a connection names, and learns the address of its `sender`.
+    fn admit(&self, cluster_id: Option<&str>, sender: Option<&str>) -> Result<(), String> {
+        let reason = match cluster_id.and_then(|text| text.parse::<u64>().ok()) {
+            Some(named) if named == self.cluster_id => {
+                if let Some((store_id, address)) = sender.and_then(|it| it.split_once(' '))
+                    && let Ok(store_id) = store_id.parse()
+                    && is_address(address)
+                {
+                    self.resolver.learn(StoreId::new(store_id), address);
+                }
+                return Ok(());
+            }
+            Some(other) => {
+                format!("this store belongs to cluster {}, not {other}", self.cluster_id)
+            }
+            None => "raft messages must name their cluster".to_string(),
+        };
+        warn!(self.logger, "a stream of raft messages is refused"; "reason" => &reason);
+        Err(reason)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,218 @@
+//! Tests that a store learns from incoming streams, rejects invalid ones, and does not wait for them at shutdown. The
+//! store has no regions: raft's message handling is tested elsewhere.
+
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::tikvpb::tikv_client::TikvClient;
+use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
+use skerry_raftstore::store::threads::RunningStore;
+use skerry_security::{Dialer, Security};
+use skerry_storage::error::Error;
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Code;
+use tonic::transport::Server;
+
+use super::*;
+use crate::fixtures::{CLUSTER, empty_store, port, silence, unreachable_scheduler, until};
+use crate::node::claim::is_running;
+use crate::transport::framing::{self, PREFACE};
+
+const OWN: StoreId = StoreId::new(1);
+const OTHER: StoreId = StoreId::new(8);
+
+struct Service(RaftReceiver);
+
+#[tonic::async_trait]
+impl Tikv for Service {
+    async fn snapshot(
+        &self,
+        request: Request<Streaming<SnapshotChunk>>,
+    ) -> Result<Response<Done>, Status> {
+        self.0.snapshot(request).await
+    }
+}
+
+/// A store and a client that speaks to it.
+struct World {
+    store: RunningStore,
+    resolver: Arc<Resolver>,
+    space: Arc<DiskSpace>,
+    stop: watch::Sender<bool>,
+    client: TikvClient,
+    address: String,
+    _home: TempDir,
+}
+
+impl World {
+    async fn new() -> World {
+        let home = tempfile::tempdir().expect("a temporary directory can be made");
+        let store = empty_store(home.path(), 0);
+        let (resolver, space) =
+            (Arc::new(Resolver::new(unreachable_scheduler())), DiskSpace::new(OWN));
+        let (stop, stopping) = watch::channel(false);
+        let (ways, shared_space) = (Arc::clone(&resolver), Arc::clone(&space));
+        let receiver = RaftReceiver::new(
+            CLUSTER,
+            OWN,
+            store.handle(),
+            ways,
+            shared_space,
+            stopping,
+            silence(),
+        );
+        let (listener, address) = port().await;
+        let service = Server::builder().add_service(TikvServer::new(Service(receiver.clone())));
+        let incoming = Security::default().accept(listener);
+        let incoming = divert_raft_connections(incoming, 1_000, move || Some(receiver.clone()));
+        tokio::spawn(service.serve_with_incoming(incoming));
+        let client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
+        World { store, resolver, space, stop, client, address, _home: home }
+    }
+
+    /// Sends `bytes` on a new connection, and returns all answers.
+    async fn answers_to(&self, bytes: &[u8]) -> String {
+        let (mut socket, mut answers) = (self.send(bytes).await, String::new());
+        socket.shutdown().await.expect("it is open");
+        socket.read_to_string(&mut answers).await.expect("it is closed in order");
+        answers
+    }
+
+    async fn send(&self, bytes: &[u8]) -> TcpStream {
+        let mut socket = TcpStream::connect(&self.address).await.expect("it listens");
+        socket.write_all(bytes).await.expect("it reads");
+        socket
+    }
+
+    /// Whether a client may add data to a region that is here and on the other store.
+    fn has_space(&self) -> bool {
+        let on = |store: StoreId| Peer { store_id: store.get(), ..Peer::default() };
+        let region = Region { peers: vec![on(OWN), on(OTHER)], ..Region::default() };
+        match self.space.admit(DiskUsage::Full, || Some(Arc::new(region))) {
+            Ok(()) => true,
+            Err(Error::DiskFull { stores }) => {
+                assert_eq!(stores, [OTHER.get()]);
+                false
+            }
+            Err(other) => panic!("{other}"),
+        }
+    }
+}
+
+/// Wraps `message` in a request from the other store's new address.
+fn from_other_store<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(CLUSTER_HEADER, CLUSTER.into());
+    request.metadata_mut().insert(SENDER_HEADER, "8 127.0.0.1:88".parse().expect("a header"));
+    request
+}
+
+fn batch(disk_usage: DiskUsage) -> BatchRaftMessage {
+    let on = |store: StoreId| Some(Peer { id: 5, store_id: store.get(), ..Peer::default() });
+    let message = RaftMessage { from_peer: on(OTHER), to_peer: on(OWN), ..Default::default() };
+    BatchRaftMessage { msgs: vec![message], disk_usage: disk_usage.into() }
+}
+
+#[tokio::test]
+async fn a_store_that_speaks_is_found_without_the_scheduler_and_its_full_disk_is_minded() {
+    let world = World::new().await;
+    world.resolver.learn(OTHER, "127.0.0.1:1");
+    for (space, is_enough) in [(DiskUsage::Full, false), (DiskUsage::Enough, true)] {
+        world.answers_to(&connection_with(CLUSTER, &batch(space))).await;
+        assert_eq!(world.has_space(), is_enough, "{space:?}");
+    }
+    let address = world.resolver.address(OTHER).await.expect("it has said so itself");
+    assert_eq!(address, "127.0.0.1:88");
+    world.store.stop();
+}
+
+#[tokio::test]
+async fn a_store_whose_disk_is_full_to_the_last_takes_no_snapshot() {
+    let mut world = World::new().await;
+    let mut refusal = async |space| {
+        world.space.set_own(space);
+        let empty = from_other_store(tokio_stream::once(SnapshotChunk::default()));
+        world.client.snapshot(empty).await.expect_err("there is nothing in it").code()
+    };
+    assert_eq!(refusal(DiskUsage::Full).await, Code::InvalidArgument, "it is looked at");
+    assert_eq!(refusal(DiskUsage::Exhausted).await, Code::ResourceExhausted);
+    world.store.stop();
+}
+
+#[tokio::test]
+async fn a_store_that_stops_ends_all_incoming_streams() {
+    let World { store, stop, mut client, resolver, _home, .. } = World::new().await;
+    resolver.learn(OTHER, "127.0.0.1:1");
+    let (_chunks, sending) = mpsc::channel(1);
+    let sends = client.snapshot(from_other_store(ReceiverStream::new(sending)));
+    let stops = async {
+        // The stream is accepted before the store stops.
+        while resolver.address(OTHER).await.expect("it is known") != "127.0.0.1:88" {
+            tokio::task::yield_now().await;
+        }
+        stop.send_replace(true);
+    };
+    let both = async { tokio::join!(sends, stops) };
+    let ended = tokio::time::timeout(std::time::Duration::from_secs(10), both).await;
+    let (sent, ()) = ended.expect("it is not waited for");
+    assert_eq!(sent.expect_err("it was not whole").code(), Code::Unavailable);
+    store.stop();
+}
+
+#[tokio::test]
+async fn a_store_is_found_running_only_by_its_own_id_and_cluster() {
+    let (world, dialer) = (World::new().await, Dialer::default());
+    let probe = |cluster_id, id: StoreId| is_running(&dialer, cluster_id, id.get(), &world.address);
+    let found = tokio::join!(probe(CLUSTER, OWN), probe(CLUSTER, OTHER), probe(CLUSTER + 1, OWN));
+    assert_eq!(found, (true, false, false));
+    world.stop.send_replace(true);
+    assert!(probe(CLUSTER, OWN).await, "it has not ended yet");
+    world.store.stop();
+}
+
+/// The bytes of a raft connection from the other store's new address, with one batch.
+fn connection_with(cluster_id: u64, batch: &BatchRaftMessage) -> Vec<u8> {
+    let mut frame = Vec::new();
+    framing::encode(batch, &mut frame);
+    [format!("{PREFACE}\n{cluster_id} 8 127.0.0.1:88\n").into_bytes(), frame].concat()
+}
+
+#[tokio::test]
+async fn a_connection_brings_the_address_and_the_disk_of_its_sender_and_ends_with_the_store() {
+    let world = World::new().await;
+    let mut socket = world.send(&connection_with(CLUSTER, &batch(DiskUsage::Full))).await;
+    until("the batch has arrived", || !world.has_space()).await;
+    assert_eq!(world.resolver.address(OTHER).await.expect("it has said so"), "127.0.0.1:88");
+    world.stop.send_replace(true);
+    let mut answers = String::new();
+    socket.read_to_string(&mut answers).await.expect("it is closed in order");
+    assert_eq!(answers, "ok\nstopping\n");
+    world.store.stop();
+}
+
+#[tokio::test]
+async fn a_bad_connection_is_told_why_and_delivers_nothing() {
+    let world = World::new().await;
+    let (good, mut misdirected, mut large) =
+        (batch(DiskUsage::Full), batch(DiskUsage::Full), batch(DiskUsage::Full));
+    misdirected.msgs[0].to_peer = misdirected.msgs[0].from_peer;
+    large.msgs[0].message = vec![0; 1_000].into();
+    let mut flipped = connection_with(CLUSTER, &good);
+    *flipped.iter_mut().nth_back(3).expect("it has bytes") ^= 1;
+    for (bytes, reason) in [
+        (connection_with(CLUSTER + 1, &good), "belongs to cluster 7, not 8"),
+        (connection_with(CLUSTER, &misdirected), "this is store 1"),
+        (connection_with(CLUSTER, &large), "the limit is 1000"),
+        (flipped, "checksum"),
+        (b"skerry raft messages v2\n7 8 a:1\n".to_vec(), "begins with"),
+        (vec![b's'; 100_000], "begins with"),
+    ] {
+        let answers = world.answers_to(&bytes).await;
+        let last = answers.lines().last().unwrap_or_default();
+        assert!(last.starts_with("refused: ") && last.contains(reason), "{reason}: {answers}");
+        assert!(world.has_space(), "{reason}");
+    }
+    world.store.stop();
+}

@@ -1,0 +1,110 @@
+//! The scheduler of an embedded database, which other schedulers cannot join.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use hyper_util::rt::TokioIo;
+use skerry_base::time::{Clock, SystemClock};
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::Engine;
+use skerry_raftstore::engine::directory::{DataDirectory, Identity};
+use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::members::identity;
+use skerry_scheduler::server::Scheduler;
+use skerry_server::node::{VIEWS_TIMEOUT, member};
+use skerry_server::{Error, Result};
+use skerry_storage::txn::Timestamps;
+use slog::Logger;
+use tokio::io::{DuplexStream, duplex};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::transport::{Channel, Endpoint};
+
+/// The buffer of an in-process connection.
+const PIPE_BYTES: usize = 64 << 10;
+
+/// The source of a scheduler's connections.
+pub(super) enum Port {
+    Tcp(TcpListener),
+    InProcess(mpsc::Receiver<DuplexStream>),
+}
+
+/// Returns a port without a socket, and a channel to it.
+pub(super) fn in_process_port() -> (Port, Channel) {
+    let (connect, accept) = mpsc::channel(1);
+    let connector = tower::service_fn(move |_| {
+        let (connect, (client, server)) = (connect.clone(), duplex(PIPE_BYTES));
+        async move { connect.send(server).await.map(|()| TokioIo::new(client)) }
+    });
+    (
+        Port::InProcess(accept),
+        Endpoint::from_static("http://scheduler").connect_with_connector_lazy(connector),
+    )
+}
+
+/// Timestamps straight from the scheduler in this process, without a request.
+pub(super) struct LocalTimestamps(pub(super) Scheduler);
+
+impl Timestamps for LocalTimestamps {
+    fn newest(&self) -> BoxFuture<'_, Ts> {
+        Box::pin(self.0.timestamp())
+    }
+
+    fn passed(&self) -> Duration {
+        SystemClock.monotonic()
+    }
+}
+
+/// A scheduler with its data, ready to serve.
+pub(super) struct Opened {
+    pub(super) scheduler: Scheduler,
+    engine: Arc<RocksEngine>,
+    /// Released last: the lock must outlive the engine.
+    _directory: DataDirectory,
+}
+
+impl Opened {
+    /// Opens or creates the data in `directory`.
+    pub(super) fn open(
+        config: &SchedulerConfig,
+        directory: &Path,
+        clock: Arc<dyn Clock>,
+        logger: Logger,
+    ) -> Result<Opened> {
+        let (directory, engine) = member::open_data(directory)?;
+        if identity::read(&*engine)?.is_some() {
+            let path = directory.path().display();
+            return Err(Error::Startup(format!(
+                "{path} belongs to one of several schedulers; run them, and use Db::connect"
+            )));
+        }
+        let shared = Arc::clone(&engine) as Arc<dyn Engine>;
+        let scheduler = Scheduler::open(config.clone(), shared, clock, logger)?;
+        let cluster_id = Some(scheduler.cluster_id().get());
+        directory.ensure_identity(Identity { cluster_id, ..Identity::default() })?;
+        Ok(Opened { scheduler, engine, _directory: directory })
+    }
+
+    /// Serves until `stop` is ready, then closes the engine.
+    pub(super) async fn serve(
+        self,
+        port: Port,
+        stop: impl Future<Output = ()> + Send,
+    ) -> Result<()> {
+        let served = match port {
+            Port::Tcp(listener) => self.scheduler.serve(listener, stop).await,
+            Port::InProcess(pipes) => {
+                self.scheduler
+                    .serve_connections(ReceiverStream::new(pipes).map(Ok), String::new(), stop)
+                    .await
+            }
+        };
+        served?;
+        Ok(self.engine.close(VIEWS_TIMEOUT)?)
+    }
+}

@@ -1,0 +1,236 @@
+//! Errors of requests, grouped by the action they call for.
+//!
+//! * **The client redirects**: it asked the wrong store, or its cached region is stale. Sent as a `region_error`;
+//!   client libraries look the region up again and retry.
+//! * **The client waits and retries**: also a `region_error`.
+//! * **The application changes its request**: it can never succeed as it is. Sent as the `error` text of a raw reply.
+//! * **The outcome is unknown** ([`Error::Unknown`], [`Error::Late`]): the request may have taken effect, or may still
+//!   do so. Sent as a gRPC status. Clients would take a region error as proof that nothing happened, and retry a
+//!   compare-and-swap.
+//! * **The operator acts**: the message is a full sentence for a terminal.
+//!
+//! **Invariant.** Every other variant means *certainly not done*. All conversions to the wire are in this file.
+//! Checked by `no_write_is_answered_that_may_have_happened_or_not`.
+
+use std::sync::Arc;
+
+use skerry_proto::{errorpb, metapb};
+pub use skerry_raftstore::message::reply::Refusal;
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// An error of a request.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The replica refused. In most cases the client looks the region up again and retries.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+
+    /// Retry later: the request was queued until its deadline. Common clients pass this on to the application, so it is
+    /// never returned before the deadline.
+    #[error("the store is busy: {0}")]
+    ServerIsBusy(&'static str),
+
+    /// Retry later: a disk that would store the write is nearly full. Common clients retry up to their usual limit,
+    /// then pass the error on to the application.
+    #[error(
+        "out of disk space on {}: only what frees space is taken, such as deletes, until there is more",
+        named(.stores)
+    )]
+    DiskFull {
+        /// The stores that lack space.
+        stores: Vec<u64>,
+    },
+
+    /// Retry later: the store is shutting down and accepts no new requests.
+    #[error("the store is stopping")]
+    Stopping,
+
+    /// Delete data, or have the quota raised. Not a region error, which clients would retry for many seconds.
+    #[error(
+        "this {0} is over its quota of stored bytes: it can read and delete, but not write values"
+    )]
+    QuotaExceeded(&'static str),
+
+    /// Change the request: client and cluster speak different API versions.
+    #[error(
+        "the request is {request}, this cluster was bootstrapped with API V{cluster}: use {client}"
+    )]
+    ApiVersionNotMatch {
+        /// The request's version, for example "API V1".
+        request: &'static str,
+        cluster: u32,
+        /// Describes the right kind of client.
+        client: &'static str,
+    },
+
+    /// Change the request: a key over the limit.
+    #[error("a key of {bytes} bytes is over the limit of {bytes_max} bytes")]
+    KeyTooLong {
+        /// Bytes of the key as the client sent it.
+        bytes: usize,
+        bytes_max: usize,
+    },
+
+    /// Change the request: a key of API V2 that lacks its prefix.
+    #[error(
+        "a {kind} key of API V2 starts with '{mode}' and three bytes of keyspace id; this one starts with {start}"
+    )]
+    KeyMode { kind: &'static str, mode: char, start: String },
+
+    /// Change the request: a range of API V2 that leaves its keyspace.
+    #[error(
+        "a raw range of API V2 starts in a keyspace and ends in it or at its upper bound; this \
+         one goes from {start} to {end}"
+    )]
+    RangeMode {
+        /// The prefix of the lower bound.
+        start: String,
+        /// The prefix of the upper bound.
+        end: String,
+    },
+
+    /// Change the request: a column family that raw requests cannot name here.
+    #[error(
+        "column family {family:?} is not served: there is \"default\" (or \"\"), and with API V1 \"lock\" and \"write\""
+    )]
+    UnknownFamily { family: String },
+
+    /// Change the request: the number of TTLs does not match the number of pairs.
+    #[error("{ttls} TTLs for {pairs} keys: give none, one for all, or one for each")]
+    TtlCount { ttls: usize, pairs: usize },
+
+    /// Change the request: the response is so large that it would endanger the store. It is not truncated, because
+    /// clients take a short response for the end of the region.
+    #[error(
+        "the answer would be over {bytes_max} bytes: ask for fewer keys at a time (storage.response-size-max)"
+    )]
+    ReplyTooLarge { bytes_max: usize },
+
+    /// Change the request: a checksum of an unknown kind.
+    #[error("checksum algorithm {0} is not known: the only one is 0 (Crc64_Xor)")]
+    UnknownAlgorithm(i32),
+
+    /// Begin the backup's cut again.
+    #[error("the store has no such cut: it has restarted, or a write or the backup took too long")]
+    NoCut,
+
+    /// The request was accepted, but its outcome was not observed.
+    #[error("the outcome is unknown: {0}")]
+    Unknown(String),
+
+    /// The call's deadline passed during a read, or during a write that may still happen.
+    #[error("{0}")]
+    Late(&'static str),
+
+    /// A storage error that needs the operator, or is unrecoverable (see [`skerry_raftstore::Error`]).
+    #[error(transparent)]
+    Store(#[from] skerry_raftstore::Error),
+
+    /// Retry later: the request needs a call to the scheduler, which failed.
+    #[error(transparent)]
+    Scheduler(#[from] skerry_client::grpc::scheduler_client::Failure),
+}
+
+/// How an error is sent to the client.
+#[derive(Debug)]
+pub enum WireError {
+    /// In the reply's `region_error`.
+    Region(Box<errorpb::Error>),
+    /// In the reply's `error`.
+    Text(String),
+    /// As a gRPC status: the outcome is unknown.
+    Unknown(String),
+    /// As a gRPC status: the deadline has passed, and the outcome is unknown.
+    Late(String),
+    /// As a gRPC status: not done, and this store will not do it.
+    Unavailable(String),
+    /// As a gRPC status: not done, the store's data could not be read.
+    Corrupted(String),
+}
+
+impl Error {
+    /// Whether the request may have happened. `false` is a promise that it did not and will not.
+    pub fn is_unknown(&self) -> bool {
+        matches!(self, Error::Unknown(_) | Error::Late(_))
+    }
+
+    /// Converts the error to its wire form.
+    pub fn into_wire(self) -> WireError {
+        let text = self.to_string();
+        match self {
+            Error::Unknown(_) => WireError::Unknown(text),
+            Error::Late(_) => WireError::Late(text),
+            Error::Stopping | Error::Scheduler(_) => WireError::Unavailable(text),
+            Error::Store(_) => WireError::Corrupted(text),
+            other => match other.region_error() {
+                Some(region_error) => WireError::Region(Box::new(region_error)),
+                None => WireError::Text(text),
+            },
+        }
+    }
+
+    /// Returns the region error, for errors that make a client redirect, wait or give up on a region.
+    fn region_error(&self) -> Option<errorpb::Error> {
+        let mut wire = errorpb::Error { message: self.to_string(), ..Default::default() };
+        match self {
+            Error::Refused(refusal) => return refusal_to_wire(refusal, wire),
+            Error::ServerIsBusy(reason) => {
+                let reason = reason.to_string();
+                wire.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
+            }
+            Error::DiskFull { stores } => {
+                let (store_id, reason) = (stores.clone(), self.to_string());
+                wire.disk_full = Some(errorpb::DiskFull { store_id, reason });
+            }
+            _ => return None,
+        }
+        Some(wire)
+    }
+}
+
+/// Sets the field of `wire` that stands for `refusal`.
+fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorpb::Error> {
+    match refusal.clone() {
+        Refusal::StoreMismatch { asked, present } => {
+            let (request_store_id, actual_store_id) = (asked.get(), present.get());
+            wire.store_not_match =
+                Some(errorpb::StoreNotMatch { request_store_id, actual_store_id });
+        }
+        Refusal::NotLeader { region_id, leader } => {
+            wire.not_leader = Some(errorpb::NotLeader { region_id: region_id.get(), leader });
+        }
+        Refusal::RegionNotFound(id) => {
+            wire.region_not_found = Some(errorpb::RegionNotFound { region_id: id.get() });
+        }
+        Refusal::PeerMismatch { asked, present } => {
+            let (request_peer_id, store_peer_id) = (asked.get(), present.get());
+            wire.mismatch_peer_id =
+                Some(errorpb::MismatchPeerId { request_peer_id, store_peer_id });
+        }
+        Refusal::EpochNotMatch(current) => {
+            let current_regions = current.into_iter().map(Arc::unwrap_or_clone).collect();
+            wire.epoch_not_match = Some(errorpb::EpochNotMatch { current_regions });
+        }
+        Refusal::KeyNotInRegion { key, region } => {
+            let metapb::Region { id, start_key, end_key, .. } = Arc::unwrap_or_clone(region);
+            wire.key_not_in_region =
+                Some(errorpb::KeyNotInRegion { key, region_id: id, start_key, end_key });
+        }
+        Refusal::StaleCommand => wire.stale_command = Some(errorpb::StaleCommand {}),
+        Refusal::EntryTooLarge { region_id, bytes, .. } => {
+            let (region_id, entry_size) = (region_id.get(), bytes as u64);
+            wire.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge { region_id, entry_size });
+        }
+        // Only a message. Clients retry that themselves, whereas they pass `ServerIsBusy` on to the application.
+        Refusal::Busy(_) => {}
+        Refusal::Admin(_) => return None,
+    }
+    Some(wire)
+}
+
+/// `store 4`, `stores 4, 7`.
+fn named(stores: &[u64]) -> String {
+    let ids: Vec<String> = stores.iter().map(u64::to_string).collect();
+    format!("store{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
+}

@@ -1,0 +1,22 @@
+//! Garbage collection on a store: removes old transactional versions once they can no longer be read.
+//!
+//! The scheduler chooses the safe point and starts each round (see `scheduler/src/gc/mod.rs`). A store then
+//!
+//! 1. *enforces* the safe point ([`crate::txn::SafePoints`]): it rejects reads below it, and new locks of transactions
+//!    that started at or below it. It tells the scheduler so once the locking commands in flight have finished;
+//! 2. *resolves* ([`resolve`]) the remaining locks of such transactions in the regions it leads, by checking each
+//!    transaction's status at its primary key;
+//! 3. *collects* ([`collect`]), key by key and through raft, the versions that no read at or above the safe point can
+//!    see ([`crate::txn::commands::garbage`]).
+//!
+//! [`worker`] tracks the progress, driven by a task in `skerry_server::tasks::gc`. Transactions, views and latches
+//! belong to [`crate::txn::executor`], which checks reads and locking commands against the safe point.
+//!
+//! **Invariant.** A store never collects above the safe point that it already enforces. Asserted in `collect_region`.
+
+pub(crate) mod collect;
+pub(crate) mod config;
+pub(crate) mod resolve;
+pub mod worker;
+
+pub use config::GcConfig;

@@ -1,0 +1,196 @@
+//! A [`Storage`] without raft for tests of the upper layers. A test may hold writes back and release them by hand.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use crossbeam_channel::{Receiver, Sender};
+use skerry_proto::metapb::DiskUsage;
+use skerry_proto::types::{StoreId, Term};
+use skerry_raftstore::engine::{Durability, Engine, Operation};
+use skerry_raftstore::region::size::FlowTally;
+
+use super::*;
+
+/// The term of every region.
+pub(super) const TERM: Term = Term::new(5);
+const ENTRY_BYTES_MAX: usize = 8 << 20;
+
+/// Returns the regions of an empty cluster of API V1: 2 and 4, with peers 3 and 5.
+pub fn two_regions(store_id: StoreId) -> Vec<metapb::Region> {
+    let boundary = ApiVersion::V1.boundaries().remove(0);
+    let region = |id, start_key, end_key| metapb::Region {
+        id,
+        start_key,
+        end_key,
+        region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
+        peers: vec![metapb::Peer { id: id + 1, store_id: store_id.get(), ..Default::default() }],
+    };
+    vec![region(2, Bytes::new(), boundary.clone()), region(4, boundary, Bytes::new())]
+}
+
+pub struct LocalStorage {
+    engine: Arc<dyn Engine>,
+    regions: Vec<Arc<metapb::Region>>,
+    permits: Arc<Permits>,
+    pub space: Arc<DiskSpace>,
+    written: Arc<AtomicU64>,
+    reads: Arc<FlowTally>,
+    /// `None` if writes happen at once.
+    queue: Option<Sender<Write>>,
+}
+
+type Write = Box<dyn FnOnce() + Send>;
+
+/// The writes that are held back.
+pub struct Writer(Receiver<Write>);
+
+impl Writer {
+    /// Performs all waiting writes. Returns whether there were any.
+    pub fn flush(&mut self) -> bool {
+        let writes: Vec<Write> = self.0.try_iter().collect();
+        let any = !writes.is_empty();
+        writes.into_iter().for_each(|write| write());
+        any
+    }
+
+    /// Drops all waiting writes, and refuses later ones.
+    pub fn crash(self) {
+        self.0.try_iter().for_each(drop);
+    }
+}
+
+impl LocalStorage {
+    /// Creates a storage that writes at once. Each region has one peer, all on the same store.
+    pub fn new(engine: Arc<dyn Engine>, regions: Vec<metapb::Region>) -> LocalStorage {
+        let space = DiskSpace::new(regions[0].peers[0].store());
+        let regions = regions.into_iter().map(Arc::new).collect();
+        LocalStorage {
+            engine,
+            regions,
+            permits: Permits::new(4_096, 64 << 20),
+            space,
+            written: Arc::default(),
+            reads: Arc::default(),
+            queue: None,
+        }
+    }
+
+    /// Creates a storage in which up to `writes_max` writes wait for the returned writer.
+    pub fn by_hand(
+        engine: Arc<dyn Engine>,
+        regions: Vec<metapb::Region>,
+        writes_max: usize,
+    ) -> (Arc<LocalStorage>, Writer) {
+        let (queue, writes) = crossbeam_channel::bounded(writes_max);
+        let (permits, queue) = (Permits::for_writes(writes_max, 64 << 20), Some(queue));
+        (
+            Arc::new(LocalStorage { permits, queue, ..LocalStorage::new(engine, regions) }),
+            Writer(writes),
+        )
+    }
+
+    /// The number of writes so far.
+    pub fn written(&self) -> u64 {
+        self.written.load(Ordering::Relaxed)
+    }
+
+    /// Checks `context` in the order in which a store does.
+    fn region(&self, context: &RequestContext) -> Result<&Arc<metapb::Region>> {
+        check_store(context, self.regions[0].peers[0].store())?;
+        let region = self.regions.iter().find(|region| region.region_id() == context.region_id);
+        let region = region.ok_or(Refusal::RegionNotFound(context.region_id))?;
+        let (asked, present) = (context.peer_id, region.peers[0].peer_id());
+        if asked != present {
+            Err(Refusal::PeerMismatch { asked, present }.into())
+        } else if context.epoch.version != region.epoch().version {
+            Err(Refusal::EpochNotMatch(vec![region.clone()]).into())
+        } else if context.term.is_some_and(|term| term != TERM) {
+            Err(Refusal::StaleCommand.into())
+        } else {
+            Ok(region)
+        }
+    }
+
+    fn check_write(&self, context: &RequestContext, batch: &WriteBatch) -> Result<()> {
+        let region = self.region(context)?;
+        self.space.admit(DiskUsage::Exhausted, || Some(region.clone()))?;
+        for operation in batch.operations() {
+            match operation {
+                Operation::Put(_, key, _) | Operation::Delete(_, key) => check_key(region, key)?,
+                Operation::DeleteRange(_, range) => {
+                    let space = DataSpace::of(&range.start).expect("user data has a space");
+                    let (start, end) = space.range(&region.start_key, &region.end_key);
+                    let is_inside =
+                        range.start >= start && !range.end.is_empty() && range.end <= end;
+                    assert!(is_inside, "the caller must clamp a range");
+                }
+            }
+        }
+        let (region_id, bytes, bytes_max) = (context.region_id, batch.byte_size(), ENTRY_BYTES_MAX);
+        if bytes > bytes_max {
+            return Err(Refusal::EntryTooLarge { region_id, bytes, bytes_max }.into());
+        }
+        Ok(())
+    }
+}
+
+impl Storage for LocalStorage {
+    fn permits(&self) -> &Arc<Permits> {
+        &self.permits
+    }
+
+    fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
+        self.space.admit(DiskUsage::Full, || self.region(context).ok().cloned())
+    }
+
+    fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {
+        let (view, reads) = (self.engine.view(), self.reads.clone());
+        Answer::ready(self.region(context).cloned().map(|region| RegionView {
+            view,
+            region,
+            term: TERM,
+            reads,
+        }))
+    }
+
+    fn async_write(
+        &self,
+        context: &RequestContext,
+        batch: WriteBatch,
+        permit: Permit,
+    ) -> Answer<()> {
+        permit.mark_submitted();
+        if let Err(error) = self.check_write(context, &batch) {
+            return Answer::ready(Err(error));
+        }
+        let ((reply, answer), engine, written) =
+            (Answer::channel(), self.engine.clone(), self.written.clone());
+        let write: Write = Box::new(move || {
+            engine.write(batch, Durability::Synced).expect("memory does not fail");
+            written.fetch_add(1, Ordering::Relaxed);
+            drop(permit);
+            let _ = reply.send(Ok(()));
+        });
+        let Some(queue) = &self.queue else {
+            write();
+            return answer;
+        };
+        queue.try_send(write).map_or(Answer::ready(Err(crate::Error::Stopping)), |()| answer)
+    }
+
+    fn unconfirmed_views(&self) -> Vec<UnconfirmedView> {
+        let view = |region| RegionView {
+            view: self.engine.view(),
+            region,
+            term: TERM,
+            reads: self.reads.clone(),
+        };
+        self.regions()
+            .into_iter()
+            .map(|region| UnconfirmedView { view: view(region), is_behind: false })
+            .collect()
+    }
+
+    fn regions(&self) -> Vec<Arc<metapb::Region>> {
+        self.regions.clone()
+    }
+}

@@ -1,0 +1,57 @@
+//! A store's side of the quotas on stored bytes.
+//!
+//! 1. The store measures what it has of each keyspace and limited client (`kv/server/src/node/usage.rs`).
+//! 2. Heartbeats take that to the scheduler, which adds it up and says who is over its quota.
+//! 3. The [`Permit`](super::Permit) of such a tenant's write is marked, and the write is refused if it would add a
+//!    value. Only the command can tell: the retry of one that is done adds nothing, and must succeed.
+//!
+//! A keyspace's quota holds for whoever writes into it. A limited client's holds only for that client, so that it
+//! cannot stop others with whom it shares a range.
+//!
+//! What it does not do: it counts no single write, so a tenant can overshoot until the next heartbeats.
+
+use std::sync::{Mutex, RwLock};
+
+use skerry_proto::codec::keyspace_of;
+use skerry_proto::{nodepb, tenant};
+
+/// See the module docs.
+#[derive(Default)]
+pub struct Quotas {
+    usage: Mutex<Option<nodepb::Usage>>,
+    known: RwLock<nodepb::Quotas>,
+}
+
+impl Quotas {
+    pub fn usage(&self) -> Option<nodepb::Usage> {
+        self.usage.lock().expect("no holder panics").clone()
+    }
+
+    pub fn set_usage(&self, usage: nodepb::Usage) {
+        *self.usage.lock().expect("no holder panics") = Some(usage);
+    }
+
+    /// Records what the scheduler says.
+    pub fn set(&self, quotas: nodepb::Quotas) {
+        *self.known.write().expect("no holder panics") = quotas;
+    }
+
+    /// Whether `tenant` has a quota.
+    pub fn has(&self, tenant: &str) -> bool {
+        self.known.read().expect("no holder panics").is_exceeded.contains_key(tenant)
+    }
+
+    /// Says whose quota forbids a value at the user key `key`, from a caller with these names as a limited client.
+    /// One key stands for its request, because a region is in one keyspace.
+    pub fn exceeded(&self, key: &[u8], names: &[String]) -> Option<&'static str> {
+        let known = &self.known.read().expect("no holder panics").is_exceeded;
+        let is_over = |tenant: String| known.get(&tenant) == Some(&true);
+        if known.is_empty() {
+            None
+        } else if keyspace_of(key).is_some_and(|id| is_over(tenant::of_keyspace(id.get()))) {
+            Some("keyspace")
+        } else {
+            names.iter().any(|name| is_over(tenant::of_client(name))).then_some("client")
+        }
+    }
+}

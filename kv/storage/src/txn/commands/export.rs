@@ -1,0 +1,234 @@
+//! Export: reads transactional keys for a backup, a page at a time.
+//!
+//! A full export returns what a scan at its timestamp would. An incremental one returns every version committed
+//! since an earlier timestamp, so that any moment in between can be restored.
+//!
+//! A range deletion leaves no versions to return. So an incremental export also sums up the keys as they now appear at
+//! the earlier timestamp. If that is not the sum that the earlier export saw, the backup reads the range in full.
+//!
+//! Spans without a new commit record are skipped, but for their locks ([`crate::storage::incremental`]).
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use skerry_proto::backuppb::{self, ExportResponse, Position, Span};
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::keys::{DataSpace, data_key, data_range, region_key};
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
+use skerry_raftstore::shared::changes::ChangeLog;
+
+use crate::mvcc::cursor::SteppingCursor;
+use crate::mvcc::key::split_version;
+use crate::mvcc::reader::{long_value, seek_data_from};
+use crate::mvcc::{Key, Lock, LockCheck, ReadRules, RecordKind, WriteRecord};
+use crate::planted::planted;
+use crate::storage::incremental::Incremental;
+use crate::storage::page::{Page, sum_of};
+use crate::storage::{RegionView, check_key};
+use crate::txn::ReadCommand;
+use crate::txn::error::{Result, lock_infos};
+use crate::txn::timestamps::concurrency::Concurrency;
+
+/// The most locks in one response.
+const LOCKS_MAX: usize = 1_024;
+
+#[derive(Clone, Debug, Default)]
+pub struct Export {
+    /// The range, as region boundaries.
+    pub start: Bytes,
+    pub end: Bytes,
+    pub rules: ReadRules,
+    /// The earlier timestamp of an incremental export.
+    pub since: Option<Ts>,
+    /// Set if the previous page ended amid the versions of the key at `start`: those up to here are still to come.
+    pub resume: Option<Ts>,
+    /// What the previous backup has of the range.
+    pub spans: Vec<Span>,
+    pub changes: Arc<ChangeLog>,
+    /// The range's in-memory locks, from before the view.
+    pub in_memory: Vec<(Key, Arc<Lock>)>,
+}
+
+impl ReadCommand for Export {
+    type Answer = ExportResponse;
+
+    fn reads_at(&self) -> Option<Ts> {
+        self.since.or(Some(self.rules.ts))
+    }
+
+    fn scans(&self) -> Option<KeyRange> {
+        let (start, end) = data_range(&self.start, &self.end);
+        Some(KeyRange { start, end })
+    }
+
+    fn raises_to(&self) -> Ts {
+        self.rules.ts
+    }
+
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+        let (start, end) = data_range(&self.start, &self.end);
+        self.in_memory = concurrency.locks_in(&KeyRange { start, end });
+        Ok(())
+    }
+
+    fn run(&self, view: &RegionView) -> Result<ExportResponse> {
+        check_key(&view.region, &data_key(&self.start))?;
+        let end = self.spans.first().map_or(&self.end, |span| &span.end);
+        let Some(inside) = view.region.bounds().clamp(&KeyBounds::new(&self.start, end)) else {
+            return Ok(Page::default().end_at(end.clone()));
+        };
+        let incremental =
+            Incremental::new(&self.changes, view, ColumnFamily::Write, DataSpace::Main, 0)?;
+        let (page, range) = match incremental.skip(&self.start, &self.spans) {
+            Some(skipped) => {
+                let (start, end) = data_range(&self.start, &skipped.next);
+                (skipped, KeyRange { start, end })
+            }
+            None => self.read(&*view.view, inside, incremental.position)?,
+        };
+        // Locks are checked last, when it is known how far the page reaches.
+        let locks = self.blocking_locks(&*view.view, &range)?;
+        planted!(ExportIgnoresLocks, let locks = Vec::new());
+        if !locks.is_empty() {
+            return Ok(ExportResponse { locks: lock_infos(&locks)?, ..Default::default() });
+        }
+        Ok(page)
+    }
+}
+
+impl Export {
+    /// Returns the first page of `bounds`, and the data keys that it reaches.
+    fn read(
+        &self,
+        view: &dyn View,
+        bounds: KeyBounds<'_>,
+        mut position: Option<Position>,
+    ) -> Result<(ExportResponse, KeyRange)> {
+        let (start, end) = data_range(bounds.start, bounds.end);
+        let (mut page, mut range) = (Page::default(), KeyRange { start, end });
+        let (mut next, mut resume) = (Bytes::copy_from_slice(bounds.end), None);
+        if let Some((key, ts)) = self.fill(&mut page, &mut position, view, &range)? {
+            next = Bytes::copy_from_slice(region_key(key.as_bytes()).expect("it is a data key"));
+            (range.end, resume) = (key.versions_end(), ts);
+        }
+        Ok((
+            ExportResponse { resume_ts: resume.map_or(0, Ts::get), position, ..page.end_at(next) },
+            range,
+        ))
+    }
+
+    /// Adds the keys of `range` until the page is full. Returns the key, and perhaps the version, at which it stopped.
+    fn fill(
+        &self,
+        page: &mut Page,
+        position: &mut Option<Position>,
+        view: &dyn View,
+        range: &KeyRange,
+    ) -> Result<Option<(Key, Option<Ts>)>> {
+        let mut writes = SteppingCursor::new(view.cursor(ColumnFamily::Write, range)?);
+        writes.seek_to_first()?;
+        while let Some(version) = writes.key() {
+            let (key, newest_ts) = split_version(version)?;
+            let key = Key::from_engine(key);
+            if page.is_full() {
+                return Ok(Some((key, None)));
+            }
+            page.count_read(version.len());
+            planted!(NewerVersionSkipped, let newest_ts = Ts::ZERO);
+            if newest_ts > self.rules.ts {
+                // The next backup needs this version, though no later entry writes it.
+                *position = None;
+            }
+            let resume = self.resume.filter(|_| key.as_bytes() == range.start);
+            if let Some(ts) = self.add_key(page, view, &mut writes, &key, resume)? {
+                return Ok(Some((key, Some(ts))));
+            }
+            writes.seek(&key.versions_end())?;
+        }
+        Ok(None)
+    }
+
+    /// Adds the versions of one key, newest first. Returns the timestamp of the first that did not fit.
+    fn add_key(
+        &self,
+        page: &mut Page,
+        view: &dyn View,
+        writes: &mut SteppingCursor<'_>,
+        key: &Key,
+        resume: Option<Ts>,
+    ) -> Result<Option<Ts>> {
+        writes.seek(&key.at(resume.unwrap_or(self.rules.ts)))?;
+        let mut is_first = true;
+        while let Some((commit_ts, write)) = seek_data_from(writes, key)? {
+            // A version is identified by its key and timestamp, so the sums need no values.
+            let is_put = write.kind == RecordKind::Put;
+            let sum = || sum_of(key.as_bytes(), &commit_ts.get().to_le_bytes());
+            if is_first && is_put && resume.is_none() {
+                page.sum += sum();
+            }
+            match self.since {
+                None if is_put => add_version(page, view, key, commit_ts, write)?,
+                Some(since) if commit_ts > since => {
+                    // A busy key can have more history than any page may hold.
+                    if !is_first && page.is_full() {
+                        return Ok(Some(commit_ts));
+                    }
+                    add_version(page, view, key, commit_ts, write)?;
+                    is_first = false;
+                    writes.forward()?;
+                    continue;
+                }
+                Some(_) if is_put => page.sum_since += sum(),
+                _ => {}
+            }
+            break;
+        }
+        Ok(None)
+    }
+
+    fn blocking_locks(&self, view: &dyn View, range: &KeyRange) -> Result<Vec<(Key, Lock)>> {
+        let mut blocking = Vec::new();
+        for (key, lock) in self.in_memory.iter().filter(|(key, _)| range.contains(key.as_bytes())) {
+            if self.rules.check_lock(key, lock)? != LockCheck::Pass {
+                blocking.push((key.clone(), Lock::clone(lock)));
+            }
+        }
+        let mut cursor = view.cursor(ColumnFamily::Lock, range)?;
+        let mut is_valid = cursor.seek_to_first()?;
+        while is_valid && blocking.len() < LOCKS_MAX {
+            let (key, lock) = (Key::from_engine(cursor.key()), Lock::decode(cursor.value())?);
+            if self.rules.check_lock(&key, &lock)? != LockCheck::Pass {
+                blocking.push((key, lock));
+            }
+            is_valid = cursor.next()?;
+        }
+        blocking.truncate(LOCKS_MAX);
+        Ok(blocking)
+    }
+}
+
+fn add_version(
+    page: &mut Page,
+    view: &dyn View,
+    key: &Key,
+    commit_ts: Ts,
+    write: WriteRecord,
+) -> Result<()> {
+    let is_delete = write.kind == RecordKind::Delete;
+    let value = match write.short_value {
+        Some(value) => value,
+        None if is_delete => Bytes::new(),
+        None => long_value(view, key, write.start_ts)?,
+    };
+    let key = key.user_key()?;
+    page.count_read(key.len() + value.len());
+    page.records.push(backuppb::Record {
+        key,
+        value,
+        commit_ts: commit_ts.get(),
+        is_delete,
+        expires_at: 0,
+    });
+    Ok(())
+}

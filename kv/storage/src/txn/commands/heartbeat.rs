@@ -1,0 +1,57 @@
+//! TxnHeartBeat: extends the TTL of a transaction's primary lock, to show that its client is alive.
+
+use std::sync::Arc;
+
+use skerry_proto::types::Ts;
+
+use crate::mvcc::{Key, Mvcc, Reader};
+use crate::storage::RegionView;
+use crate::txn::error::{Error, Result};
+use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::{Effect, WriteCommand};
+
+#[derive(Clone, Debug)]
+pub struct HeartBeat {
+    pub primary: Key,
+    pub start_ts: Ts,
+    /// Raises the lock's TTL to at least this.
+    pub ttl_ms: u64,
+    /// Raises the lock's `min_commit_ts` to at least this.
+    pub min_commit_ts: Ts,
+}
+
+impl WriteCommand for HeartBeat {
+    /// The lock's resulting TTL in milliseconds.
+    type Answer = u64;
+
+    fn name(&self) -> &'static str {
+        "heart_beat"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        vec![self.primary.clone()]
+    }
+
+    fn highest_ts(&self) -> Ts {
+        self.min_commit_ts
+    }
+
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<u64>> {
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        let Some(mut lock) = mvcc.reader.lock_of(&self.primary, self.start_ts)? else {
+            let (start_ts, primary) = (self.start_ts, self.primary.user_key()?);
+            return Err(Error::TxnNotFound { start_ts, primary });
+        };
+        // An async commit derives its timestamp from all its locks, so the bound must not be raised on just one.
+        let raises = !lock.use_async_commit && lock.min_commit_ts < self.min_commit_ts;
+        let prolongs = lock.ttl_ms < self.ttl_ms;
+        if raises || prolongs {
+            lock.ttl_ms = lock.ttl_ms.max(self.ttl_ms);
+            if raises {
+                lock.min_commit_ts = self.min_commit_ts;
+            }
+            mvcc.changes.put_lock(&self.primary, &lock);
+        }
+        Effect::of(mvcc, lock.ttl_ms)
+    }
+}

@@ -1,0 +1,81 @@
+//! PessimisticRollback: releases pessimistic locks without leaving a record. The transaction may lock these keys again,
+//! or finish without them.
+//!
+//! If the client names no keys, the region is searched for all pessimistic locks of the transaction
+//! ([`PessimisticRollbackRegion`]).
+
+use std::sync::Arc;
+
+use skerry_proto::types::Ts;
+
+use super::resolve_lock::LockSearch;
+use crate::mvcc::{Key, Lock, Mvcc, Reader};
+use crate::storage::RegionView;
+use crate::txn::error::Result;
+use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::{Effect, Steps, WriteCommand};
+
+/// Releases the locks of some keys.
+#[derive(Clone, Debug)]
+pub struct PessimisticRollback {
+    pub keys: Vec<Key>,
+    pub start_ts: Ts,
+    /// Locks with a higher `for_update_ts` stay, because a later request took them.
+    pub for_update_ts: Ts,
+}
+
+impl PessimisticRollback {
+    pub fn releases(&self, lock: &Lock) -> bool {
+        lock.is_pessimistic()
+            && lock.start_ts == self.start_ts
+            && lock.for_update_ts <= self.for_update_ts
+    }
+}
+
+impl WriteCommand for PessimisticRollback {
+    type Answer = ();
+
+    fn name(&self) -> &'static str {
+        "pessimistic_rollback"
+    }
+
+    fn keys(&self) -> Vec<Key> {
+        self.keys.clone()
+    }
+
+    fn decide(&self, view: &RegionView, _: &Arc<Concurrency>) -> Result<Effect<()>> {
+        let mut mvcc = Mvcc::new(Reader::new(&*view.view));
+        for key in &self.keys {
+            let lock = mvcc.reader.lock_of(key, self.start_ts)?;
+            if let Some(lock) = lock.filter(|lock| self.releases(lock)) {
+                mvcc.changes.delete_lock(key, &lock);
+            }
+        }
+        Effect::of(mvcc, ())
+    }
+}
+
+/// Searches a region for the pessimistic locks of a transaction.
+#[derive(Clone, Debug)]
+pub struct PessimisticRollbackRegion {
+    command: PessimisticRollback,
+    search: LockSearch,
+}
+
+impl PessimisticRollbackRegion {
+    /// A search for the locks of this transaction up to `for_update_ts`.
+    pub fn new(start_ts: Ts, for_update_ts: Ts) -> PessimisticRollbackRegion {
+        let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
+        PessimisticRollbackRegion { command, search: LockSearch::default() }
+    }
+}
+
+impl Steps for PessimisticRollbackRegion {
+    type Command = PessimisticRollback;
+
+    fn next(&mut self, view: &RegionView) -> Result<Option<PessimisticRollback>> {
+        let command = &self.command;
+        let keys = self.search.next_keys(view, |lock| command.releases(lock))?;
+        Ok(keys.map(|keys| PessimisticRollback { keys, ..self.command.clone() }))
+    }
+}

@@ -1,0 +1,65 @@
+//! Pipelined transactions: too large for their client's memory, they prewrite while they run.
+//!
+//! 1. The client *flushes* its changes from time to time. A flush is a prewrite with a generation
+//!    ([`super::prewrite::CommitMode::Pipelined`]); it replaces the locks of earlier generations.
+//! 2. It reads its own changes back from these locks ([`BufferBatchGet`]).
+//! 3. It commits the primary key, and has all other locks resolved region by region ([`super::resolve_lock`]).
+//!
+//! **Invariant.** A lock's generation never decreases, so a delayed flush changes nothing. Checked by
+//! `kv/storage/src/txn/scripts/pipelined`.
+//!
+//! What it does not do: there is no scan over what was flushed, and no pessimistic lock.
+
+use bytes::Bytes;
+use skerry_proto::types::Ts;
+
+use crate::mvcc::{Key, Lock, Reader};
+use crate::storage::account::ReplySize;
+use crate::storage::{RegionView, check_key};
+use crate::txn::ReadCommand;
+use crate::txn::error::Result;
+use crate::txn::timestamps::concurrency::Concurrency;
+
+/// Reads what a transaction has flushed.
+#[derive(Clone, Debug)]
+pub struct BufferBatchGet {
+    /// The keys, in any order.
+    pub keys: Vec<Key>,
+    pub start_ts: Ts,
+    /// The request fails if its reply, which is built in memory, exceeds this size.
+    pub reply_bytes_max: usize,
+}
+
+impl ReadCommand for BufferBatchGet {
+    /// The keys that the transaction has changed, in request order. A deleted key has no value.
+    type Answer = Vec<(Key, Option<Bytes>)>;
+
+    /// Below the safe point the locks may have been rolled back, which must not look like "never written".
+    fn reads_at(&self) -> Option<Ts> {
+        Some(self.start_ts)
+    }
+
+    fn raises_to(&self) -> Ts {
+        Ts::ZERO
+    }
+
+    /// A flush has no locks in memory.
+    fn check_memory_locks(&mut self, _: &Concurrency) -> Result<()> {
+        Ok(())
+    }
+
+    fn run(&self, view: &RegionView) -> Result<Self::Answer> {
+        let mut reader = Reader::new(&*view.view);
+        let (mut found, mut size) = (Vec::new(), ReplySize::new(self.reply_bytes_max));
+        for key in &self.keys {
+            check_key(&view.region, key.as_bytes())?;
+            let own = reader.lock_of(key, self.start_ts)?;
+            let Some(lock) = own.filter(Lock::changes_data) else { continue };
+            let value = reader.value_under(key, lock)?;
+            size.add(key.as_bytes().len() + value.as_ref().map_or(0, Bytes::len))?;
+            found.push((key.clone(), value));
+        }
+        reader.statistics().note(&view.reads);
+        Ok(found)
+    }
+}

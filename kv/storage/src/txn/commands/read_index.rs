@@ -1,0 +1,52 @@
+//! ReadIndex: returns the index that another replica must have applied before it may serve a transactional read.
+//!
+//! It runs on the leader, as a read. It raises `max_ts`, so that nothing outside the log can still commit at or below
+//! the read timestamp, and it fails on a blocking in-memory lock. Every write that the read must see is then applied on
+//! the leader, as an acknowledged commit or as a lock, so the leader's applied index is enough.
+//!
+//! What it does not do: it guarantees nothing for reads without a timestamp. A follower may have applied more than its
+//! leader; only raft's own ReadIndex keeps the leader from falling behind that.
+
+use bytes::Bytes;
+use prost::Message as _;
+use skerry_proto::raft_serverpb::RaftApplyState;
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::{ColumnFamily, keys};
+
+use crate::mvcc::ReadRules;
+use crate::storage::RegionView;
+use crate::txn::error::Result;
+use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::{ReadCommand, range_of};
+
+#[derive(Clone, Debug)]
+pub struct ReadIndex {
+    /// The rules of the upcoming read.
+    pub rules: ReadRules,
+    /// The ranges of user keys that it will read.
+    pub ranges: Vec<(Bytes, Bytes)>,
+}
+
+impl ReadCommand for ReadIndex {
+    /// The applied index; 0 on a store without a log.
+    type Answer = u64;
+
+    fn raises_to(&self) -> Ts {
+        self.rules.ts
+    }
+
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+        let mut ranges = self.ranges.iter().map(|(start, end)| range_of(start, end));
+        ranges.try_for_each(|range| concurrency.check_range(&range, &self.rules))
+    }
+
+    fn run(&self, view: &RegionView) -> Result<u64> {
+        let stored = view.view.get(ColumnFamily::Raft, &keys::apply_state(view.region.id))?;
+        let Some(stored) = stored else { return Ok(0) };
+        let state = RaftApplyState::decode(stored).map_err(|error| {
+            let what = format!("the apply state of {}", view.region);
+            skerry_raftstore::Error::Corrupted { what, reason: error.to_string() }
+        })?;
+        Ok(state.applied_index)
+    }
+}

@@ -1,0 +1,76 @@
+//! ScanLock: lists the locks of transactions that started at or below a timestamp, so that the caller can resolve them.
+//! Before old versions are dropped, no transaction may remain that could still read or commit below it.
+//!
+//! In-memory locks are included, since they are about to be written. Those of one-phase commits are not: they are never
+//! written, so there is nothing to resolve.
+//!
+//! Each holder of a shared lock is listed as a separate lock, which even old clients can resolve.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::ColumnFamily;
+
+use crate::mvcc::{Key, Lock};
+use crate::storage::{RegionView, account};
+use crate::txn::error::Result;
+use crate::txn::timestamps::concurrency::Concurrency;
+use crate::txn::{ReadCommand, range_in, range_of};
+
+#[derive(Clone, Debug)]
+pub struct ScanLock {
+    /// The highest start timestamp to include.
+    pub max_ts: Ts,
+    /// The inclusive lower bound, as a user key; empty for the region's start.
+    pub start: Bytes,
+    /// The exclusive upper bound. If empty or beyond the region, the region's end.
+    pub end: Bytes,
+    /// The most locks to return; 0 for all.
+    pub limit: usize,
+    in_memory: Vec<(Key, Arc<Lock>)>,
+}
+
+impl ScanLock {
+    pub fn new(max_ts: Ts, start: Bytes, end: Bytes, limit: usize) -> ScanLock {
+        ScanLock { max_ts, start, end, limit, in_memory: Vec::new() }
+    }
+}
+
+impl ReadCommand for ScanLock {
+    /// Keys with their locks, in the order of keys.
+    type Answer = Vec<(Key, Lock)>;
+
+    fn raises_to(&self) -> Ts {
+        self.max_ts
+    }
+
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()> {
+        self.in_memory = concurrency.locks_in(&range_of(&self.start, &self.end));
+        Ok(())
+    }
+
+    fn run(&self, view: &RegionView) -> Result<Vec<(Key, Lock)>> {
+        let Some(range) = range_in(view, &self.start, &self.end) else { return Ok(Vec::new()) };
+        let limit = if self.limit == 0 { usize::MAX } else { self.limit };
+        let wanted = |lock: &Lock| lock.start_ts <= self.max_ts && !lock.one_phase;
+        let in_memory = self
+            .in_memory
+            .iter()
+            .filter(|(key, lock)| range.contains(key.as_bytes()) && wanted(lock));
+        let mut found: BTreeMap<(Key, Ts), Lock> =
+            in_memory.map(|(key, lock)| ((key.clone(), lock.start_ts), (**lock).clone())).collect();
+        let mut cursor = view.view.cursor(ColumnFamily::Lock, &range)?;
+        let (mut valid, mut taken) = (cursor.seek_to_first()?, 0);
+        while valid && taken < limit {
+            for lock in Lock::decode_abridged(cursor.value())?.into_iter().filter(wanted) {
+                account::charge(3 * size_of::<Lock>() + cursor.key().len() + lock.key_bytes())?;
+                found.insert((Key::from_engine(cursor.key()), lock.start_ts), lock);
+                taken += 1;
+            }
+            valid = cursor.next()?;
+        }
+        Ok(found.into_iter().take(limit).map(|((key, _), lock)| (key, lock)).collect())
+    }
+}

@@ -1,0 +1,691 @@
+//! Runs transaction commands over a [`Storage`]. Commands only compute; the executor does all waiting and writing.
+//!
+//! Reads raise the store's `max_ts` to their timestamp, except stale reads and those of the newest version. Async and
+//! one-phase commits commit above it, and *publish* their locks in memory while they are being written
+//! ([`Concurrency`]).
+//!
+//! # A read
+//!
+//! 1. Reject a timestamp that the scheduler cannot have issued ([`Horizon`]). Raise `max_ts` and check the published
+//!    locks, so that no commit slips in below the read.
+//! 2. Take a view, then check that garbage collection cannot have removed the versions it needs ([`SafePoints`]).
+//! 3. Read: cached keys on the caller's thread, everything else on the [read pool](crate::storage::read_pool).
+//!
+//! If the client allows it, any replica serves Get, BatchGet and Scan. Async commits are decided at the leader, so the
+//! replica contacts it first. The leader raises `max_ts` and waits for its published locks to reach the log
+//! ([`Storage::async_snapshot_at`]). A stale read at a resolved timestamp needs no leader ([`ResolvedTs`]).
+//!
+//! # A write
+//!
+//! 1. The caller brings a permit, which reserves write capacity. Reject timestamps that the scheduler cannot have
+//!    issued. Any wait for the scheduler, in this or a later step, releases the permit to other writes.
+//! 2. Take the keys' latches ([`Latches`]), first come, first served, so that commands on a key run one at a time.
+//! 3. Raise `max_ts` if the command reads, take a view, and compute the batch. Three checks apply:
+//!    * A command that may lock must have started above the safe point. It gets an [`Admission`] for that.
+//!    * A command that may choose a commit timestamp needs a `max_ts` that covers the reads served by earlier leaders
+//!      ([`super::timestamps::freshness`]).
+//!    * New values are rejected while a disk is nearly full ([`crate::storage::disk_space`]).
+//! 4. Write the batch with the view's term, so that it is rejected if the leader has changed in between. The latches,
+//!    published locks and admission are held until the write completes, even if the caller is cancelled. Then wake the
+//!    requests that wait for the keys it has released, and return the answer.
+//!
+//! A command with an empty batch skips the write.
+//!
+//! # A lock request that waits
+//!
+//! A blocked request releases its permit and latches, because the lock's holder cannot commit without them. The caller
+//! gets a [`LockWait`], decides how long to wait, and retries when its turn comes ([`super::lock_waits`]).
+//!
+//! **Invariant.** From a command's view to the end of its write, no other command changes its keys. Latches ensure this
+//! on one store, and the view's term across a change of leader. Asserted in `Concurrency::publish`. Checked by
+//! `of_two_that_race_for_a_key_the_second_finds_the_lock_of_the_first` and
+//! `what_was_decided_in_a_former_term_is_written_in_none`.
+//!
+//! What it does not do: it knows no wire format, tracks no deadlines, and never retries a failed command. It starts
+//! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
+
+use std::borrow::Cow;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_client::locks::TxnStatusClient;
+use skerry_proto::kvrpcpb::MvccInfo;
+use skerry_proto::types::{StoreId, Term, Ts};
+use skerry_raftstore::engine::WriteBatch;
+use skerry_raftstore::store::stored::StoredReplicas;
+
+use super::contention::Contention;
+use super::error::{Error, Result};
+use super::form::TxnKeys;
+use super::lock_waits::{DeadlockWatcher, Edge, LockWait, LockWaits, Turn, deadlock};
+use super::resolved::ResolvedTs;
+use super::timestamps::concurrency::{Concurrency, Published};
+use super::timestamps::freshness::{Freshness, LeaderTerm};
+use super::timestamps::horizon::{Horizon, Timestamps};
+use super::{Effect, ReadCommand, Released, Steps, WriteCommand};
+use crate::mvcc::{Isolation, Key};
+use crate::planted::planted;
+use crate::storage::read_pool::{ReadJob, Slices, cached};
+use crate::storage::{
+    ApiVersion, Latch, Latches, Permit, Permits, ReadPool, RegionView, RequestContext, Storage,
+    account, check_not_reserved,
+};
+use crate::txn::commands::delete_range::DeletionLog;
+use crate::txn::commands::history;
+use crate::txn::commands::pessimistic_lock::{KeyLocked, PessimisticLock, PessimisticLocked};
+use crate::txn::{Admission, SafePoints};
+
+mod limited_clients;
+mod range_deletions;
+
+/// Permit size for one step of a region-wide command: roughly the size of its keys and records.
+pub(super) const STEP_BYTES: usize = 64 << 10;
+
+/// A write with more keys computes for over a millisecond, and leaves the caller's thread.
+const INLINE_KEYS_MAX: usize = 256;
+
+/// Serves transactions over a [`Storage`].
+pub struct TxnStore {
+    storage: Arc<dyn Storage>,
+    keys: TxnKeys,
+    reply_bytes_max: usize,
+    lock_wait_ms: AtomicU64,
+    latches: Arc<Latches>,
+    /// Held by range deletions, from before they get their timestamp until they are applied.
+    deletions: Arc<Latches>,
+    deletion_log: Option<Arc<dyn DeletionLog>>,
+    concurrency: Arc<Concurrency>,
+    horizon: Horizon,
+    freshness: Freshness,
+    waits: Arc<LockWaits>,
+    contention: Arc<Contention>,
+    safe_points: Arc<SafePoints>,
+    /// Detects deadlocks that span several stores. `None` if there are no other stores.
+    watcher: Option<Arc<dyn DeadlockWatcher>>,
+    resolved: Option<Arc<ResolvedTs>>,
+    /// Reaches the primary keys of locks. Not set in a store without ports, whose only client is our own.
+    pub(super) status_client: OnceLock<Arc<dyn TxnStatusClient>>,
+    /// A resolver holds one of these while it decides an async commit.
+    pub(super) async_commits: [futures_util::lock::Mutex<()>; super::resolver::ASYNC_COMMITS_MAX],
+    has_limited_clients: AtomicBool,
+    pub(super) reads: Arc<ReadPool>,
+}
+
+/// Per-request limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TxnLimits {
+    /// The longest key, including any mode and keyspace prefix.
+    pub key_bytes_max: usize,
+    pub reply_bytes_max: usize,
+    /// The longest wait for a lock. After that the client gets the lock as an error, checks whether its owner is alive,
+    /// and retries at the region's current leader.
+    pub lock_wait: Duration,
+}
+
+/// The outcome of one attempt at a lock request.
+pub enum LockOutcome {
+    /// One result per key, in request order.
+    Done(Vec<KeyLocked>),
+    /// Blocked by another transaction's lock.
+    Wait {
+        /// The request's place in the wait queue.
+        wait: LockWait,
+        /// The error to return if the wait times out.
+        locked: Error,
+    },
+}
+
+impl TxnStore {
+    /// Serves clients of API `version`. The caller owns `reads` and must stop it.
+    pub fn new(
+        storage: Arc<dyn Storage>,
+        version: ApiVersion,
+        limits: TxnLimits,
+        timestamps: Arc<dyn Timestamps>,
+        reads: Arc<ReadPool>,
+    ) -> TxnStore {
+        TxnStore {
+            storage,
+            keys: TxnKeys { version, key_bytes_max: limits.key_bytes_max },
+            reply_bytes_max: limits.reply_bytes_max,
+            lock_wait_ms: AtomicU64::new(limits.lock_wait.as_millis() as u64),
+            latches: Latches::new(),
+            deletions: Latches::new(),
+            deletion_log: None,
+            concurrency: Concurrency::new(),
+            contention: Contention::new(timestamps.clone()),
+            horizon: Horizon::new(timestamps),
+            freshness: Freshness::default(),
+            waits: LockWaits::new(),
+            safe_points: SafePoints::none(),
+            watcher: None,
+            resolved: None,
+            status_client: OnceLock::new(),
+            async_commits: Default::default(),
+            has_limited_clients: AtomicBool::new(false),
+            reads,
+        }
+    }
+
+    /// Rejects reads and locks that are too old for `safe_points`.
+    pub fn with_safe_points(self, safe_points: Arc<SafePoints>) -> TxnStore {
+        TxnStore { safe_points, ..self }
+    }
+
+    /// Enables detection of deadlocks that span several stores.
+    pub fn with_deadlock_watcher(self, watcher: Arc<dyn DeadlockWatcher>) -> TxnStore {
+        TxnStore { watcher: Some(watcher), ..self }
+    }
+
+    /// Tracks resolved timestamps for `replicas`.
+    pub fn with_resolved_ts(
+        self,
+        store_id: StoreId,
+        replicas: Arc<dyn StoredReplicas>,
+    ) -> TxnStore {
+        let resolved = Some(ResolvedTs::new(store_id, replicas, self.concurrency.clone()));
+        TxnStore { resolved, ..self }
+    }
+
+    /// Returns the resolved timestamps, if they are tracked.
+    pub fn resolved(&self) -> Option<&Arc<ResolvedTs>> {
+        self.resolved.as_ref()
+    }
+
+    /// Fetches a new timestamp from the scheduler.
+    pub async fn fresh_ts(&self) -> Ts {
+        self.horizon.newest().await
+    }
+
+    /// Returns an upper bound on all timestamps issued so far, or `None` until the scheduler has responded once.
+    pub fn horizon(&self) -> Option<Ts> {
+        self.horizon.reach()
+    }
+
+    pub fn read_pool(&self) -> &ReadPool {
+        &self.reads
+    }
+
+    pub fn safe_points(&self) -> &SafePoints {
+        &self.safe_points
+    }
+
+    /// Returns the validator for client keys.
+    pub fn keys(&self) -> TxnKeys {
+        self.keys
+    }
+
+    pub fn reply_bytes_max(&self) -> usize {
+        self.reply_bytes_max
+    }
+
+    /// The longest time a lock request may wait.
+    pub fn lock_wait(&self) -> Duration {
+        Duration::from_millis(self.lock_wait_ms.load(Ordering::Relaxed))
+    }
+
+    pub fn set_lock_wait(&self, time: Duration) {
+        self.lock_wait_ms.store(time.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// The permits that limit writes in flight.
+    pub fn permits(&self) -> &Arc<Permits> {
+        self.storage.permits()
+    }
+
+    /// The timestamp that new async and one-phase commits must exceed.
+    pub fn max_ts(&self) -> Ts {
+        self.concurrency.max_ts()
+    }
+
+    /// The number of waiting lock requests.
+    pub fn waiting(&self) -> usize {
+        self.waits.waiting()
+    }
+
+    pub fn contention(&self) -> &Contention {
+        &self.contention
+    }
+
+    pub fn concurrency(&self) -> &Arc<Concurrency> {
+        &self.concurrency
+    }
+
+    /// Returns this store's wait-for graph.
+    pub fn lock_waits(&self) -> Vec<Edge> {
+        self.waits.edges()
+    }
+
+    /// Runs a short read.
+    pub async fn read<C: ReadCommand>(
+        &self,
+        context: &RequestContext,
+        mut command: C,
+    ) -> Result<C::Answer> {
+        let view = self.view_for(context, &mut command).await?;
+        self.reads.run_short(move || command.run(&view)).await?
+    }
+
+    /// Runs a read whose first slice is short, and often the only one.
+    pub async fn scan<C: ReadCommand + Clone>(
+        &self,
+        context: &RequestContext,
+        mut command: C,
+    ) -> Result<C::Answer> {
+        let view = self.view_for(context, &mut command).await?;
+        self.reads.run_short_first(move || job(command.clone().in_slices(view.clone()))).await?
+    }
+
+    /// Runs a long read on the read pool.
+    pub async fn read_long<C: ReadCommand>(
+        &self,
+        context: &RequestContext,
+        mut command: C,
+    ) -> Result<C::Answer> {
+        let view = self.view_for(context, &mut command).await?;
+        self.reads.run(job(command.in_slices(view))).await?
+    }
+
+    /// Runs `read` on the read pool, so that it does not block the caller's thread.
+    pub async fn on_read_pool<T: Send + 'static>(
+        &self,
+        mut read: impl FnMut() -> Result<T> + Send + 'static,
+    ) -> Result<T> {
+        self.reads.run(job(move || read().map(Some))).await?
+    }
+
+    /// Returns everything stored about a key.
+    pub async fn history(&self, context: &RequestContext, key: &Key) -> Result<MvccInfo> {
+        let (view, key) = (self.view(context).await?, key.clone());
+        self.on_read_pool(move || history::of_key(&view, &key)).await
+    }
+
+    /// Returns everything stored about the first key in the region that the transaction touched.
+    pub async fn history_of(
+        &self,
+        context: &RequestContext,
+        start_ts: Ts,
+    ) -> Result<Option<(Key, MvccInfo)>> {
+        let view = self.view(context).await?;
+        self.on_read_pool(move || history::of_transaction(&view, start_ts)).await
+    }
+
+    /// Runs a write.
+    pub async fn write<C: WriteCommand>(
+        &self,
+        context: &RequestContext,
+        command: &C,
+        permit: Permit,
+    ) -> Result<C::Answer> {
+        let decided = self.decide(context, command, permit).await?;
+        self.finish(context, decided).await
+    }
+
+    /// Runs a lock request until it succeeds or has to wait. `turn` is set when retrying after a wait.
+    pub async fn lock(
+        &self,
+        context: &RequestContext,
+        command: &PessimisticLock,
+        turn: Option<Turn>,
+        permit: Permit,
+    ) -> Result<LockOutcome> {
+        self.lock_tagged(context, command, &Bytes::new(), turn, permit).await
+    }
+
+    /// Like [`TxnStore::lock`], with a client tag that identifies the request in a deadlock report.
+    pub async fn lock_tagged(
+        &self,
+        context: &RequestContext,
+        command: &PessimisticLock,
+        tag: &Bytes,
+        turn: Option<Turn>,
+        permit: Permit,
+    ) -> Result<LockOutcome> {
+        // A new request for a shared lock queues behind waiting writers, or it could starve them.
+        let in_order = match turn {
+            Some(_) => Cow::Borrowed(command),
+            None => command.behind_writers(&self.waits),
+        };
+        let decided = self.decide(context, &*in_order, permit).await?;
+        let Decided { effect, term, keys, latch, admission, permit } = decided;
+        let Effect { batch, answer, published, released } = effect;
+        let (key, locks) = match answer {
+            PessimisticLocked::Done(answer) => {
+                // As in TiKV, a request that has waited gets a conflict, and its client reruns the statement at a new
+                // timestamp. The batch is discarded, and the turn passes to the next waiter. A client that sets `force`
+                // wants the lock despite the conflict.
+                if let Some(turn) = turn.as_ref().filter(|_| !command.force)
+                    && let Some(key) = turn.key()
+                {
+                    return Err(command.retry_error(key, turn.released_by())?);
+                }
+                let effect = Effect { batch, answer, published, released };
+                let decided = Decided { effect, term, keys, latch, admission, permit };
+                let results = self.finish(context, decided).await?;
+                // Dropping the turn wakes the next waiter. That is pointless if the key is now locked exclusively.
+                let is_taken = !command.lock_only_if_exists && !command.is_shared();
+                if let Some(turn) = turn.filter(|_| is_taken) {
+                    turn.end_with_holder(command.start_ts);
+                }
+                return Ok(LockOutcome::Done(results));
+            }
+            PessimisticLocked::Wait { key, locks } if command.no_wait => {
+                return Err(Error::locked_by(&key, &locks));
+            }
+            PessimisticLocked::Wait { key, locks } => (key, locks),
+        };
+        // Join the queue while holding the latch. Unlocking needs the latch too, so no wake-up can be missed.
+        let (waiter, holder) = (command.start_ts, locks[0].start_ts);
+        let wait = match self.waits.join(&key, holder, waiter, tag) {
+            Ok(wait) => wait,
+            Err(cycle) => return Err(deadlock(&cycle)),
+        };
+        if command.is_shared() {
+            wait.mark_shared();
+        }
+        // `join` sees only this store's waits. Other cycles are left to the cluster's detector.
+        let wait = match &self.watcher {
+            Some(watcher) => wait.watched(&**watcher, waiter, &key, tag),
+            None => wait,
+        };
+        drop(latch);
+        // If the request was woken for this key, another transaction has taken it first. Do not wake the next waiter.
+        if let Some(turn) = turn.filter(|turn| turn.key() == Some(&key)) {
+            turn.end_with_holder(holder);
+        }
+        Ok(LockOutcome::Wait { wait, locked: Error::locked_by(&key, &locks) })
+    }
+
+    /// Runs a region-wide command in small steps, each with its own permit.
+    pub async fn walk<S: Steps>(&self, context: &RequestContext, mut steps: S) -> Result<()> {
+        loop {
+            // This view is taken without latches and only selects keys. The command takes its own.
+            let view = self.view(context).await?;
+            let search = move || {
+                let mut steps = steps.clone();
+                (steps.next(&view), steps)
+            };
+            let command;
+            (command, steps) = self.reads.run_short(search).await?;
+            let Some(command) = command? else { return Ok(()) };
+            if command.keys().is_empty() {
+                // The search reached its limit without finding a relevant key.
+                continue;
+            }
+            let permit = self.permits().acquire(STEP_BYTES).await;
+            self.write(context, &command, permit).await?;
+            account::next_step();
+        }
+    }
+
+    /// Searches for the next step of a region-wide command, on the read pool.
+    pub async fn next_step<S: Steps>(
+        &self,
+        context: &RequestContext,
+        steps: S,
+    ) -> Result<(S, Option<S::Command>)> {
+        let view = self.view(context).await?;
+        let mut steps = Some(steps);
+        let look = move || {
+            let mut steps = steps.take().expect("the job runs only once");
+            let command = steps.next(&view)?;
+            Ok((steps, command))
+        };
+        self.on_read_pool(look).await
+    }
+
+    /// Steps 1 to 3 of a write: takes the latches and computes the command's effect.
+    async fn decide<C: WriteCommand>(
+        &self,
+        context: &RequestContext,
+        command: &C,
+        mut permit: Permit,
+    ) -> Result<Decided<C::Answer>> {
+        loop {
+            // Wait for the scheduler while holding nothing: a latch or permit would block other writes, and a view
+            // would pin old versions.
+            let (reacquired, checked) =
+                permit.release_while(self.wait_for_scheduler(command)).await;
+            checked?;
+            permit = reacquired;
+            // Latch before taking the view, so that the view includes every earlier write to these keys.
+            let keys = command.keys();
+            if command.locks_for().is_some() {
+                keys.iter().try_for_each(|key| check_not_reserved(key.as_bytes()))?;
+            }
+            let latch = self.latches.acquire(keys.iter().map(Key::to_bytes)).await;
+            // Raise `max_ts` before taking the view, so that what the command reads stays true.
+            command.prepare(&self.concurrency);
+            let view = self.view(context).await?;
+            // Garbage collection waits for the admission to be dropped, so its lock scan cannot miss this write.
+            let admission = match command.locks_for() {
+                None => None,
+                Some(start_ts) => match self.safe_points.admit_lock(start_ts)? {
+                    // The safe point lease has just expired. Start over, and wait for its renewal.
+                    None => continue,
+                    admission => admission,
+                },
+            };
+            // An earlier leader may have served reads above our `max_ts`, and we must not commit below them. Catching
+            // up means waiting for the scheduler, so release everything and start over.
+            let leader_term = LeaderTerm::of(&view);
+            if command.needs_fresh_max_ts() && !self.is_fresh(leader_term) {
+                drop((latch, view, admission));
+                (permit, ()) = permit.release_while(self.refresh_max_ts(leader_term)).await;
+                continue;
+            }
+            let term = view.term;
+            let (effect, latch) = self.run(command, keys.len(), view, latch).await?;
+            // Check disk space last: a retry of a completed command writes nothing, and must succeed again.
+            if command.adds_data() && !effect.batch.is_empty() {
+                permit.check_quota()?;
+                self.storage.check_disk_space(context)?;
+            }
+            return Ok(Decided { effect, term, keys, latch, admission, permit });
+        }
+    }
+
+    /// Computes a command's effect, on another thread if that would block this one.
+    async fn run<C: WriteCommand>(
+        &self,
+        command: &C,
+        keys: usize,
+        view: RegionView,
+        latch: Latch,
+    ) -> Result<(Effect<C::Answer>, Latch)> {
+        if keys <= INLINE_KEYS_MAX
+            && let Some(effect) = cached(|| command.run(&view, &self.concurrency))
+        {
+            return Ok((effect?, latch));
+        }
+        // The latch goes along: it must outlive the published locks, even if the caller is cancelled.
+        let (command, concurrency) = (command.clone(), self.concurrency.clone());
+        Box::pin(self.reads.run_uncached(move || Ok((command.run(&view, &concurrency)?, latch))))
+            .await?
+    }
+
+    /// Step 1 of a write: the checks that may have to wait for the scheduler.
+    async fn wait_for_scheduler<C: WriteCommand>(&self, command: &C) -> Result<()> {
+        if command.locks_for().is_some() {
+            self.safe_points.wait_for_lease().await;
+        }
+        self.horizon.admit_commit(command.highest_commit_ts()).await?;
+        self.check_issued(command.highest_ts()).await
+    }
+
+    async fn check_issued(&self, ts: Ts) -> Result<()> {
+        planted!(HorizonForgotten, return Ok(()));
+        self.horizon.admit(ts).await
+    }
+
+    /// Raises `max_ts` above all reads served before `leader_term`. That term has already begun, so a timestamp fetched
+    /// now is newer than all of them.
+    async fn refresh_max_ts(&self, leader_term: LeaderTerm) {
+        self.concurrency.raise_max_ts(self.horizon.newest().await);
+        self.freshness.mark_fresh(leader_term);
+    }
+
+    /// Step 4 of a write: writes the batch, then releases everything the command holds.
+    async fn finish<A>(&self, context: &RequestContext, decided: Decided<A>) -> Result<A> {
+        let Decided { effect, term, keys, latch, admission, permit } = decided;
+        let Effect { batch, answer, published, released } = effect;
+        let wake = WakeOnDrop { waits: Arc::clone(&self.waits), released };
+        let latch = Some(latch);
+        planted!(LatchReleasedEarly if published.is_none(), let latch = latch.and(None));
+        let guards = WriteGuards {
+            _published: published,
+            _latch: latch,
+            _admission: admission,
+            _wake: wake,
+            _write: (!batch.is_empty()).then(|| self.contention.begin_write(keys)),
+        };
+        if !batch.is_empty() {
+            // The storage holds the permit until the write ends, even if this future is dropped. So it gets the guards.
+            self.write_batch(context, batch, term, permit.holding(guards)).await?;
+        }
+        Ok(answer)
+    }
+
+    async fn write_batch(
+        &self,
+        context: &RequestContext,
+        batch: WriteBatch,
+        term: Term,
+        permit: Permit,
+    ) -> Result<()> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        // Latches are local to this store. The term rejects the write if another leader may have changed the keys since
+        // the view was taken.
+        let context = RequestContext { term: Some(term), ..*context };
+        planted!(StaleTerm, let context = RequestContext { term: None, ..context });
+        Ok(self.storage.async_write(&context, batch, permit).await?)
+    }
+
+    fn is_fresh(&self, leader_term: LeaderTerm) -> bool {
+        planted!(MaxTsNotFresh, return true);
+        self.freshness.is_fresh(leader_term)
+    }
+
+    /// Steps 1 and 2 of a read: returns a view with every version that the read may need.
+    async fn view_for<C: ReadCommand>(
+        &self,
+        context: &RequestContext,
+        command: &mut C,
+    ) -> Result<RegionView> {
+        // A made-up timestamp would push `max_ts`, and later commits with it, into the future. `Ts::MAX` just means
+        // "newest" and raises nothing.
+        if command.raises_to() != Ts::MAX {
+            self.check_issued(command.raises_to()).await?;
+        }
+        // Nothing can still commit at or below a resolved timestamp, so such a read skips the checks below.
+        if let Some(view) = self.resolved_view(context, command).await? {
+            return Ok(view);
+        }
+        // A range deletion in flight may have a timestamp below this read.
+        if self.deletions.has_ranges()
+            && let Some(range) = command.scans()
+        {
+            drop(self.deletions.acquire_range(range).await);
+        }
+        // Check memory before taking the view. A lock moves from memory to the engine, so the other order could miss it
+        // in both.
+        command.prepare(&self.concurrency)?;
+        let ts = command.reads_at();
+        loop {
+            // Without a lease, our safe point may be out of date.
+            if ts.is_some() {
+                self.safe_points.wait_for_lease().await;
+            }
+            let view = match command.replica_rules().map(|rules| rules.ts) {
+                // This may be a follower, so pass `ts` on: the leader must raise its own `max_ts`.
+                Some(ts) => {
+                    self.keys.version.check(context.api_version)?;
+                    self.storage.async_snapshot_at(context, ts).await?
+                }
+                None => self.view(context).await?,
+            };
+            // Check after taking the view, or garbage collection could run between the two. Retry if the lease has
+            // expired meanwhile.
+            if ts.map_or(Ok(true), |ts| self.safe_points.admits_read(ts))? {
+                return Ok(view);
+            }
+        }
+    }
+
+    /// Returns a local view for a stale read at a resolved timestamp, or `None` if the read must go through the leader.
+    async fn resolved_view<C: ReadCommand>(
+        &self,
+        context: &RequestContext,
+        command: &mut C,
+    ) -> Result<Option<RegionView>> {
+        let resolved = self.resolved.as_ref().filter(|_| context.stale_read);
+        let Some((resolved, rules)) = resolved.zip(command.replica_rules()) else {
+            return Ok(None);
+        };
+        self.keys.version.check(context.api_version)?;
+        let (resolved, context, ts) = (resolved.clone(), *context, rules.ts);
+        let view = Box::pin(self.reads.run_short(move || resolved.view_at(&context, ts))).await??;
+        if view.is_none() || !self.safe_points.admits_read(rules.ts)? {
+            return Ok(None);
+        }
+        // Ignore locks: they all commit above the read, and checking their status would need a leader.
+        rules.isolation = Isolation::ReadCommitted;
+        Ok(view)
+    }
+
+    pub async fn view(&self, context: &RequestContext) -> Result<RegionView> {
+        self.keys.version.check(context.api_version)?;
+        // Only the leader's latches and in-memory locks are meaningful, whatever the client allows.
+        let context = RequestContext { replica_read: false, ..*context };
+        Ok(self.storage.async_snapshot(&context).await?)
+    }
+}
+
+/// A command whose effect is computed but not yet written.
+struct Decided<A> {
+    effect: Effect<A>,
+    term: Term,
+    keys: Vec<Key>,
+    latch: Latch,
+    admission: Option<Admission>,
+    permit: Permit,
+}
+
+/// Held until a write completes. Fields drop in order: the published locks must be gone before the next latch holder
+/// publishes its own, and waiters are woken last.
+struct WriteGuards {
+    _published: Option<Published>,
+    _latch: Option<Latch>,
+    _admission: Option<Admission>,
+    _wake: WakeOnDrop,
+    _write: Option<super::contention::Write>,
+}
+
+/// On drop, wakes the requests waiting for the released locks. If the write failed, they find the locks again.
+struct WakeOnDrop {
+    waits: Arc<LockWaits>,
+    released: Vec<Released>,
+}
+
+impl Drop for WakeOnDrop {
+    fn drop(&mut self) {
+        for released in &self.released {
+            self.waits.wake(&released.key);
+        }
+    }
+}
+
+/// Returns a read job that calls `slice` until it fails or has an answer.
+fn job<T: Send + 'static>(
+    mut slice: impl FnMut() -> Result<Option<T>> + Send + 'static,
+) -> impl ReadJob<Output = Result<T>> {
+    Slices(move || slice().transpose())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,98 @@
+//! Retries a lock request until it gets its locks or times out.
+//!
+//! 1. Run the request. If another transaction's lock blocks it, wait in that key's queue ([`super::lock_waits`]),
+//!    holding no permit or latches.
+//! 2. Retry when its turn comes. A deadlock fails it with the cycle, and a timeout with the blocking lock. So a wait
+//!    never ends with an *unknown* outcome.
+//!
+//! What it does not do: it has no clock. The caller supplies the timeout as a future.
+
+use std::future::{Future, poll_fn};
+use std::pin::pin;
+use std::task::Poll;
+
+use super::error::Error;
+use super::executor::LockOutcome;
+use super::lock_waits::{Turn, deadlock};
+use crate::txn::commands::pessimistic_lock::KeyLocked;
+
+/// Calls `ask`, with the turn from the previous wait, until it succeeds or `timeout` completes. Before each wait, calls
+/// `waits` with the blocking lock, and holds the returned guard until that wait ends.
+pub async fn until_locked<E, F, G>(
+    mut ask: impl FnMut(Option<Turn>) -> F,
+    timeout: impl Future<Output = ()>,
+    mut waits: impl FnMut(&Error) -> G,
+) -> Result<Vec<KeyLocked>, E>
+where
+    E: From<Error>,
+    F: Future<Output = Result<LockOutcome, E>>,
+{
+    let mut timeout = pin!(timeout);
+    let mut turn = None;
+    loop {
+        let (wait, locked) = match ask(turn.take()).await? {
+            LockOutcome::Done(results) => return Ok(results),
+            LockOutcome::Wait { wait, locked } => (wait, locked),
+        };
+        let _waiting = waits(&locked);
+        let mut next = pin!(wait.turn_or_deadlock());
+        let ended = poll_fn(|task| match next.as_mut().poll(task) {
+            Poll::Ready(next) => Poll::Ready(Some(next)),
+            Poll::Pending => timeout.as_mut().poll(task).map(|()| None),
+        });
+        match ended.await {
+            Some(Ok(next)) => turn = Some(next),
+            Some(Err(cycle)) => return Err(deadlock(&cycle).into()),
+            None => return Err(locked.into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::{pending, ready};
+
+    use bytes::Bytes;
+    use futures_executor::block_on;
+    use skerry_proto::types::Ts;
+
+    use super::*;
+    use crate::mvcc::{Key, Lock, LockKind};
+    use crate::txn::lock_waits::LockWaits;
+
+    /// Runs a request that needs two waits to lock `a`. With `is_free`, each wait ends at once.
+    fn asked(timeout: impl Future<Output = ()>, is_free: bool) -> (Result<usize, Error>, usize) {
+        let (waits, key, waited) = (LockWaits::new(), Key::of(b"a"), Cell::new(0));
+        let lock = Lock::new(LockKind::Put, Bytes::from("a"), Ts::from(10), 1_000);
+        let ask = |turn: Option<Turn>| {
+            assert_eq!(turn.is_some(), waited.get() > 0, "it asks again with its turn");
+            let locking = match waited.get() {
+                2 => LockOutcome::Done(Vec::new()),
+                _ => {
+                    let joined = waits.join(&key, Ts::from(10), Ts::from(20), &Bytes::new());
+                    let Ok(wait) = joined else { panic!("there is no cycle") };
+                    LockOutcome::Wait { wait, locked: Error::locked(&key, &lock) }
+                }
+            };
+            ready(Ok::<_, Error>(locking))
+        };
+        let begins = |_: &Error| {
+            waited.set(waited.get() + 1);
+            if is_free {
+                waits.wake(&key);
+            }
+        };
+        let outcome = block_on(until_locked(ask, timeout, begins));
+        assert_eq!(waits.waiting(), 0, "it has left its queue");
+        (outcome.map(|results| results.len()), waited.get())
+    }
+
+    #[test]
+    fn it_is_asked_again_with_each_turn_and_refused_with_the_lock_when_its_patience_is_over() {
+        let (outcome, waited) = asked(pending(), true);
+        assert!(outcome.is_ok() && waited == 2);
+        let (outcome, waited) = asked(ready(()), false);
+        assert!(matches!(outcome, Err(Error::Locked { .. })) && waited == 1);
+    }
+}

@@ -1,0 +1,236 @@
+//! Transactions: Percolator's commands, each a function of a request and a view.
+//!
+//! A transaction is identified by its start timestamp. It reads at that timestamp, then writes in two phases:
+//! *prewrite* locks all keys and stores the values, and *commit* turns the locks into records, primary key first. A
+//! client that hits a lock looks up the owner's status at the primary key. [`crate::mvcc`] has the rules for one key,
+//! with an example, and `docs/internals/transactions.md` the whole protocol.
+//!
+//! # How a command runs
+//!
+//! The [`executor`] runs the [`commands`] through three traits:
+//!
+//! 1. Reads ([`ReadCommand`]): reject a timestamp that was never issued ([`timestamps`]); `prepare` with the store's
+//!    [`Concurrency`]; take a view; reject a read below the safe point ([`crate::txn::SafePoints`]); `run`.
+//! 2. Writes ([`WriteCommand`]): check timestamps likewise; latch the `keys`; `prepare`; take a view; get a safe point
+//!    admission if the command may lock; refresh `max_ts` and start over if necessary; `run`; check disk space if it
+//!    adds data; write [`Effect::batch`] with the view's term; drop [`Effect::published`], the latches and the
+//!    admission; wake the waiters for [`Effect::released`]; return the answer.
+//! 3. Region-wide commands ([`Steps`]): take a view without latches, get the `next` command, run it as above, and
+//!    repeat until there is none.
+//!
+//! **Invariant.** A command bases its decision only on keys whose latches it holds. So nothing it relies on changes
+//! between its view and its write. Checked by `money_is_neither_made_nor_lost`.
+//!
+//! **Invariant.** Any command may arrive twice, late, or out of order. A duplicate either returns the same result
+//! without changing anything, or fails. Checked by `money_is_neither_made_nor_lost`.
+//!
+//! What a command does not do: it never waits, takes latches, proposes, or reads a clock; all timestamps come with the
+//! request. Latches and waiting belong to the executor, helped by [`timestamps`], [`contention`], [`lock_waits`],
+//! [`lock_retry`], [`resolved`], [`resolver`], [`deadlock_reporter`] and [`deadlock`].
+
+use std::sync::Arc;
+
+use skerry_proto::codec::encode_bytes;
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::keys::{DataSpace, data_range};
+use skerry_raftstore::engine::{KeyRange, WriteBatch};
+
+use crate::mvcc::{Key, Mvcc, ReadRules};
+pub use crate::mvcc::{Released, error};
+use crate::storage::{RegionView, check_key, clamp};
+
+pub mod commands;
+pub mod contention;
+pub mod deadlock;
+pub mod deadlock_reporter;
+pub(crate) mod executor;
+pub mod form;
+pub mod lock_retry;
+pub mod lock_waits;
+pub mod resolved;
+pub mod resolver;
+pub mod timestamps;
+
+pub use error::{Error, Result};
+
+pub use executor::{LockOutcome, TxnLimits, TxnStore};
+pub use timestamps::concurrency::{Concurrency, Published};
+pub use timestamps::horizon::Timestamps;
+pub use timestamps::safe_points::{Admission, SafePoints};
+
+/// A command that writes nothing.
+pub trait ReadCommand: Send + 'static {
+    type Answer: Send + 'static;
+
+    /// The timestamp at which the command reads data, if any. It must not be below the safe point.
+    fn reads_at(&self) -> Option<Ts> {
+        None
+    }
+
+    /// The data keys that the command scans. It waits for the range deletions in flight there.
+    fn scans(&self) -> Option<KeyRange> {
+        None
+    }
+
+    /// The timestamp to raise `max_ts` to, so that no change the command has missed can commit at or below it.
+    fn raises_to(&self) -> Ts;
+
+    /// Called after `max_ts` is raised.
+    fn check_memory_locks(&mut self, concurrency: &Concurrency) -> Result<()>;
+
+    /// Raises `max_ts` and checks the in-memory locks. Must be called before the view is taken.
+    fn prepare(&mut self, concurrency: &Concurrency) -> Result<()> {
+        concurrency.raise_max_ts(self.raises_to());
+        self.check_memory_locks(concurrency)
+    }
+
+    /// Returns the read rules if any replica may serve the command, or `None` if only the leader may.
+    fn replica_rules(&mut self) -> Option<&mut ReadRules> {
+        None
+    }
+
+    fn run(&self, view: &RegionView) -> Result<Self::Answer>;
+
+    /// Like `run`, for the read pool: each call does a slice of the work, and the last one returns the answer.
+    fn in_slices(self, view: RegionView) -> impl FnMut() -> Result<Option<Self::Answer>> + Send
+    where
+        Self: Sized,
+    {
+        move || self.run(&view).map(Some)
+    }
+}
+
+/// A command that may write. A clone goes to the read pool if it needs the disk.
+pub trait WriteCommand: Clone + Send + 'static {
+    type Answer: Send + 'static;
+
+    /// For logs and metrics.
+    fn name(&self) -> &'static str;
+
+    /// The keys that the command reads and writes, possibly with duplicates. All must be in the region, and latched
+    /// from before the view until after the write.
+    fn keys(&self) -> Vec<Key>;
+
+    /// The transaction for which the command may create locks or versions. It must have started above the safe point,
+    /// or the records of its conflicts and of its own outcome may be gone.
+    fn locks_for(&self) -> Option<Ts> {
+        None
+    }
+
+    /// The highest timestamp in the request that must have come from the scheduler. A lock or record far in the future
+    /// would be invisible to readers, yet block writers.
+    fn highest_ts(&self) -> Ts {
+        self.raises_to().max(self.locks_for().unwrap_or(Ts::ZERO))
+    }
+
+    /// The highest commit timestamp that the request names, or 0.
+    fn highest_commit_ts(&self) -> Ts {
+        Ts::ZERO
+    }
+
+    /// Whether the command writes values, and so is rejected while a disk is nearly full. All other commands are small,
+    /// and finish transactions or delete data.
+    fn adds_data(&self) -> bool {
+        false
+    }
+
+    /// Whether the command may choose a commit timestamp. If so, `max_ts` must have been refreshed in this term and
+    /// region version, to cover the reads served by earlier leaders.
+    fn needs_fresh_max_ts(&self) -> bool {
+        false
+    }
+
+    /// The timestamp to raise `max_ts` to, if the command reads something that must stay true. Otherwise 0.
+    fn raises_to(&self) -> Ts {
+        Ts::ZERO
+    }
+
+    /// Raises `max_ts`. Must be called before the view is taken.
+    fn prepare(&self, concurrency: &Concurrency) {
+        concurrency.raise_max_ts(self.raises_to());
+    }
+
+    /// Computes the command's effect. All keys are known to be in the region.
+    fn decide(
+        &self,
+        view: &RegionView,
+        concurrency: &Arc<Concurrency>,
+    ) -> Result<Effect<Self::Answer>>;
+
+    /// Rejects keys outside the region, then calls `decide`.
+    fn run(
+        &self,
+        view: &RegionView,
+        concurrency: &Arc<Concurrency>,
+    ) -> Result<Effect<Self::Answer>> {
+        for key in self.keys() {
+            check_key(&view.region, key.as_bytes())?;
+        }
+        self.decide(view, concurrency)
+    }
+}
+
+/// A region-wide command, split into a series of commands for a few keys each. The search runs without latches and only
+/// selects keys; each command rechecks them.
+pub trait Steps: Clone + Send + 'static {
+    type Command: WriteCommand;
+
+    /// Returns the next command, or `None` when done.
+    fn next(&mut self, view: &RegionView) -> Result<Option<Self::Command>>;
+}
+
+/// The result of a write command, for the executor to carry out.
+#[derive(Debug)]
+pub struct Effect<A> {
+    /// To be written with the view's term. Nothing needs to be written if it is empty.
+    pub batch: WriteBatch,
+    /// Returned once the batch is durable.
+    pub answer: A,
+    /// Locks that are in memory until the batch is durable.
+    pub published: Option<Published>,
+    /// Locks that the batch removes. Their waiters are woken once it is durable.
+    pub released: Vec<Released>,
+}
+
+impl<A> Effect<A> {
+    /// An effect that writes nothing.
+    pub fn answer(answer: A) -> Effect<A> {
+        Effect { batch: WriteBatch::new(), answer, published: None, released: Vec::new() }
+    }
+
+    /// An effect that writes the changes of `mvcc`.
+    pub fn of(mvcc: Mvcc<'_>, answer: A) -> Result<Effect<A>> {
+        let (batch, released) = mvcc.finish()?;
+        Ok(Effect { batch, answer, published: None, released })
+    }
+}
+
+/// Converts a range of user keys to data keys. An empty `end` is unbounded.
+pub(crate) fn range_of(start: &[u8], end: &[u8]) -> KeyRange {
+    let (start, end) = (encode_bound(start), encode_bound(end));
+    let (start, end) = data_range(&start, &end);
+    KeyRange { start, end }
+}
+
+/// Like [`range_of`], clamped to the region.
+pub(crate) fn range_in(view: &RegionView, start: &[u8], end: &[u8]) -> Option<KeyRange> {
+    let (start, end) = (encode_bound(start), encode_bound(end));
+    clamp(&view.region, DataSpace::Main, &KeyBounds::new(&start, &end))
+}
+
+/// Refuses a range that starts outside the region. Clients route an empty start either as the empty key or as the very
+/// first boundary, and raw keys can put a boundary between the two.
+pub(crate) fn check_start(view: &RegionView, start: &[u8]) -> crate::Result<()> {
+    if start.is_empty() && view.region.start_key.is_empty() {
+        return Ok(());
+    }
+    check_key(&view.region, Key::of(start).as_bytes())
+}
+
+pub(crate) fn encode_bound(user: &[u8]) -> Vec<u8> {
+    if user.is_empty() { Vec::new() } else { encode_bytes(user) }
+}
+
+#[cfg(test)]
+mod tests;
