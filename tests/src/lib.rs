@@ -3,9 +3,9 @@
 //! | to show that | write | in |
 //! | --- | --- | --- |
 //! | one module does what its header says | a golden script or a unit test | that crate |
-//! | threads may interleave in any order | a scenario of two to four threads | `tests/interleavings.rs` |
+//! | threads may interleave in any order | a scenario of two to four threads | `tests/quick/tests/interleavings/main.rs` |
 //! | two implementations agree | one script for both, and a mirror under random operations | that crate |
-//! | the course's tests hold, by name | a lab: `test_..._1` | `tests/labs.rs` |
+//! | the course's tests hold, by name | a lab: `test_..._1` | `tests/quick/tests/labs/main.rs` |
 //! | an engine is durable under power loss | a power cut over its files | `tests/processes/power_loss.rs` |
 //! | so is a store that is killed or has a full disk | a process test | `tests/processes/crashes.rs` |
 //! | a cluster keeps serving when disks are full | a drill | `tests/drills/full_disks.rs` |
@@ -13,7 +13,7 @@
 //! | old versions are collected | a process test | `tests/processes/gc.rs` |
 //! | deadlocks are detected | a process test | `tests/processes/deadlocks.rs` |
 //! | corrupted files are found and not served | a process test | `tests/processes/corruption.rs` |
-//! | the main ways through the binary work, after every edit | one of ten short tests | `tests/smoke.rs` |
+//! | the main ways through the binary work, after every edit | one of ten short tests | `kv/cli/tests/smoke.rs` |
 //! | the binary behaves: flags, messages, signals, `kill -9` | a process test | `tests/processes/program.rs` |
 //! | many clusters start and stop at once on free ports | a process test | `tests/processes/starts.rs` |
 //! | many commands go through one stream | a process test | `tests/processes/wire.rs` |
@@ -31,7 +31,7 @@
 //! | they also work while stores die and leaders move | a soak scenario | `tests/soak.rs` |
 //! | release files are consistent | a comparison, or a run of a script | `tests/processes/packaging.rs` |
 //! | the library keeps its guarantees | a test in-process, or with a killed process | `tests/processes/embedded.rs` |
-//! | a rule of style that a machine can check | a rule | `tests/tidy.rs` |
+//! | a rule of style that a machine can check | a rule | `tests/quick/tests/tidy/main.rs` |
 //!
 //! [`skerry_sim`] is a cluster in virtual time, with the labs' driver and the checkers of histories.
 //!

@@ -1,7 +1,7 @@
 //! Transaction bugs that tests plant, to show that the simulator would find them.
 //!
 //! [`skerry_base::planted`] explains the mechanism.
-//! `tests/tests/simulation/planted.rs` has the seed that finds each bug.
+//! `tests/quick/tests/simulation/planted.rs` has the seed that finds each bug.
 
 thread_local! {
     /// The bug that is planted on this thread.

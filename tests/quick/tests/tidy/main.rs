@@ -3,20 +3,15 @@
 //! Each rule is one test that names every place where it is broken. `docs/internals/style.md` says why the rules
 //! are there; change the rule and its sentence together, never a single exception.
 
-#[path = "tidy/documents.rs"]
 mod documents;
-#[path = "tidy/layers.rs"]
+mod invariants;
 mod layers;
-#[path = "tidy/scripts.rs"]
 mod scripts;
 
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-#[path = "tidy/invariants.rs"]
-mod invariants;
 
 /// Lines of a file, without its tests, beyond which a second concept must be hiding in it.
 const FILE_LINES_MAX: usize = 700;
@@ -59,7 +54,7 @@ mod tests {",
 }
 
 fn root() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("tests/ lies in the root").to_path_buf()
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
 /// Lists the files that git tracks or would track: none without git, or outside a checkout.
@@ -74,7 +69,7 @@ fn known_to_git() -> Vec<String> {
 
 /// Lists the files below `folder`, which is empty or ends in a slash, without the folders that `.gitignore` names.
 fn on_disk(folder: &str) -> Vec<String> {
-    let ignored: Vec<_> = include_str!("../../.gitignore").lines().chain([".git/"]).collect();
+    let ignored: Vec<_> = include_str!("../../../../.gitignore").lines().chain([".git/"]).collect();
     let mut paths = Vec::new();
     for entry in fs::read_dir(root().join(folder)).expect("a readable folder").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
@@ -230,7 +225,8 @@ fn every_file_is_reached_by_a_mod() {
         let stem = path.file_stem().and_then(|stem| stem.to_str()).expect("a file has a name");
         let folder = path.parent().expect("a file has a folder");
         let is_root = ["lib", "main", "build"].contains(&stem)
-            || folder.ends_with("tests") && folder.components().count() == 2
+            || folder.ends_with("tests")
+                && root().join(folder).with_file_name("Cargo.toml").exists()
             || folder.ends_with("benches") && folder.components().count() == 2
             || folder.ends_with("examples")
             || folder.ends_with("bin");
@@ -386,9 +382,10 @@ fn every_golden_script_is_reached_by_a_test() {
 
 #[test]
 fn every_planted_bug_is_looked_for() {
-    let table = ["tests/tests/simulation/planted.rs", "raftstore/src/engine/rocks/tests/blobs.rs"]
-        .map(|path| fs::read_to_string(root().join(path)).expect("it is there"))
-        .concat();
+    let table =
+        ["tests/quick/tests/simulation/planted.rs", "raftstore/src/engine/rocks/tests/blobs.rs"]
+            .map(|path| fs::read_to_string(root().join(path)).expect("it is there"))
+            .concat();
     let mut broken = Vec::new();
     for file in rust_files().iter().filter(|file| !file.is_test()) {
         for ((line, text), (_, next)) in file.statements().zip(file.statements().skip(1)) {
@@ -400,7 +397,7 @@ fn every_planted_bug_is_looked_for() {
             }
         }
     }
-    hold("a planted bug has a row in tests/tests/simulation/planted.rs", broken);
+    hold("a planted bug has a row in tests/quick/tests/simulation/planted.rs", broken);
 }
 
 #[test]

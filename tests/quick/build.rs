@@ -1,4 +1,4 @@
-//! Writes what threads share in production a second time, for `tests/interleavings.rs`: the same lines, without their
+//! Writes what threads share in production a second time, for `tests/quick/tests/interleavings/main.rs`: the same lines, without their
 //! unit tests, over the locks, atomics and threads of the crate `shuttle`.
 //!
 //! `#[path]` alone would not do: a test target compiles the unit tests of such a file too, and they run without
@@ -26,7 +26,7 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     let folder = env::var_os("OUT_DIR").expect("cargo sets it for build scripts");
     for file in FILES {
-        let source = Path::new("..").join(file);
+        let source = Path::new("../..").join(file);
         println!("cargo::rerun-if-changed={}", source.display());
         let text = fs::read_to_string(&source).unwrap_or_else(|error| panic!("{file}: {error}"));
         let (name, _) = file.split_once('/').expect("a crate has a folder");

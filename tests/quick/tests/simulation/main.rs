@@ -10,11 +10,8 @@ use skerry_sim::{Settings, Summary, lasting};
 
 use self::kind::Kind;
 
-#[path = "simulation/kind.rs"]
 mod kind;
-#[path = "simulation/planted.rs"]
 mod planted;
-#[path = "simulation/watches.rs"]
 mod watches;
 
 /// Whether a run with single keys was short, or had few faults or acknowledged operations.

@@ -1,14 +1,13 @@
 //! The main ways through the real program, a few seconds each: the only process tests of `make test`.
 //!
-//! They need nothing but the program. `processes/` has each subject in depth.
+//! They need nothing but the program. `tests/tests/processes/` has each subject in depth.
 
 use std::net::SocketAddr;
 
 use serde_json::Value;
 use skerry_proto::types::Ts;
 use skerry_tests::process::{Addresses, Ground, Launch, binary, ctl};
-use skerry_tests::wait::{PATIENCE, until};
-use tikv_client::{Config, RawClient, TransactionClient};
+use skerry_tests::wait::until;
 
 /// Runs a `ctl` command that must succeed, and returns its output.
 #[track_caller]
@@ -16,10 +15,6 @@ fn said(scheduler: SocketAddr, words: &str) -> String {
     let ended = ctl(scheduler, words);
     ended.assert_clean();
     ended.stdout
-}
-
-fn patient() -> Config {
-    Config::default().with_timeout(PATIENCE)
 }
 
 #[test]
@@ -46,36 +41,6 @@ fn acknowledged_writes_survive_a_kill() {
     let _playground = launch.start();
     assert_eq!(said(scheduler, "raw get raw"), "1");
     assert_eq!(said(scheduler, "txn scan"), "alice\t70\nbob\t30");
-}
-
-#[tokio::test]
-async fn the_official_rust_client_reads_and_writes_raw_pairs() {
-    let ground = Ground::new();
-    let playground = ground.replicated_playground().start();
-    let schedulers = vec![playground.addresses().scheduler.to_string()];
-    let client = RawClient::new_with_config(schedulers, patient()).await.expect("a cluster");
-    let pairs = ["a", "b", "c"].map(|key| (key.to_string(), key.to_uppercase()));
-    client.batch_put(pairs).await.expect("a put");
-    client.delete("b".to_string()).await.expect("a delete");
-    let found = client.scan("a".to_string().."z".to_string(), 10).await.expect("a scan");
-    assert_eq!(Vec::from_iter(found.iter().map(|pair| &pair.1[..])), [b"A", b"C"]);
-}
-
-#[tokio::test]
-async fn of_two_transactions_of_the_official_rust_client_on_one_key_the_first_wins() {
-    let ground = Ground::new();
-    let playground = ground.replicated_playground().start();
-    let scheduler = playground.addresses().scheduler;
-    let client = TransactionClient::new_with_config(vec![scheduler.to_string()], patient());
-    let client = client.await.expect("a cluster");
-    let mut first = client.begin_optimistic().await.expect("a timestamp");
-    let mut second = client.begin_optimistic().await.expect("a timestamp");
-    first.put("k".to_string(), "first").await.expect("it is buffered");
-    second.put("k".to_string(), "second").await.expect("it is buffered");
-    first.commit().await.expect("a commit");
-    second.commit().await.expect_err("a write conflict");
-    second.rollback().await.expect("a rollback");
-    assert_eq!(said(scheduler, "txn get k"), "first");
 }
 
 #[test]
@@ -168,7 +133,7 @@ fn a_benchmark_starts_its_own_cluster() {
 #[test]
 fn a_program_with_planted_bugs_is_not_released() {
     let mut dist =
-        std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging/dist"));
+        std::process::Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../packaging/dist"));
     let refused = dist.arg("--program").env("SKERRY_PROGRAM", binary()).output().expect("it runs");
     let reason = String::from_utf8_lossy(&refused.stderr);
     assert!(!refused.status.success() && reason.contains("has planted bugs"), "{refused:?}");

@@ -9,49 +9,27 @@
 //!
 //! `lab-tests.tsv` maps the names.
 
-#[path = "labs/generic.rs"]
 mod generic;
-#[path = "labs/kv.rs"]
 mod kv;
-#[path = "labs/kv_disk.rs"]
 mod kv_disk;
-#[path = "labs/kv_txn.rs"]
 mod kv_txn;
-#[path = "labs/raft_2aa.rs"]
 mod raft_2aa;
-#[path = "labs/raft_2ab_group.rs"]
 mod raft_2ab_group;
-#[path = "labs/raft_2ab_member.rs"]
 mod raft_2ab_member;
-#[path = "labs/raft_2ac.rs"]
 mod raft_2ac;
-#[path = "labs/raft_2c.rs"]
 mod raft_2c;
-#[path = "labs/raft_3a.rs"]
 mod raft_3a;
-#[path = "labs/raft_network.rs"]
 mod raft_network;
-#[path = "labs/scheduler_3c.rs"]
 mod scheduler_3c;
-#[path = "labs/scheduler_3c_balance.rs"]
 mod scheduler_3c_balance;
-#[path = "labs/scheduler_3c_served.rs"]
 mod scheduler_3c_served;
-#[path = "labs/store_2b.rs"]
 mod store_2b;
-#[path = "labs/store_2c.rs"]
 mod store_2c;
-#[path = "labs/store_3b.rs"]
 mod store_3b;
-#[path = "labs/threads.rs"]
 mod threads;
-#[path = "labs/txn.rs"]
 mod txn;
-#[path = "labs/txn_4a.rs"]
 mod txn_4a;
-#[path = "labs/txn_4b.rs"]
 mod txn_4b;
-#[path = "labs/txn_4c.rs"]
 mod txn_4c;
 
 use std::collections::BTreeSet;
@@ -82,7 +60,7 @@ use skerry_tests::local_cluster::single_store;
 use tonic::{Code, Request};
 
 /// The names of all labs, with the course's.
-const LAB_TESTS: &str = include_str!("../lab-tests.tsv");
+const LAB_TESTS: &str = include_str!("../../../lab-tests.tsv");
 /// The labs of the raw service choose no timestamps.
 struct NoScheduler;
 

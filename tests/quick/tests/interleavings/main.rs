@@ -1,7 +1,7 @@
 //! Tests the state that threads share under thousands of interleavings.
 //!
 //! The locks, condition variables, atomics and threads here come from the crate `shuttle`: it runs one thread at a
-//! time, and picks the next before each of these operations. `tests/build.rs` rewrites production files to use them,
+//! time, and picks the next before each of these operations. `tests/quick/build.rs` rewrites production files to use them,
 //! and each is included in a module that otherwise re-exports its crate.
 //!
 //! A test starts two to four threads and asserts an invariant. It runs under the same schedules every time: some
@@ -19,25 +19,15 @@ use shuttle::scheduler::{PctScheduler, RandomScheduler, ReplayScheduler};
 use shuttle::{Config, Runner};
 use skerry_tests::{number_from_environment, text_from_environment};
 
-#[path = "interleavings/concurrency.rs"]
 mod concurrency;
-#[path = "interleavings/disk_space.rs"]
 mod disk_space;
-#[path = "interleavings/horizon.rs"]
 mod horizon;
-#[path = "interleavings/inbox.rs"]
 mod inbox;
-#[path = "interleavings/latches.rs"]
 mod latches;
-#[path = "interleavings/local_reader.rs"]
 mod local_reader;
-#[path = "interleavings/lock_waits.rs"]
 mod lock_waits;
-#[path = "interleavings/permits.rs"]
 mod permits;
-#[path = "interleavings/read_pool.rs"]
 mod read_pool;
-#[path = "interleavings/safe_points.rs"]
 mod safe_points;
 
 /// The default number of schedules of each of the two kinds.
