@@ -8,7 +8,6 @@
 
 pub mod compare;
 pub mod page;
-pub mod profile;
 
 use std::fs::File;
 use std::io::Write;

@@ -1,6 +1,6 @@
 //! A replicated cluster in one process: stores with real engines and threads, but no sockets.
 //!
-//! For benchmarks and for tests that must show on real threads what the simulator shows in virtual time. The
+//! For tests that must show on real threads what the simulator shows in virtual time. The
 //! first regions are written to every store before they start ([`LocalCluster::start`]); messages go from one
 //! store's queue to another's; the scheduler's id allocator is a counter.
 //!
@@ -109,11 +109,6 @@ impl LocalCluster {
         let of_key = reports.values().filter(|report| report.region.contains_key(key));
         let newest = of_key.max_by_key(|report| report.region.epoch().version)?;
         Some((newest.region.clone(), newest.leader.store_id))
-    }
-
-    /// How many regions have reported a leader.
-    pub fn led(&self) -> usize {
-        self.world.reports.read().expect("no holder panics").len()
     }
 
     pub fn store(&self, store_id: u64) -> StoreHandle {
