@@ -50,7 +50,7 @@ fmt: setup ## Format the code
 golden: setup ## Record golden files anew; review the diff like code
 	@UPDATE_GOLDENFILES=1 tests/run test
 
-bench: setup ## Run the benchmarks beside their references, or one (WHAT=txn)
+bench: setup ## Run the benchmarks beside their references, or one (WHAT=watch)
 	@benches/run "$(WHAT)" $(ARGS)
 
 site: ## Build the documents as a site with search, in target/site, and check its links

@@ -3,6 +3,7 @@
 #
 #   benches/growth.sh PROGRAM [regions] [data] [lists] [histories]
 #
+# PROGRAM is the skerry to measure. The scenarios are run by $SKERRY_BENCHES, which `make bench WHAT=growth` builds.
 # For data larger than memory, limit the page cache too: systemd-run --scope -p MemoryMax=2G benches/growth.sh ...
 set -euo pipefail
 
@@ -10,10 +11,12 @@ skerry=${1:?usage: benches/growth.sh PROGRAM [CURVE...]}
 shift
 [ "$#" -gt 0 ] || set -- regions data lists histories
 
+scenario() { "${SKERRY_BENCHES:-target/debug/skerry-benches}" scenario "$@" --program "$skerry"; }
+
 # A minute, because stores with many regions resolve their timestamps only every 20 seconds.
 regions() {
   for count in 1 1000 10000 50000; do
-    "$skerry" bench scenario idle --regions "$count" --seconds 60
+    scenario idle --regions "$count" --seconds 60
     "$skerry" bench put --separate --api batch --clients 256 --regions "$count" --keys 1000000 --warm-up 3 --seconds 10
   done
 }
@@ -21,9 +24,9 @@ regions() {
 for curve in "$@"; do
   case "$curve" in
     regions) regions ;;
-    data) "$skerry" bench scenario data --data 10240 --seconds 5 ;;
-    lists) "$skerry" bench scenario lists --length 1000000 --trials 5 ;;
-    histories) "$skerry" bench scenario histories --length 100000 --trials 101 ;;
+    data) scenario data --data 10240 --seconds 5 ;;
+    lists) scenario lists --length 1000000 --trials 5 ;;
+    histories) scenario histories --length 100000 --trials 101 ;;
     *) echo "there is no curve $curve" >&2; exit 1 ;;
   esac
 done

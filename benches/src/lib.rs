@@ -7,7 +7,9 @@
 //! Values are random bytes, so compression cannot skew the results.
 
 pub mod compare;
+pub mod etcd;
 pub mod page;
+pub mod scenario;
 
 use std::fs::File;
 use std::io::Write;

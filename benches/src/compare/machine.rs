@@ -51,7 +51,6 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
     let programs = [
         ("skerry", Some(skerry_version)),
         ("etcd", first_line(Command::new("etcd").arg("--version"))),
-        ("redis", first_line(Command::new("redis-server").arg("--version"))),
     ];
     let programs = programs
         .into_iter()
@@ -77,8 +76,7 @@ pub fn describe(skerry: &Path) -> Result<Machine> {
 fn first_line(command: &mut Command) -> Option<String> {
     let output = command.output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
-    // Drop the build details that Redis appends.
-    Some(text.lines().next()?.split(" sha=").next()?.trim().to_string())
+    Some(text.lines().next()?.trim().to_string())
 }
 
 fn field(path: &str, name: &str) -> Option<String> {

@@ -1,4 +1,4 @@
-//! `make bench WHAT=compare`: compares Skerry with its peers, etcd and Redis, in one run on this machine.
+//! `make bench WHAT=compare`: compares Skerry with etcd, in one run on this machine.
 //!
 //! 1. A busy machine is refused ([`machine`]), because its results would be unreliable.
 //! 2. Each round runs every job of the [`plan`] once on fresh servers, alternating between the systems. The bare disk
@@ -8,11 +8,10 @@
 //! 4. The [`results`] are saved after each step. The file name ends in `.partial` until the run completes, so it never
 //!    replaces a complete run. Only complete runs feed the page ([`crate::page`]).
 //!
-//! All load comes from `skerry-peers` subprocesses. An interrupt is forwarded to the running one, which stops its
+//! All load comes from `skerry-benches` subprocesses. An interrupt is forwarded to the running one, which stops its
 //! servers. Only that job is lost: the round still takes its final references, and the results so far are kept. If this
-//! process is killed, the subprocess dies with it (`skerry guarded`).
+//! process is killed, the subprocess dies with it (`skerry-benches guarded`).
 
-use std::ffi::OsStr;
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
 use std::path::{Path, PathBuf};
@@ -47,7 +46,7 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(20);
 pub struct Options {
     /// The binary `skerry`.
     pub skerry: PathBuf,
-    /// The binary `skerry-peers`, which generates the load for all systems.
+    /// The binary `skerry-benches`, which generates the load for all systems.
     pub driver: PathBuf,
     /// An earlier build, to measure beside it.
     pub before: Option<PathBuf>,
@@ -240,32 +239,32 @@ fn scenarios(options: &Options, results: &mut Results, absent: &[String]) -> Res
 /// Runs the workloads of a job.
 fn load(options: &Options, job: &Job, more: &[&str]) -> Result<Vec<Sample>> {
     let seconds = options.seconds.to_string();
-    let words = [job.words, more, &["--warm-up", "1", "--seconds", &seconds]].concat();
+    let words = [&["load"], job.words, more, &["--warm-up", "1", "--seconds", &seconds]].concat();
     let mut found = run_bench(options, job, &words)?;
     serde_json::from_value(found["results"].take()).map_err(|error| error.to_string())
 }
 
-/// Runs `skerry bench` and returns its JSON output.
+/// Runs a subcommand of the driver and returns its JSON output.
 fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
     say(&format!("{} on {}", job.name, job.system));
     let failed = |error: std::io::Error| format!("{}: {error}", options.driver.display());
     // Use files: pipes could fill up, since they are not read until the child exits.
     let file = || tempfile::tempfile_in(&options.scratch).map_err(failed);
     let (mut stdout, mut stderr) = (file()?, file()?);
+    let system_flags = match &options.before {
+        Some(program) if job.system == plan::BEFORE => {
+            vec!["--program".as_ref(), program.as_os_str()]
+        }
+        _ if job.system == "etcd" => vec!["--etcd".as_ref()],
+        _ => vec!["--program".as_ref(), options.skerry.as_os_str()],
+    };
     let mut child = Command::new(&options.driver)
         .arg("guarded")
         .arg(std::process::id().to_string())
         .arg("--")
         .arg(&options.driver)
-        .arg("bench")
         .args(words)
-        .args(match &options.before {
-            Some(program) if job.system == plan::BEFORE => {
-                ["--program".as_ref(), program.as_os_str()]
-            }
-            _ if job.system == "skerry" => ["--program".as_ref(), options.skerry.as_os_str()],
-            _ => ["--target", job.system].map(OsStr::new),
-        })
+        .args(system_flags)
         .args(["--json", "--scratch"])
         .arg(&options.scratch)
         .stdin(Stdio::null())
@@ -276,7 +275,7 @@ fn run_bench(options: &Options, job: &Job, words: &[&str]) -> Result<Value> {
     let status = end_of(&mut child, options).map_err(failed)?;
     if !status.success() {
         let heard = read_output(&mut stderr).map_err(failed)?;
-        let complaint = heard.lines().rev().find_map(|line| line.strip_prefix("skerry: "));
+        let complaint = heard.lines().rev().find_map(|line| line.strip_prefix("skerry-benches: "));
         let last = heard.lines().last().unwrap_or("it said nothing");
         return Err(complaint.unwrap_or(last).to_string());
     }
@@ -314,7 +313,7 @@ fn end_of(child: &mut Child, options: &Options) -> std::io::Result<ExitStatus> {
 
 /// Prints progress.
 fn say(line: &str) {
-    eprintln!("bench-compare: {line}");
+    eprintln!("compare: {line}");
 }
 
 /// The newest results in a directory, if there are any.

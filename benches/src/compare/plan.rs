@@ -1,16 +1,16 @@
-//! The `skerry bench` invocations to run (`docs/benchmarks.md`).
+//! The loads and scenarios to run (`docs/benchmarks.md`).
 //!
-//! Skerry always runs as separate processes, like the others: three stores and a scheduler against three etcd members.
+//! Skerry always runs as separate processes, like etcd: three stores and a scheduler against three etcd members.
 //! Keys have at least 21 bytes.
 
-/// One invocation of `skerry bench`.
+/// One invocation of `skerry-benches load` or `skerry-benches scenario`.
 #[derive(Clone, Copy, Debug)]
 pub struct Job {
     /// The job's name in the results.
     pub name: &'static str,
     /// The system under test.
     pub system: &'static str,
-    /// The arguments to `skerry bench`.
+    /// The arguments to that subcommand.
     pub words: &'static [&'static str],
 }
 
@@ -56,7 +56,6 @@ pub fn jobs() -> &'static [Job] {
         job(ALONE, BEFORE, &["put", "get", "--separate", "--clients", "1", "--keys", "10000"]),
         job(ALONE, "skerry", &["put", "get", "--separate", "--clients", "1", "--keys", "10000"]),
         job(ALONE, "etcd", &["put", "get", "--clients", "1", "--keys", "10000"]),
-        job(ALONE, "redis", &["put", "get", "--clients", "1", "--keys", "10000"]),
         job(READS, "skerry", &["get", "scan", "--separate", "--keys", "20000"]),
         job(READS, "etcd", &["get", "scan", "--keys", "20000"]),
         job(ANY_REPLICA, "skerry", &["get", "--separate", "--keys", "20000", "--replica-read"]),
@@ -66,7 +65,6 @@ pub fn jobs() -> &'static [Job] {
             "skerry",
             &["put", "--separate", "--stores", "1", "--api", "batch", "--clients", "256"],
         ),
-        job(UNREPLICATED, "redis", &["put", "--clients", "200"]),
         job(BATCH_READS, "skerry", &["get", "--separate", "--api", "batch", "--clients", "256"]),
         job(
             TRANSACTIONS,

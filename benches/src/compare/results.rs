@@ -99,7 +99,7 @@ pub struct Sweep {
     pub points: Vec<(f64, Sample)>,
 }
 
-/// The output of `skerry bench scenario`.
+/// The output of `skerry-benches scenario`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Scenario {
     pub scenario: String,

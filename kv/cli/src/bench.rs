@@ -1,14 +1,14 @@
-//! `skerry bench`: measures a cluster through its client protocol, and etcd or Redis for comparison ([`peers`]).
+//! `skerry bench`: measures a cluster through its client protocol.
 //!
-//! 1. Without `--scheduler-addr`, servers are started for the run and stopped afterwards: a playground, separate
-//!    processes with `--separate`, or another system with `--target` ([`servers`]).
-//! 2. Keys are loaded if a workload reads, and accounts are opened for the [`bank`] workload.
-//! 3. Each workload runs with closed-loop clients or at a fixed rate ([`run`]). At a fixed rate, latency counts from
+//! 1. Without `--scheduler-addr`, servers are started for the run and stopped afterwards: a playground, or separate
+//!    processes with `--separate` ([`servers`]).
+//! 2. Keys are loaded if a workload reads, and accounts are opened for the `bank` workload.
+//! 3. Each workload runs with closed-loop clients or at a fixed rate ([`mod@run`]). At a fixed rate, latency counts from
 //!    when an operation was due, not when it was sent: otherwise a stall would hide the operations queued behind it.
 //! 4. Progress goes to stderr every second. The results are printed as a table or as JSON.
 //! 5. Keys written to an existing cluster are removed ([`pairs`]), unless they are kept for a later run.
 //!
-//! `skerry bench scenario` measures events instead of rates ([`scenario`]).
+//! The scenarios and the comparison with etcd in `benches/` are built from the public parts of this module.
 //!
 //! The run ends early on an interrupt or if one of its servers exits; the results so far are printed and marked as
 //! partial. If this process is killed, the kernel kills the servers ([`crate::supervisor`]).
@@ -31,27 +31,25 @@ use self::record::Outcome;
 use self::run::Run;
 use self::servers::commands::ServerSpec;
 use self::servers::{Servers, interrupted_early, read, start};
-use self::target::{System, Target};
+use self::target::{ClientOptions, System, Target};
 use self::workload::{BATCH_SIZE_MAX, REQUEST_BYTES_MAX, RunParams, Workload};
 use crate::cluster::Api;
 use crate::error::{Error, Result};
 use crate::flags::{SCHEDULER_VARIABLE, schedulers};
-use crate::peers::{self, ClientOptions};
 use crate::process::{StopSignals, say};
 use crate::security;
 use crate::text::table;
 
 mod bank;
-pub(super) mod keys;
-mod pairs;
-mod record;
-mod regions;
-mod resource_usage;
-mod run;
-mod scenario;
-mod servers;
-mod target;
-mod workload;
+pub mod keys;
+pub mod pairs;
+pub mod record;
+pub mod regions;
+pub mod resource_usage;
+pub mod run;
+pub mod servers;
+pub mod target;
+pub mod workload;
 
 /// Default number of stores.
 const STORES: u16 = 3;
@@ -59,28 +57,34 @@ const STORES: u16 = 3;
 const PLACES: u32 = 64;
 
 #[derive(Debug, Args)]
-#[command(args_conflicts_with_subcommands = true)]
+#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub(super) struct Arguments {
     #[command(subcommand)]
-    events: Option<Events>,
+    moved: Option<Moved>,
     #[command(flatten)]
     load: LoadArguments,
 }
 
+// Subcommands of earlier releases. They accept any arguments, and only say where they went.
 #[derive(Debug, Subcommand)]
-enum Events {
-    /// Measure an event: a dead store, a split, a restart...
-    Scenario(scenario::scene::Arguments),
+enum Moved {
+    /// Moved to the benchmarks in the source repository
+    #[command(hide = true, disable_help_flag = true)]
+    Scenario {
+        /// Ignored
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        _arguments: Vec<String>,
+    },
 }
 
 #[derive(Debug, Args)]
-struct LoadArguments {
+pub struct LoadArguments {
     /// Workloads to run, in order
     #[arg(value_enum, default_values = ["put", "get", "scan"])]
     workloads: Vec<Workload>,
-    /// The system to measure; etcd and Redis are started for the run
-    #[arg(long, value_enum, default_value = "skerry", hide = peers::installed().is_err())]
-    target: System,
+    /// The system to measure. Only `benches/` sets another than Skerry.
+    #[arg(skip)]
+    pub target: System,
     /// The schedulers of a running cluster, separated by commas; default: SKERRY_SCHEDULER_ADDR, unless other flags ask
     /// to start servers. With neither, servers are started
     #[arg(long, value_name = "HOST:PORT,...", conflicts_with_all = ["separate", "stores", "scratch", "program"])]
@@ -108,7 +112,7 @@ struct LoadArguments {
     scratch: Option<PathBuf>,
     /// Start the servers from another build of skerry, to compare it with this one
     #[arg(long, value_name = "FILE")]
-    program: Option<PathBuf>,
+    pub program: Option<PathBuf>,
     /// How requests are sent
     #[arg(long, value_enum, default_value = "unary")]
     api: Api,
@@ -202,8 +206,7 @@ impl LoadArguments {
     fn in_environment(mut self) -> LoadArguments {
         let is_own = self.separate || self.stores.is_some() || self.tls;
         let has_place = self.scratch.is_some() || self.config.is_some() || self.program.is_some();
-        let is_given = self.scheduler_addr.is_some() || self.target != System::Skerry;
-        if is_given || is_own || has_place {
+        if self.scheduler_addr.is_some() || is_own || has_place {
             return self;
         }
         self.scheduler_addr = crate::flags::schedulers_in_environment();
@@ -217,7 +220,7 @@ impl LoadArguments {
         let settings = self.config.as_deref().map_or_else(|| Ok(String::new()), read)?;
         Ok(ServerSpec {
             system: self.target,
-            stores: if self.target == System::Redis { 1 } else { self.stores() },
+            stores: self.stores(),
             is_separate: self.separate,
             has_tls: self.tls,
             program: self.program.clone(),
@@ -230,10 +233,8 @@ impl LoadArguments {
         ClientOptions {
             api: self.api,
             connections: self.connections.into(),
-            clients: self.clients.into(),
             patience: Duration::from_secs(self.patience.into()),
             replica_read: self.replica_read,
-            attempt: Duration::MAX,
         }
     }
 
@@ -265,9 +266,8 @@ impl LoadArguments {
     /// Rejects options that the target does not support, before anything is started.
     fn check(&self) -> Result<()> {
         let refused = |reason: String| Err(Error(reason));
-        let name = self.target.name();
-        if self.target != System::Skerry {
-            peers::installed()?;
+        if let System::Other(other) = self.target {
+            let name = other.name();
             let is_own = self.regions.is_some() || self.separate || self.replica_read;
             if self.scheduler_addr.is_some() || is_own {
                 let flags = "--scheduler-addr, --regions, --separate and --replica-read";
@@ -279,11 +279,6 @@ impl LoadArguments {
             if let Some(workload) = self.workloads.iter().find(|it| it.is_transactional()) {
                 return refused(format!("{} is not measured on {name}", workload.name()));
             }
-        }
-        if self.target == System::Redis && self.workloads.iter().any(|it| it.scans()) {
-            let reason = "redis keeps keys in no order: there is nothing to scan; name what to measure, \
-                          like put and get";
-            return refused(reason.to_string());
         }
         self.check_batches()?;
         if self.workloads.contains(&Workload::Bank) {
@@ -318,14 +313,17 @@ fn fits(spec: &ServerSpec, params: &RunParams, workloads: &[Workload]) -> Result
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
-    let runtime = crate::process::runtime(0)?;
-    match arguments.events {
-        Some(Events::Scenario(scenario)) => runtime.block_on(scenario::run(scenario)),
-        None => runtime.block_on(run_load(&arguments.load.in_environment())),
+    if arguments.moved.is_some() {
+        let advice = "scenarios have moved to Skerry's source repository: run `make bench WHAT=scenario` there \
+                      (docs/reference/bench.md)";
+        return Err(Error(advice.to_string()));
     }
+
+    crate::process::runtime(0)?.block_on(run_load(&arguments.load.in_environment()))
 }
 
-async fn run_load(arguments: &LoadArguments) -> Result<()> {
+/// Runs the workloads and prints their results.
+pub async fn run_load(arguments: &LoadArguments) -> Result<()> {
     arguments.check()?;
     let mut signals = StopSignals::catch()?;
     let mut servers = match &arguments.scheduler_addr {

@@ -17,14 +17,14 @@ const REGIONS_MAX: i32 = 1 << 20;
 
 /// How requests travel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Api {
+pub enum Api {
     /// Each as a call of its own
     Unary,
     /// Many in one message of a stream, as client libraries send them
     Batch,
 }
 
-pub(crate) struct Cluster(Client);
+pub struct Cluster(Client);
 
 impl Deref for Cluster {
     type Target = Client;
@@ -70,7 +70,7 @@ impl Cluster {
     }
 
     /// Returns a region boundary at a raw key. With API V1 it divides transactional keys there too.
-    pub(crate) fn boundary(&self, key: &[u8]) -> Vec<u8> {
+    pub fn boundary(&self, key: &[u8]) -> Vec<u8> {
         self.txn_keys().boundary(&self.raw_keys().wire(key)).into_owned()
     }
 

@@ -26,7 +26,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const NEXT_AFTER: Duration = Duration::from_secs(1);
 
 /// The body of a store's status page.
-pub(crate) async fn page(address: &str, path: &str) -> std::io::Result<String> {
+pub async fn page(address: &str, path: &str) -> std::io::Result<String> {
     Ok(response(address, path).await?.1)
 }
 
@@ -53,7 +53,7 @@ async fn response(address: &str, path: &str) -> std::io::Result<(String, String)
 /// A response together with its JSON, so that `--json` also prints the fields that this release does not know.
 #[derive(Default, Serialize)]
 #[serde(transparent)]
-pub(crate) struct WithJson<T> {
+pub struct WithJson<T> {
     #[serde(skip)]
     pub(crate) shape: T,
     pub(crate) json: Value,
@@ -86,7 +86,7 @@ fn remove_nulls(json: &mut Value) {
 }
 
 /// The JSON interface of the schedulers at these addresses.
-pub(crate) struct Http {
+pub struct Http {
     addresses: Vec<String>,
     dialer: Dialer,
     /// The index of the address that answered the last query.
@@ -97,7 +97,7 @@ pub(crate) struct Http {
 
 impl Http {
     /// A change goes to the first address that accepts a connection, a query to the first that answers it.
-    pub(crate) fn new(addresses: Vec<String>) -> Http {
+    pub fn new(addresses: Vec<String>) -> Http {
         Http { addresses, dialer: dialer(), preferred: 0.into(), standby_writer: 0 }
     }
 
@@ -106,16 +106,16 @@ impl Http {
         Http { dialer, ..self }
     }
 
-    pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         decoded(self.query(&format!("{PREFIX}{path}")).await?)
     }
 
-    /// Most changes return a sentence. Other responses are for [`decoded`].
-    pub(crate) async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
+    /// Most changes return a sentence. Other responses are for `decoded`.
+    pub async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
         self.change("POST", &format!("{PREFIX}{path}"), Some(&json!(body))).await
     }
 
-    pub(crate) async fn delete(&self, path: &str) -> Result<Value> {
+    pub async fn delete(&self, path: &str) -> Result<Value> {
         self.change("DELETE", &format!("{PREFIX}{path}"), None).await
     }
 
@@ -147,10 +147,7 @@ impl Http {
     }
 
     /// Splits regions at hexadecimal keys, and waits as long as the scheduler allows.
-    pub(crate) async fn split_regions(
-        &self,
-        split_keys: Vec<String>,
-    ) -> Result<WithJson<SplitOutcome>> {
+    pub async fn split_regions(&self, split_keys: Vec<String>) -> Result<WithJson<SplitOutcome>> {
         decoded(self.post(paths::REGIONS_SPLIT, &Split { split_keys, retry_limit: 100 }).await?)
     }
 

@@ -5,6 +5,8 @@
 //! * Stdout is for programs: a line that begins with `Ready:`, or the requested output. Logs go to stderr.
 //! * SIGINT and SIGTERM stop a process cleanly; a second signal ends it at once.
 //!
+//! The public modules are for the benchmarks in `benches/`. They are not a stable API.
+//!
 //! Layers, from the bottom:
 //!
 //! | module | purpose |
@@ -20,7 +22,6 @@
 //! | `etcd_port` | the flags and the announcement of the port for etcd's API |
 //! | `http` | the client of the scheduler's JSON interface |
 //! | `cluster` | the client as benchmarks and demos use it |
-//! | `peers` | how benchmarks reach etcd and Redis |
 //! | `supervisor` | the server processes of benchmarks and demos |
 //! | `etcd` | the tenants of etcd's API, as an admin reaches them |
 //! | `backup` | a running cluster as backups need it; scheduled backups |
@@ -57,34 +58,33 @@ macro_rules! eprintln {
 }
 
 mod backup;
-mod bench;
+pub mod bench;
 mod cert;
-mod cluster;
+pub mod cluster;
 mod config;
 mod ctl;
 mod demo;
-mod error;
+pub mod error;
 mod etcd;
 mod etcd_port;
 mod flags;
 mod heal;
-mod http;
+pub mod http;
 mod kubernetes;
 mod lifecycle;
 mod manual;
 mod monitoring;
 mod node;
-pub mod peers;
 mod playground;
-mod process;
+pub mod process;
 mod progress;
 mod ready_file;
 mod recover;
 mod scheduler;
-mod security;
+pub mod security;
 mod server;
-mod supervisor;
-mod text;
+pub mod supervisor;
+pub mod text;
 
 /// The version, with the commit if the build set one (`packaging/dist` does).
 static VERSION: LazyLock<String> = LazyLock::new(|| match option_env!("SKERRY_GIT_HASH") {

@@ -22,7 +22,7 @@ const RUNTIME_STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Signals within this time count as one: `timeout` sends two, and Ctrl-C can be pressed twice by accident.
 const SIGNAL_DEBOUNCE: Duration = Duration::from_millis(400);
 /// Prints to stdout. Ignores errors, such as a closed pipe.
-pub(crate) fn say(text: &str) {
+pub fn say(text: &str) {
     let mut output = std::io::stdout().lock();
     let _ = output.write_all(text.as_bytes()).and_then(|()| output.flush());
 }
@@ -60,7 +60,7 @@ fn trim_heap() {
     }
 }
 
-pub(crate) fn runtime(threads: u32) -> Result<Runtime> {
+pub fn runtime(threads: u32) -> Result<Runtime> {
     let threads = match threads {
         0 => cores().min(FEW_CORES).max(cores() / 2),
         threads => threads as usize,
@@ -74,7 +74,7 @@ pub(crate) fn runtime(threads: u32) -> Result<Runtime> {
 }
 
 /// Handles SIGINT and SIGTERM from the start of the process.
-pub(crate) struct StopSignals {
+pub struct StopSignals {
     interrupt: Signal,
     terminate: Signal,
     /// A directory to remove even on a forced exit.
@@ -82,14 +82,14 @@ pub(crate) struct StopSignals {
 }
 
 impl StopSignals {
-    pub(crate) fn catch() -> Result<StopSignals> {
+    pub fn catch() -> Result<StopSignals> {
         let failed = |error| Error(format!("signals cannot be caught: {error}"));
         let interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
         let terminate = signal(SignalKind::terminate()).map_err(failed)?;
         Ok(StopSignals { interrupt, terminate, temporary: None })
     }
 
-    pub(crate) async fn next(&mut self) {
+    pub async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}

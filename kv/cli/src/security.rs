@@ -70,7 +70,7 @@ pub(crate) fn scheme(config: &Config) -> &'static str {
     if config.security.tls().is_some() { "https" } else { "http" }
 }
 
-pub(crate) fn dialer() -> Dialer {
+pub fn dialer() -> Dialer {
     DIALER.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
 }
 

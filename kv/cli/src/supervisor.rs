@@ -105,11 +105,7 @@ impl Supervisor {
 }
 
 /// Returns the first of `count` consecutive ports in `range` that are neither bound nor assigned.
-pub(crate) fn free_ports(
-    range: Range<u16>,
-    count: u16,
-    is_taken: impl Fn(u16) -> bool,
-) -> Result<u16> {
+pub fn free_ports(range: Range<u16>, count: u16, is_taken: impl Fn(u16) -> bool) -> Result<u16> {
     let is_free = |port| !is_taken(port) && TcpListener::bind(("127.0.0.1", port)).is_ok();
     // Concurrent runs start searching at different ports.
     let begin = range.start + (std::process::id() % 500) as u16 * 20;
@@ -120,7 +116,7 @@ pub(crate) fn free_ports(
 
 // The arguments of `skerry guarded`.
 #[derive(Debug, Args)]
-pub(super) struct Arguments {
+pub struct Arguments {
     /// The parent's process id
     parent: i32,
     /// What to run
@@ -128,7 +124,7 @@ pub(super) struct Arguments {
     command: Vec<OsString>,
 }
 
-pub(super) fn run(arguments: Arguments) -> Result<()> {
+pub fn run(arguments: Arguments) -> Result<()> {
     ends_with_parent()?;
     // The parent may have exited before the signal was set up.
     if getppid().map(|parent| parent.as_raw_pid()) != Some(arguments.parent) {

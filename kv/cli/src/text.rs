@@ -1,7 +1,7 @@
 //! Escapes keys and values for a terminal, and parses them back.
 //!
 //! UTF-8 text is printed as is. Control characters and invalid bytes are printed as `\xNN`, and a backslash is doubled
-//! where it would be ambiguous. [`unescape`] is the inverse, so one command's output can be pasted into the next. Any
+//! where it would be ambiguous. `unescape` is the inverse, so one command's output can be pasted into the next. Any
 //! other backslash is literal: `C:\temp`.
 
 use serde_json::Value;
@@ -84,7 +84,7 @@ fn digit(byte: u8) -> Option<u8> {
 }
 
 /// Formats rows with aligned columns. The first row is the heading.
-pub(super) fn table(rows: &[Vec<String>]) -> String {
+pub fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));

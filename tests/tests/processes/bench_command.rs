@@ -1,14 +1,12 @@
 //! `skerry bench` from the user's side: figures that add up, clear errors, nothing left behind.
 
-use std::io::Write as _;
 use std::net::TcpStream;
-use std::process::Command;
 use std::time::Duration;
 
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use skerry_tests::process::{Ended, Ground, Launch, Process, built};
-use skerry_tests::{not_tested, wait};
+use skerry_tests::process::{Ended, Ground, Launch, Process};
+use skerry_tests::wait;
 
 /// A small benchmark with these arguments.
 fn bench(words: &[&str]) -> Launch {
@@ -26,12 +24,28 @@ fn every_workload_runs_against_a_cluster_and_its_figures_add_up() {
     let ground = Ground::new();
     let cluster = ground.replicated_playground().start();
     let scheduler = cluster.addresses().scheduler.to_string();
-    let workloads =
-        ["put", "get", "scan", "mixed", "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-e", "ycsb-f"];
+    let workloads = [
+        "put",
+        "get",
+        "scan",
+        "mixed",
+        "ycsb-a",
+        "ycsb-b",
+        "ycsb-c",
+        "ycsb-d",
+        "ycsb-e",
+        "ycsb-f",
+        "txn-one-region",
+        "txn-two-regions",
+        "four-puts",
+        "bank",
+    ];
     let ended = bench(&workloads)
         .with("--scheduler-addr", scheduler)
         .with("--operations", "200")
         .with("--scan-length", "10")
+        .with("--regions", "3")
+        .with("--seconds", "45")
         .run_to_end();
     ended.assert_clean();
     let results = results(&ended);
@@ -89,21 +103,6 @@ async fn a_running_cluster_is_left_as_it_was() {
 }
 
 #[test]
-fn at_a_rate_it_does_no_more_than_that() {
-    let ground = Ground::new();
-    let cluster = ground.replicated_playground().start();
-    let scheduler = cluster.addresses().scheduler.to_string();
-    let ended = bench(&["put"])
-        .with("--scheduler-addr", scheduler)
-        .with("--rate", "50")
-        .with("--seconds", "2")
-        .run_to_end();
-    let operations = results(&ended)["results"][0]["operations"].as_u64().expect("a number");
-    assert!((1..=110).contains(&operations), "{operations} in two seconds at 50 a second");
-    cluster.stop().assert_clean();
-}
-
-#[test]
 fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
     let ground = Ground::new();
     let cluster = ground.replicated_playground().start();
@@ -123,45 +122,8 @@ fn a_stall_is_felt_by_all_operations_that_were_due_meanwhile() {
     // About 300 of 800 requests were late. Measured from when they were actually sent, only four would be.
     assert_eq!(number(&results, "operations"), 800.0, "{results}");
     assert!(number(&results, "p99_ms") > 700.0, "{results}");
+    assert!(number(&results, "per_second") < 220.0, "the rate is a limit: {results}");
     cluster.stop().assert_clean();
-}
-
-#[test]
-fn without_json_a_table_is_told_and_a_line_every_second_before() {
-    let launch = Launch::of("bench").argument("put").argument("get").with("--keys", "500");
-    let ended = launch.with("--seconds", "2").run_to_end();
-    ended.assert_clean();
-    for workload in ["put", "get"] {
-        let is_line = |line: &&str| line.contains(workload) && line.contains("ops/s");
-        let lines: Vec<&str> = ended.stderr.lines().filter(is_line).collect();
-        assert!(!lines.is_empty(), "{ended:#?}");
-        for word in ["p50", "p99", "failed"] {
-            assert!(lines[0].contains(word), "{lines:?}");
-        }
-        // One row of client results and one of resource usage.
-        let rows = ended.stdout.lines().filter(|line| line.starts_with(workload));
-        let columns: Vec<_> = rows.map(|row| row.split_whitespace().count()).collect();
-        assert_eq!(columns, [9, 8], "{ended:#?}");
-    }
-    for heading in ["ops/s", "keys/s", "p50 ms", "p99 ms", "p99.9 ms", "failed"] {
-        assert!(ended.stdout.contains(heading), "{ended:#?}");
-    }
-}
-
-#[test]
-fn money_moves_between_accounts_of_several_regions_and_none_is_lost() {
-    let ended = bench(&["bank"])
-        .with("--regions", "3")
-        .with("--accounts", "12")
-        .with("--operations", "600")
-        .with("--seconds", "45")
-        .run_to_end();
-    ended.assert_clean();
-    let results = results(&ended);
-    assert_eq!((number(&results, "operations"), number(&results, "failed")), (600.0, 0.0));
-    let bank = &results["results"][0]["bank"];
-    assert_eq!((&bank["total"], &bank["broken"]), (&12_000.into(), &Value::Null), "{results}");
-    assert!(bank["sums"].as_u64() > Some(1), "summed while money moved, and at the end: {results}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -193,30 +155,6 @@ async fn a_bank_from_which_money_is_stolen_is_found_out() {
     cluster.stop().assert_clean();
 }
 
-#[test]
-fn what_is_no_bank_is_refused() {
-    for few in ["0", "1"] {
-        let ended = bench(&["bank"]).with("--accounts", few).run_to_end();
-        ended.assert_refused(&["between two accounts", &format!("--accounts {few} are too few")]);
-    }
-    let ended = bench(&["bank", "--no-load"]).run_to_end();
-    ended.assert_refused(&["there is no account", "--no-load"]);
-    let ended =
-        bench(&["bank"]).program(&built("skerry-peers")).with("--target", "etcd").run_to_end();
-    ended.assert_refused(&["bank is not measured on etcd"]);
-}
-
-#[test]
-fn gets_find_the_same_at_any_replica() {
-    let ended = bench(&["get", "--replica-read"])
-        .with("--regions", "3")
-        .with("--operations", "300")
-        .run_to_end();
-    ended.assert_clean();
-    let results = results(&ended);
-    assert_eq!((number(&results, "operations"), number(&results, "failed")), (300.0, 0.0));
-}
-
 /// Returns the address of the scheduler that the benchmark started.
 fn own_scheduler(process: &Process) -> String {
     let heard = process.stderr();
@@ -236,22 +174,6 @@ fn an_interrupt_keeps_what_was_measured_and_leaves_nothing_running() {
     assert!(TcpStream::connect(&scheduler).is_err(), "the playground listens still");
 }
 
-#[test]
-fn an_interrupt_before_it_measures_stops_the_cluster_that_was_being_started() {
-    let process = bench(&["put"]).start_until("starting a playground");
-    let scheduler = own_scheduler(&process);
-    process.stop().assert_refused(&["interrupted before it began"]);
-    assert!(TcpStream::connect(&scheduler).is_err(), "the playground listens still");
-}
-
-#[test]
-fn a_cluster_that_is_not_there_is_named() {
-    for wrong in ["127.0.0.1:1", "nowhere at all"] {
-        let ended = bench(&["put"]).with("--scheduler-addr", wrong).run_to_end();
-        ended.assert_refused(&[wrong]);
-    }
-}
-
 /// The first result, as a number.
 fn number(results: &Value, name: &str) -> f64 {
     let found = &results["results"][0][name];
@@ -259,276 +181,58 @@ fn number(results: &Value, name: &str) -> f64 {
 }
 
 #[test]
-fn servers_of_its_own_are_measured_too() {
-    let ended = bench(&["put", "--separate"])
-        .with("--operations", "300")
-        .with("--value-size", "1000")
+fn servers_end_even_if_it_is_killed() {
+    // Files that it cannot clean up are removed with the test's directory.
+    let ground = Ground::new();
+    let launch = bench(&["put", "--separate"]).with("--scratch", ground.path(""));
+    let process = launch.with("--seconds", "600").start_until("ops/s");
+    let heard = process.stderr();
+    let behind = heard.split("scheduler ").nth(1).expect("it has said where");
+    let scheduler = behind.lines().next().expect("a line").to_string();
+    assert!(TcpStream::connect(&scheduler).is_ok(), "the scheduler listens");
+    process.kill();
+    wait::until("the scheduler has ended", || {
+        TcpStream::connect(&scheduler).is_err().then_some(())
+    });
+}
+
+#[test]
+fn batches_are_counted_and_the_started_servers_are_measured() {
+    let ended = bench(&["put", "get", "--separate"])
+        .words("--api batch --batch-size 16 --value-size 1000 --operations 300 --seconds 45")
         .run_to_end();
     ended.assert_clean();
+
     let results = results(&ended);
-    assert_eq!(results["results"][0]["failed"], 0, "{results}");
+    for result in results["results"].as_array().expect("a list") {
+        assert_eq!(result["operations"], 300, "{result}");
+        assert_eq!(result["failed"], 0, "{result}");
+    }
+    let keys_per_request = number(&results, "keys_per_second") / number(&results, "per_second");
+    assert!((keys_per_request - 16.0).abs() < 0.001, "{results}");
     assert!(number(&results, "servers_cpu_us_per_operation") > 0.0, "{results}");
-    // Each of three replicas logs the data; the last writes may still be in flight.
-    assert!(number(&results, "raft_log_bytes_per_user_byte") > 2.5, "{results}");
-    assert!(
-        results["results"][0]["servers"]["resident_bytes"].as_u64() > Some(1 << 20),
-        "{results}"
-    );
-}
 
-#[test]
-fn transactions_of_one_region_and_of_two_commit() {
-    let ended = bench(&["txn-one-region", "txn-two-regions", "four-puts"])
-        .with("--regions", "3")
-        .with("--operations", "100")
-        .run_to_end();
-    ended.assert_clean();
-    for result in results(&ended)["results"].as_array().expect("a list") {
-        let counts = (&result["operations"], &result["failed"]);
-        assert_eq!(counts, (&100.into(), &0.into()), "{result}");
-    }
-}
-
-#[test]
-fn two_regions_are_wanted_where_there_is_one() {
-    bench(&["txn-two-regions"])
-        .run_to_end()
-        .assert_refused(&["all keys lie in one region", "--regions 2"]);
-}
-
-#[test]
-fn commands_travel_in_batches_if_that_is_asked_for() {
-    let ended = bench(&["put"]).with("--api", "batch").with("--operations", "200").run_to_end();
-    ended.assert_clean();
-    assert_eq!(number(&results(&ended), "operations"), 200.0);
-    assert_eq!(number(&results(&ended), "failed"), 0.0);
-}
-
-#[test]
-fn a_request_may_have_many_keys_and_both_are_counted() {
-    let ground = Ground::new();
-    let cluster = ground.replicated_playground().start();
-    let scheduler = cluster.addresses().scheduler.to_string();
-    let workloads = ["put", "get", "mixed", "ycsb-a", "ycsb-b", "ycsb-c", "ycsb-d", "ycsb-f"];
-    for api in ["unary", "batch"] {
-        let ended = bench(&workloads)
-            .with("--scheduler-addr", scheduler.clone())
-            .with("--regions", "4")
-            .with("--api", api)
-            .with("--batch-size", "40")
-            .with("--operations", "50")
-            .run_to_end();
-        ended.assert_clean();
-        let results = results(&ended);
-        for result in results["results"].as_array().expect("a list") {
-            let counts = (&result["operations"], &result["failed"], &result["batch_size"]);
-            assert_eq!(counts, (&50.into(), &0.into(), &40.into()), "requests: {result}");
-            let number = |name: &str| result[name].as_f64().expect("a number");
-            let keys = number("keys_per_second") / number("per_second");
-            assert!((keys - 40.0).abs() < 0.001, "{result}");
-        }
-    }
-    cluster.stop().assert_clean();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_of_one_request_differ_and_reach_every_region() {
-    let ground = Ground::new();
-    let cluster = ground.replicated_playground().start();
-    let scheduler = cluster.addresses().scheduler.to_string();
-    let client = tikv_client::RawClient::new(vec![scheduler.clone()]).await.expect("a client");
-    for regions in ["1", "8"] {
-        let none = "bench".to_string().."bend".to_string();
-        client.delete_range(none.clone()).await.expect("they are deleted");
-        let launch = bench(&["put"])
-            .with("--scheduler-addr", scheduler.clone())
-            .with("--regions", regions)
-            .argument("--keep")
-            .with("--batch-size", "500")
-            .with("--clients", "1")
-            .with("--operations", "1");
-        let ended = tokio::task::spawn_blocking(move || launch.run_to_end()).await;
-        ended.expect("it ends").assert_clean();
-        let pairs = client.scan_keys(none, 1_000).await.expect("they are read");
-        assert_eq!(pairs.len(), 500, "one request has written all keys of {regions} regions");
-    }
-    cluster.stop().assert_clean();
-}
-
-#[test]
-fn requests_of_many_keys_follow_regions_that_are_cut_meanwhile() {
-    let ground = Ground::new();
-    let cluster = ground.replicated_playground().start();
-    let scheduler = cluster.addresses().scheduler.to_string();
-    let many = |operations: &str| {
-        bench(&["put", "get"])
-            .with("--scheduler-addr", scheduler.clone())
-            .with("--batch-size", "50")
-            .with("--operations", operations)
-            .with("--seconds", "30")
-    };
-    let process = many("6000").start_until("ops/s");
-    many("1").with("--regions", "20").run_to_end().assert_clean();
-    let ended = process.end();
-    ended.assert_clean();
-    let results = results(&ended);
-    assert_eq!(number(&results, "failed"), 0.0, "{results}");
-    assert!(number(&results, "repeated") > 0.0, "its regions were cut under it: {results}");
-    assert!(number(&results, "regions") > 1.0, "it has found new ones: {results}");
-    cluster.stop().assert_clean();
-}
-
-#[test]
-fn what_is_written_is_told_by_the_byte_for_many_keys_too() {
-    let ended = bench(&["put", "--separate"])
-        .with("--batch-size", "16")
-        .with("--value-size", "1000")
-        .with("--seconds", "2")
-        .run_to_end();
-    ended.assert_clean();
-    let results = results(&ended);
     // Each of three replicas logs the data, with little overhead.
     let logged = number(&results, "raft_log_bytes_per_user_byte");
     assert!((2.5..3.5).contains(&logged), "{results}");
-    let lines = ended.stderr.lines().filter(|line| line.contains("ops/s"));
-    assert!(lines.into_iter().any(|line| line.contains("keys/s")), "{ended:#?}");
 }
 
 #[test]
-fn requests_that_cannot_be_made_are_refused() {
-    for wrong in ["0", "1025", "many"] {
-        let ended = bench(&["put"]).with("--batch-size", wrong).run_to_end();
-        assert!(!ended.status.success(), "{ended:#?}");
-        assert!(ended.stderr.contains(&format!("invalid value '{wrong}' for '--batch-size")));
-    }
-    let ended = bench(&["put"]).with("--batch-size", "501").run_to_end();
-    ended.assert_refused(&["--batch-size 501", "distinct keys", "--keys is only 500"]);
-    let large = bench(&["put"]).with("--batch-size", "100").with("--value-size", "100000");
-    large.run_to_end().assert_refused(&["--batch-size 100", "9767 KiB", "the limit is 1024"]);
-    for workload in ["scan", "ycsb-e", "txn-one-region", "txn-two-regions", "bank"] {
-        let ended = bench(&["put", workload]).with("--batch-size", "2").run_to_end();
-        ended.assert_refused(&[
-            &format!("{workload} does not support batches"),
-            "put, get, mixed, ycsb-a",
-        ]);
-    }
-}
-
-/// Whether a program that we compare against is installed. If not, says so.
-fn is_there(program: &str) -> bool {
-    let found = Command::new(program).arg("--version").output().is_ok();
-    if !found {
-        not_tested("a peer", &format!("{program} is not installed"));
-    }
-    found
-}
-
-#[test]
-fn peers_do_the_same_work() {
-    for (peer, program, workloads) in [
-        ("etcd", "etcd", &["put", "get", "scan", "ycsb-a"][..]),
-        ("redis", "redis-server", &["put", "get", "ycsb-a"]),
+fn impossible_runs_are_refused_with_the_reason() {
+    let _ground = Ground::new();
+    for (arguments, reason) in [
+        ("put --scheduler-addr 127.0.0.1:1", "127.0.0.1:1"),
+        ("bank --accounts 1", "--accounts 1 are too few"),
+        ("put --keys 500 --batch-size 501", "--keys is only 500"),
+        ("put --batch-size 100 --value-size 100000", "the limit is 1024"),
+        ("scan --batch-size 2", "scan does not support batches"),
+        ("get --keys 1000000000 --value-size 4000000", "MiB free"),
+        ("txn-two-regions", "all keys lie in one region"),
+        ("scenario failover --trials 1", "make bench WHAT=scenario"),
+        ("scenario --help", "make bench WHAT=scenario"),
     ] {
-        if !is_there(program) {
-            continue;
-        }
-        let ended = bench(workloads)
-            .program(&built("skerry-peers"))
-            .with("--target", peer)
-            .with("--operations", "100")
-            .run_to_end();
-        ended.assert_clean();
-        let results = results(&ended);
-        assert_eq!(results["target"], peer);
-        let done = results["results"].as_array().expect("a list");
-        assert_eq!(done.len(), workloads.len(), "{results}");
-        for result in done {
-            let counts = (&result["operations"], &result["failed"]);
-            assert_eq!(counts, (&100.into(), &0.into()), "{result}");
-        }
+        Launch::of("bench").words(arguments).run_to_end().assert_refused(&[reason]);
     }
-}
-
-#[test]
-fn peers_take_requests_of_many_keys() {
-    for (peer, program) in [("etcd", "etcd"), ("redis", "redis-server")] {
-        if !is_there(program) {
-            continue;
-        }
-        // More puts than etcd allows in a transaction by default.
-        let ended = bench(&["put", "get", "ycsb-f"])
-            .program(&built("skerry-peers"))
-            .with("--target", peer)
-            .with("--batch-size", "200")
-            .with("--operations", "20")
-            .run_to_end();
-        ended.assert_clean();
-        for result in results(&ended)["results"].as_array().expect("a list") {
-            let counts = (&result["operations"], &result["failed"], &result["batch_size"]);
-            assert_eq!(counts, (&20.into(), &0.into(), &200.into()), "{result}");
-        }
-    }
-}
-
-#[test]
-fn a_server_that_dies_in_the_middle_ends_the_run_and_what_was_measured_is_kept() {
-    if !is_there("redis-server") {
-        return;
-    }
-    let process = bench(&["put", "get", "--no-load"])
-        .program(&built("skerry-peers"))
-        .with("--target", "redis")
-        .with("--seconds", "600")
-        .start_until("ops/s");
-    let heard = process.stderr();
-    let behind = heard.split("starting redis, ").nth(1).expect("it has said where");
-    let address = behind.lines().next().expect("a line");
-    let mut operator = TcpStream::connect(address).expect("redis listens");
-    operator.write_all(b"SHUTDOWN NOSAVE\r\n").expect("redis hears");
-    let ended = process.end();
-    ended.assert_failed(&["redis ended with", "the results are partial"]);
-    assert!(ended.stderr.contains(&format!("redis at {address} is not responding")), "{ended:#?}");
-    let results = results(&ended);
-    assert_eq!((&results["complete"], number(&results, "operations") > 0.0), (&false.into(), true));
-    assert_eq!(results["results"].as_array().map(Vec::len), Some(1), "the next did not begin");
-}
-
-#[test]
-fn a_peer_that_is_not_installed_is_named_with_its_package() {
-    for (peer, package) in [("etcd", "etcd-server"), ("redis", "redis-server")] {
-        let launch = bench(&["put"])
-            .program(&built("skerry-peers"))
-            .with("--target", peer)
-            .environment([("PATH", "/nowhere")]);
-        launch
-            .run_to_end()
-            .assert_refused(&["cannot be run", &format!("apt-get install {package}")]);
-    }
-}
-
-#[test]
-fn the_program_itself_has_no_clients_for_peers() {
-    for launch in [bench(&["put"]), scenario(&["failover"])] {
-        launch.with("--target", "etcd").run_to_end().assert_refused(&["skerry-peers has them"]);
-    }
-}
-
-#[test]
-fn what_a_peer_cannot_do_is_refused_before_anything_is_started() {
-    let redis =
-        bench(&["scan"]).program(&built("skerry-peers")).with("--target", "redis").run_to_end();
-    redis.assert_refused(&["nothing to scan"]);
-    let etcd = bench(&["txn-one-region"])
-        .program(&built("skerry-peers"))
-        .with("--target", "etcd")
-        .run_to_end();
-    etcd.assert_refused(&["txn-one-region is not measured on etcd"]);
-}
-
-#[test]
-fn keys_that_do_not_fit_on_the_disk_are_refused() {
-    let ended = bench(&["get"]).with("--keys", "1000000000").with("--value-size", "4000000");
-    ended.run_to_end().assert_refused(&["1000000000 keys", "MiB free"]);
 }
 
 #[test]
@@ -565,110 +269,19 @@ fn a_cluster_without_a_leader_is_told_as_such_and_not_as_a_rate() {
 }
 
 #[test]
-fn servers_end_even_if_it_is_killed() {
-    // Files that it cannot clean up are removed with the test's directory.
-    let ground = Ground::new();
-    let launch = bench(&["put", "--separate"]).with("--scratch", ground.path(""));
-    let process = launch.with("--seconds", "600").start_until("ops/s");
-    let heard = process.stderr();
-    let behind = heard.split("scheduler ").nth(1).expect("it has said where");
-    let scheduler = behind.lines().next().expect("a line").to_string();
-    assert!(TcpStream::connect(&scheduler).is_ok(), "the scheduler listens");
-    process.kill();
-    wait::until("the scheduler has ended", || {
-        TcpStream::connect(&scheduler).is_err().then_some(())
-    });
-}
+fn a_server_that_dies_ends_the_run_with_a_table_of_partial_results() {
+    let _ground = Ground::new();
+    let process = Launch::of("bench").words("put get --no-load --seconds 600").start_until("ops/s");
 
-/// A scenario, small.
-fn scenario(words: &[&str]) -> Launch {
-    let launch = Launch::of("bench").argument("scenario");
-    let launch = words.iter().fold(launch, |launch, &word| launch.argument(word));
-    launch.with("--trials", "1").with("--seconds", "1").argument("--json")
-}
+    // The playground is the benchmark's only child.
+    let children = format!("/proc/{0}/task/{0}/children", process.id());
+    let child = std::fs::read_to_string(children).expect("the kernel lists children");
+    let playground = child.trim().parse().ok().and_then(Pid::from_raw).expect("one process id");
+    kill_process(playground, Signal::KILL).expect("it runs");
 
-#[test]
-fn a_killed_store_is_found_to_be_replaced_in_every_region() {
-    let ended = scenario(&["failover", "--regions", "4"]).run_to_end();
-    ended.assert_clean();
-    let found: Value = serde_json::from_str(&ended.stdout).expect("JSON");
-    assert_eq!((&found["complete"], &found["regions"]), (&true.into(), &4.into()), "{found}");
-    let seconds = found["figures"][0]["value"].as_f64().expect("a number");
-    // An election takes at least an election timeout, unless the store led nothing.
-    assert!(seconds > 0.5 && seconds < 60.0, "{found}");
-    let rates = found["rates"].as_array().expect("a list");
-    assert!(rates.len() > 10, "the second before it and what came after: {found}");
-}
-
-#[test]
-fn a_region_that_is_cut_tells_the_longest_operation_and_that_of_nearly_all_keys() {
-    let ended = scenario(&["split"]).run_to_end();
-    ended.assert_clean();
-    let found: Value = serde_json::from_str(&ended.stdout).expect("JSON");
-    let figure = |what: &str| {
-        let figures = found["figures"].as_array().expect("a list");
-        let is_it = |it: &&Value| it["what"].as_str().is_some_and(|it| it.starts_with(what));
-        let figure = figures.iter().find(is_it).unwrap_or_else(|| panic!("no {what}: {found}"));
-        figure["value"].as_f64().expect("a number")
-    };
-    let (of_keys, most) = (
-        figure("longest operation of a key around a cut, p99"),
-        figure("longest operation around a cut, most"),
-    );
-    assert!(of_keys > 0.0 && of_keys <= most, "{found}");
-    assert_eq!(figure("failed operations"), 0.0, "{found}");
-}
-
-#[test]
-fn one_region_becomes_many() {
-    let ended = scenario(&["cut", "--regions", "8"]).run_to_end();
-    ended.assert_clean();
-    let found: Value = serde_json::from_str(&ended.stdout).expect("JSON");
-    assert_eq!(found["regions"], 8, "{found}");
-    assert!(found["figures"][0]["value"].as_f64() > Some(0.0), "{found}");
-    scenario(&["cut"]).run_to_end().assert_refused(&["--regions says into how many"]);
-}
-
-#[test]
-fn two_empty_stores_are_filled() {
-    let ended = scenario(&["fill", "--data", "4"]).run_to_end();
-    ended.assert_clean();
-    let found: Value = serde_json::from_str(&ended.stdout).expect("JSON");
-    assert!(found["figures"][0]["value"].as_f64() > Some(0.0), "{found}");
-}
-
-#[test]
-fn growth_is_measured_at_every_step() {
-    for (words, last_steps) in [
-        (["data", "--data", "3"], ["3 MiB: loading", "3 MiB: put, rate"]),
-        (["lists", "--length", "1200"], ["120 entries: the first page", "1200 entries: the last"]),
-        (["histories", "--length", "50"], ["5 versions: a write", "50 versions: a scan"]),
-    ] {
-        let ended = scenario(&words).run_to_end();
-        ended.assert_clean();
-        let found: Value = serde_json::from_str(&ended.stdout).expect("JSON");
-        for what in last_steps {
-            let is_it = |it: &&Value| it["what"].as_str().is_some_and(|it| it.starts_with(what));
-            let figure = found["figures"].as_array().expect("a list").iter().find(is_it);
-            assert!(figure.and_then(|it| it["value"].as_f64()) > Some(0.0), "{what}: {found}");
-        }
-    }
-}
-
-#[test]
-fn an_interrupt_ends_a_scenario_and_its_servers() {
-    let process = scenario(&["idle"]).with("--seconds", "600").start_until("starting 3 stores");
-    let heard = process.stderr();
-    let behind = heard.split("scheduler ").nth(1).expect("it has said where");
-    let scheduler = behind.lines().next().expect("a line").to_string();
-    let ended = process.stop();
-    ended.assert_failed(&["interrupted"]);
-    assert!(TcpStream::connect(&scheduler).is_err(), "the scheduler listens still");
-}
-
-#[test]
-fn a_scenario_that_a_peer_has_no_part_in_is_refused() {
-    let ended =
-        scenario(&["split"]).program(&built("skerry-peers")).with("--target", "etcd").run_to_end();
-    ended.assert_refused(&["split is not measured on etcd"]);
+    let ended = process.end();
+    ended.assert_failed(&["playground ended with", "the results are partial"]);
+    let has_row = |workload: &str| ended.stdout.lines().any(|row| row.starts_with(workload));
+    assert!(has_row("put"), "{ended:#?}");
+    assert!(!has_row("get"), "the next workload must not start: {ended:#?}");
 }

@@ -7,7 +7,6 @@ mod age;
 mod backup;
 mod bad_input;
 mod bench_command;
-mod bench_compare;
 mod catching_up;
 mod clients;
 mod connect;

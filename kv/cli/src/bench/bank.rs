@@ -26,7 +26,7 @@ const FIRST_BALANCE: u64 = 1_000;
 const AMOUNT_MAX: u64 = 10;
 
 #[derive(Debug)]
-pub(super) struct Bank {
+pub struct Bank {
     accounts: u64,
     /// The expected sum of all balances.
     total: u64,

@@ -8,7 +8,7 @@
 //! Keys are numbered. Their bytes are a hash of the number, so consecutive keys are not adjacent in the store.
 
 use clap::ValueEnum;
-pub(crate) use skerry_base::random::Rng;
+pub use skerry_base::random::Rng;
 use skerry_base::time::splitmix64;
 
 /// How skewed the choice is: YCSB's constant.
@@ -19,7 +19,7 @@ pub(super) const KEY_PREFIX: &str = "bench";
 const DIGITS_MIN: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Distribution {
+pub enum Distribution {
     /// Every key is as likely as any other
     Uniform,
     /// A few keys get most requests, as in YCSB
@@ -88,7 +88,7 @@ impl Chooser {
 
 /// Returns the key for `number`: the prefix, then hex digits. Long keys are padded with random digits, because repeated
 /// bytes would be compressed away.
-pub(super) fn key_bytes(number: u64, length: usize) -> Vec<u8> {
+pub fn key_bytes(number: u64, length: usize) -> Vec<u8> {
     let mut word = splitmix64(number);
     let mut key = format!("{KEY_PREFIX}{word:016x}").into_bytes();
     let least = key.len();
@@ -101,7 +101,7 @@ pub(super) fn key_bytes(number: u64, length: usize) -> Vec<u8> {
 }
 
 /// Returns the key at the fraction `place` (0 to 1) of the key space.
-pub(super) fn key_at(place: f64) -> Vec<u8> {
+pub fn key_at(place: f64) -> Vec<u8> {
     format!("{KEY_PREFIX}{:016x}", (place * u64::MAX as f64) as u64).into_bytes()
 }
 
@@ -112,7 +112,7 @@ pub(super) fn is_key(key: &[u8]) -> bool {
 }
 
 /// Returns an incompressible value.
-pub(crate) fn value_bytes(rng: &mut Rng, length: usize) -> Vec<u8> {
+pub fn value_bytes(rng: &mut Rng, length: usize) -> Vec<u8> {
     let mut value = Vec::with_capacity(length + 7);
     while value.len() < length {
         value.extend_from_slice(&rng.draw().to_le_bytes());

@@ -65,7 +65,7 @@ async fn delete_all(
 /// Concurrent requests while loading.
 const LOADERS: usize = 8;
 /// Writes every key once, from number `first` on.
-pub(super) async fn load(
+pub async fn load(
     params: &RunParams,
     first: u64,
     target: &Arc<Target>,
@@ -86,8 +86,7 @@ pub(super) async fn load(
                 (key_bytes(number, params.key_size), Bytes::from(value))
             };
             let pairs: Vec<_> = numbers.map(&mut pair).collect();
-            let loader = (next / batch) as usize;
-            tasks.spawn(async move { target.put_many(loader, pairs).await });
+            tasks.spawn(async move { target.put_many(pairs).await });
             next = end;
         }
         joined(tasks.join_next().await)?;

@@ -87,7 +87,7 @@ pub(super) fn take(slots: &[Slot]) -> Window {
 
 /// The results of a finished or interrupted workload.
 #[derive(Debug)]
-pub(super) struct Outcome {
+pub struct Outcome {
     pub(super) workload: String,
     pub(super) clients: usize,
     pub(super) took: Duration,
@@ -160,7 +160,7 @@ impl Outcome {
         ]
     }
 
-    pub(super) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         json!({
             "workload": self.workload,
             "clients": self.clients,

@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(100);
 const TIME_MAX: Duration = Duration::from_secs(300);
 
 /// Splits at `count - 1` keys, and waits until every region has its `replicas` and a leader.
-pub(super) async fn cut(
+pub async fn cut(
     schedulers: &[String],
     cluster: &Cluster,
     count: u64,

@@ -7,13 +7,13 @@ use crate::http::page;
 
 /// The resources that a set of processes has used since they started.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(super) struct ResourceUsage {
+pub struct ResourceUsage {
     /// CPU seconds.
-    pub(super) cpu: f64,
+    pub cpu: f64,
     /// Bytes written to disk.
-    pub(super) written: u64,
+    pub written: u64,
     /// Bytes in memory now.
-    pub(super) resident: u64,
+    pub resident: u64,
 }
 
 impl ResourceUsage {
@@ -27,7 +27,7 @@ impl ResourceUsage {
     }
 
     /// Returns the usage since `before`. Memory is the current value, not a difference.
-    pub(super) fn since(&self, before: &ResourceUsage) -> ResourceUsage {
+    pub fn since(&self, before: &ResourceUsage) -> ResourceUsage {
         ResourceUsage {
             cpu: self.cpu - before.cpu,
             written: self.written.saturating_sub(before.written),

@@ -28,7 +28,7 @@ const GRACE: Duration = Duration::from_secs(1);
 /// Random keys tried to find one in another region.
 const OTHER_REGION_TRIES: u32 = 200;
 
-pub(super) struct Run {
+pub struct Run {
     workload: Workload,
     target: Arc<Target>,
     interrupted: Arc<AtomicBool>,
@@ -46,7 +46,7 @@ pub(super) struct Run {
 }
 
 impl Run {
-    pub(super) fn new(
+    pub fn new(
         workload: Workload,
         params: &RunParams,
         target: &Arc<Target>,
@@ -70,7 +70,7 @@ impl Run {
     }
 
     /// Runs the workload to its end, or until one of `servers` exits.
-    pub(super) async fn measure(self: Arc<Run>, mut servers: Option<&mut Servers>) -> Outcome {
+    pub async fn measure(self: Arc<Run>, mut servers: Option<&mut Servers>) -> Outcome {
         let clock = SystemClock;
         let statuses = servers.as_deref().map(Servers::status_addresses).unwrap_or_default();
         let mut clients = JoinSet::new();
@@ -194,13 +194,13 @@ impl Run {
                 if self.is_over.load(Ordering::Relaxed) {
                     return;
                 }
-                let done = self.operate(number, &mut rng).await;
+                let done = self.operate(&mut rng).await;
                 // Measure from the due time, so that a stall also counts against the operations queued behind it.
                 self.record(number, done, clock.monotonic() - due).await;
                 due += pace;
             } else {
                 let began = clock.monotonic();
-                let done = self.operate(number, &mut rng).await;
+                let done = self.operate(&mut rng).await;
                 self.record(number, done, clock.monotonic() - began).await;
             }
         }
@@ -218,19 +218,19 @@ impl Run {
         }
     }
 
-    async fn operate(&self, client: usize, rng: &mut Rng) -> Result<()> {
+    async fn operate(&self, rng: &mut Rng) -> Result<()> {
         let (operation, number) = self.plan.next(rng);
         if self.params.batch_size > 1 {
-            return self.operate_on_many(client, operation, number, rng).await;
+            return self.operate_on_many(operation, number, rng).await;
         }
         let key = key_bytes(number, self.params.key_size);
-        let put = async |rng: &mut Rng| self.target.put(client, &key, self.value(rng)).await;
+        let put = async |rng: &mut Rng| self.target.put(&key, self.value(rng)).await;
         match operation {
-            Operation::Get => self.target.get(client, &key).await.map(drop),
+            Operation::Get => self.target.get(&key).await.map(drop),
             Operation::Put | Operation::Insert => put(rng).await,
             Operation::Scan => self.target.scan(&key, self.params.scan_length).await.map(drop),
             Operation::ReadModifyWrite => {
-                self.target.get(client, &key).await?;
+                self.target.get(&key).await?;
                 put(rng).await
             }
             Operation::WriteTogether => {
@@ -244,7 +244,7 @@ impl Run {
             }
             Operation::FourPuts => {
                 let other = self.in_another_region(&key, rng)?;
-                let mut put = |key| self.target.put(client, key, self.value(rng));
+                let mut put = |key| self.target.put(key, self.value(rng));
                 // Prewrites go side by side, commits one after the other.
                 tokio::try_join!(put(&key), put(&other))?;
                 put(&key).await?;
@@ -258,7 +258,6 @@ impl Run {
     /// Like `operate`, for a batch of keys in one request (two for a read-modify-write).
     async fn operate_on_many(
         &self,
-        client: usize,
         operation: Operation,
         number: u64,
         rng: &mut Rng,
@@ -267,11 +266,11 @@ impl Run {
         let size = self.params.key_size;
         let keys: Vec<_> = numbers.into_iter().map(|number| key_bytes(number, size)).collect();
         if matches!(operation, Operation::Get | Operation::ReadModifyWrite) {
-            self.target.get_many(client, keys.clone()).await?;
+            self.target.get_many(keys.clone()).await?;
         }
         if operation != Operation::Get {
             let pairs = keys.into_iter().map(|key| (key, self.value(rng))).collect();
-            self.target.put_many(client, pairs).await?;
+            self.target.put_many(pairs).await?;
         }
         Ok(())
     }

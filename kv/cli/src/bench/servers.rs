@@ -1,7 +1,7 @@
-//! Server processes that live for one benchmark: Skerry (one process or several), etcd or Redis. Their command lines
-//! are in [`commands`].
+//! Server processes that live for one benchmark: Skerry (one process or several), or a system that it is compared
+//! with. Their command lines are in [`commands`].
 //!
-//! 1. [`Servers::start`] starts every process under a [`Supervisor`].
+//! 1. [`Servers::start`] starts every process under a `Supervisor`.
 //! 2. [`Servers::ready`] waits until clients can be served.
 //! 3. A scenario may [`Servers::kill`] and [`Servers::restart`] one of them.
 //! 4. Dropping [`Servers`] kills the processes and removes the directory.
@@ -14,18 +14,16 @@ use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
 use skerry_server::scheduler_client::SchedulerClient;
-use tokio::net::TcpStream;
 
 use self::commands::{ServerCommand, ServerSpec};
 use super::resource_usage::ResourceUsage;
 use super::target::System;
 use crate::error::{Error, Result};
-use crate::peers;
 use crate::process::StopSignals;
 use crate::security::dialer;
 use crate::supervisor::{Supervisor, free_ports};
 
-pub(super) mod commands;
+pub mod commands;
 
 /// Polling interval while waiting for readiness.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -34,7 +32,7 @@ const START_TIME_MAX: Duration = Duration::from_secs(60);
 /// High enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
 
-pub(super) struct Servers {
+pub struct Servers {
     spec: ServerSpec,
     servers: Vec<ServerCommand>,
     supervisor: Supervisor,
@@ -42,7 +40,7 @@ pub(super) struct Servers {
 
 impl Servers {
     /// Starts all servers without waiting for them to be ready.
-    pub(super) fn start(spec: &ServerSpec) -> Result<Servers> {
+    pub fn start(spec: &ServerSpec) -> Result<Servers> {
         let mut supervisor = Supervisor::new(&spec.scratch, "skerry-bench-", spec.has_tls)?;
         let servers = commands::calls(spec, supervisor.directory())?;
         for call in &servers {
@@ -52,52 +50,52 @@ impl Servers {
     }
 
     /// The addresses that clients connect to first: the scheduler's, or those of all members.
-    pub(super) fn addresses(&self) -> Vec<String> {
+    pub fn addresses(&self) -> Vec<String> {
         let all = self.servers.iter().map(|server| server.address.clone());
         match self.spec.system {
             System::Skerry => all.take(1).collect(),
-            System::Etcd | System::Redis => all.collect(),
+            System::Other(_) => all.collect(),
         }
     }
 
     /// The names of the servers that hold data, in start order.
-    pub(super) fn stores(&self) -> Vec<String> {
+    pub fn stores(&self) -> Vec<String> {
         let names = self.servers.iter().map(|server| server.name.clone());
         names.filter(|name| name != commands::SCHEDULER).collect()
     }
 
     /// Where the server of this name serves clients.
-    pub(super) fn address(&self, name: &str) -> Result<String> {
+    pub fn address(&self, name: &str) -> Result<String> {
         Ok(self.servers[self.place(name)?].address.clone())
     }
 
     /// The total resource usage of the running servers.
-    pub(super) fn resource_usage(&self) -> ResourceUsage {
+    pub fn resource_usage(&self) -> ResourceUsage {
         let running =
             self.servers.iter().filter_map(|server| self.supervisor.process_id(&server.name));
         ResourceUsage::of(&running.collect::<Vec<_>>())
     }
 
-    pub(super) fn resource_usage_of(&self, name: &str) -> Result<ResourceUsage> {
+    pub fn resource_usage_of(&self, name: &str) -> Result<ResourceUsage> {
         self.place(name)?;
         Ok(ResourceUsage::of(self.supervisor.process_id(name).as_slice()))
     }
 
-    pub(super) fn status_addresses(&self) -> Vec<String> {
+    pub fn status_addresses(&self) -> Vec<String> {
         self.servers.iter().flat_map(|server| server.statuses.clone()).collect()
     }
 
-    pub(super) fn directory(&self) -> &Path {
+    pub fn directory(&self) -> &Path {
         self.supervisor.directory()
     }
 
     /// Fails if a server has exited unexpectedly.
-    pub(super) fn expect_running(&mut self) -> Result<()> {
+    pub fn expect_running(&mut self) -> Result<()> {
         self.first_unready().map(drop)
     }
 
     /// Waits until all servers are ready and every region has its replicas and a leader.
-    pub(super) async fn ready(&mut self) -> Result<()> {
+    pub async fn ready(&mut self) -> Result<()> {
         let clock = SystemClock;
         let began = clock.monotonic();
         loop {
@@ -115,20 +113,20 @@ impl Servers {
     }
 
     /// Kills a server with SIGKILL.
-    pub(super) fn kill(&mut self, name: &str) -> Result<()> {
+    pub fn kill(&mut self, name: &str) -> Result<()> {
         self.place(name)?;
         self.supervisor.kill(name);
         Ok(())
     }
 
     /// Restarts a killed server on its data, without waiting for it to be ready.
-    pub(super) fn restart(&mut self, name: &str) -> Result<()> {
+    pub fn restart(&mut self, name: &str) -> Result<()> {
         let call = &self.servers[self.place(name)?];
         self.supervisor.start(name, &call.program, &call.words)
     }
 
     /// Starts another Skerry store and returns its name.
-    pub(super) fn add_store(&mut self) -> Result<String> {
+    pub fn add_store(&mut self) -> Result<String> {
         let scheduler = self.address(commands::SCHEDULER)?;
         let number = self.stores().len() as u16 + 1;
         let ports = free_ports(commands::PORTS, 2, |port| self.holds(port))?;
@@ -182,21 +180,15 @@ impl Servers {
                     .err()
                     .map(|error| error.to_string())
             }
-            System::Etcd => {
-                let leader = async { peers::installed()?.etcd_leader(&self.addresses()).await };
-                leader.await.err().map(|error| error.to_string())
-            }
-            System::Redis => {
-                let address = self.addresses().remove(0);
-                let refused = TcpStream::connect(&address).await.err();
-                refused.map(|error| format!("redis does not listen at {address}: {error}"))
+            System::Other(other) => {
+                other.leader(&self.addresses()).await.err().map(|error| error.to_string())
             }
         }
     }
 }
 
 /// Checks that every region has a leader and `replicas` caught-up replicas.
-pub(super) async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<()> {
+pub async fn check_replicated(scheduler: &[String], replicas: usize) -> Result<()> {
     let scheduler = SchedulerClient::connect_with(scheduler, dialer()).await?;
     let regions = scheduler.regions(b"", REGIONS_MAX).await?;
     let is_led = |it: &&skerry_proto::pdpb::Region| it.leader.is_some_and(|peer| peer.id != 0);
@@ -214,13 +206,13 @@ pub(super) async fn check_replicated(scheduler: &[String], replicas: usize) -> R
     }
 }
 
-pub(super) fn read(path: &Path) -> Result<String> {
+pub fn read(path: &Path) -> Result<String> {
     std::fs::read_to_string(path)
         .map_err(|error| Error(format!("{} cannot be read: {error}", path.display())))
 }
 
 /// Starts the servers and waits until they are ready.
-pub(super) async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Servers> {
+pub async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Result<Servers> {
     let mut servers = Servers::start(spec)?;
     let addresses = servers.addresses().join(",");
     match spec.system {
@@ -228,7 +220,7 @@ pub(super) async fn start(spec: &ServerSpec, signals: &mut StopSignals) -> Resul
             eprintln!("starting {} stores, scheduler {addresses}", spec.stores);
         }
         System::Skerry => eprintln!("starting a playground, scheduler {addresses}"),
-        peer => eprintln!("starting {}, {addresses}", peer.name()),
+        System::Other(other) => eprintln!("starting {}, {addresses}", other.name()),
     }
     tokio::select! {
         ready = servers.ready() => ready?,

@@ -1,97 +1,135 @@
-//! One client interface for Skerry, etcd and Redis, so that all three get the same load.
+//! One client interface for Skerry and the systems that it is compared with, so that all get the same load.
+//!
+//! This program measures only Skerry. `benches/src/etcd.rs` implements [`OtherSystem`] for etcd.
+
+use std::fmt::Debug;
+use std::path::Path;
+use std::time::Duration;
 
 use bytes::Bytes;
-use clap::ValueEnum;
 
+use super::servers::commands::ServerCommand;
 use crate::cluster::{Api, Cluster};
 use crate::error::{Error, Result};
-use crate::peers::{self, ClientOptions, Peer};
 
 /// The system under test.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum System {
-    /// Skerry itself
+#[derive(Clone, Copy, Debug, Default)]
+pub enum System {
+    #[default]
     Skerry,
-    /// etcd: linearizable reads and writes, three members
-    Etcd,
-    /// Redis, not replicated, every write synced
-    Redis,
+    Other(&'static dyn OtherSystem),
 }
 
 impl System {
-    pub(super) fn name(self) -> String {
-        self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
+    pub fn name(self) -> &'static str {
+        match self {
+            System::Skerry => "skerry",
+            System::Other(other) => other.name(),
+        }
     }
 }
 
+/// How to start and reach a system that Skerry is compared with.
+#[tonic::async_trait]
+pub trait OtherSystem: Debug + Sync {
+    fn name(&self) -> &'static str;
+    /// Returns the command lines of a cluster of `count` members, which keep their data in `directory`.
+    fn commands(&self, count: u16, directory: &Path) -> Result<Vec<ServerCommand>>;
+    /// Returns the leader's index in `members`. Fails unless all members respond and agree.
+    async fn leader(&self, members: &[String]) -> Result<usize>;
+    fn connect(&self, members: &[String], options: ClientOptions) -> Result<Box<dyn OtherClient>>;
+}
+
+/// A client of an [`OtherSystem`].
+#[tonic::async_trait]
+pub trait OtherClient: Send + Sync {
+    async fn get(&self, key: &[u8]) -> Result<Option<Bytes>>;
+    async fn put(&self, key: &[u8], value: Bytes) -> Result<()>;
+    /// Reads up to `limit` pairs from `key` on. Returns how many there are.
+    async fn scan(&self, key: &[u8], limit: u32) -> Result<usize>;
+    /// Writes many pairs with one request.
+    async fn put_many(&self, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()>;
+    /// Reads many keys with one request. Returns how many exist.
+    async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize>;
+    /// Retries so far.
+    fn repeated(&self) -> u64;
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct ClientOptions {
+    pub api: Api,
+    /// Connections to each server that all clients share.
+    pub connections: usize,
+    /// How long an operation is retried.
+    pub patience: Duration,
+    /// Spreads Skerry's gets over all replicas.
+    pub replica_read: bool,
+}
+
 /// A system with its clients.
-pub(super) enum Target {
+pub enum Target {
     Skerry(Box<Cluster>),
-    Peer(Box<dyn Peer>),
+    Other(Box<dyn OtherClient>),
 }
 
 impl Target {
-    pub(super) async fn connect(
+    pub async fn connect(
         system: System,
         addresses: &[String],
         options: ClientOptions,
     ) -> Result<Target> {
-        let ClientOptions { api, connections, patience, replica_read, .. } = options;
-        if system != System::Skerry && api == Api::Batch {
-            return Err(Error(format!("{} has no batch commands", system.name())));
-        }
-        Ok(match system {
+        match system {
             System::Skerry => {
+                let ClientOptions { api, connections, patience, replica_read } = options;
                 let cluster = Cluster::connect(addresses, api, connections, patience).await?;
-                Target::Skerry(Box::new(cluster.reading_anywhere(replica_read)))
+                Ok(Target::Skerry(Box::new(cluster.reading_anywhere(replica_read))))
             }
-            System::Etcd => Target::Peer(peers::installed()?.etcd(addresses, options)?),
-            System::Redis => Target::Peer(peers::installed()?.redis(&addresses[0], options)?),
-        })
+            System::Other(other) => Ok(Target::Other(other.connect(addresses, options)?)),
+        }
     }
 
     /// Returns the Skerry client, or an error if the target is another system.
-    pub(super) fn own(&self) -> Result<&Cluster> {
+    pub fn own(&self) -> Result<&Cluster> {
         match self {
             Target::Skerry(cluster) => Ok(cluster),
             _ => Err(Error("this is measured on Skerry alone".to_string())),
         }
     }
 
-    pub(super) async fn get(&self, client: usize, key: &[u8]) -> Result<Option<Bytes>> {
+    pub(super) async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.get(key).await?.map(Bytes::from)),
-            Target::Peer(peer) => peer.get(client, key).await,
+            Target::Other(client) => client.get(key).await,
         }
     }
 
-    pub(super) async fn put(&self, client: usize, key: &[u8], value: Bytes) -> Result<()> {
+    pub async fn put(&self, key: &[u8], value: Bytes) -> Result<()> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.put(key, value).await?),
-            Target::Peer(peer) => peer.put(client, key, value).await,
+            Target::Other(client) => client.put(key, value).await,
         }
     }
 
     pub(super) async fn scan(&self, key: &[u8], limit: u32) -> Result<usize> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.scan(key, "", limit as usize).await?.len()),
-            Target::Peer(peer) => peer.scan(key, limit).await,
+            Target::Other(client) => client.scan(key, limit).await,
         }
     }
 
     /// Writes many pairs in one request. For Skerry, that is one concurrent request per region.
-    pub(super) async fn put_many(&self, client: usize, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
+    pub(super) async fn put_many(&self, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.put_many(pairs).await?),
-            Target::Peer(peer) => peer.put_many(client, pairs).await,
+            Target::Other(client) => client.put_many(pairs).await,
         }
     }
 
     /// Reads many keys, batched like `put_many`. Returns how many exist.
-    pub(super) async fn get_many(&self, client: usize, keys: Vec<Vec<u8>>) -> Result<usize> {
+    pub(super) async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize> {
         match self {
             Target::Skerry(cluster) => Ok(cluster.get_many(keys).await?.len()),
-            Target::Peer(peer) => peer.get_many(client, keys).await,
+            Target::Other(client) => client.get_many(keys).await,
         }
     }
 
@@ -99,7 +137,7 @@ impl Target {
     pub(super) fn repeated(&self) -> u64 {
         match self {
             Target::Skerry(cluster) => cluster.retries(),
-            Target::Peer(peer) => peer.repeated(),
+            Target::Other(client) => client.repeated(),
         }
     }
 
@@ -107,7 +145,7 @@ impl Target {
     pub(super) fn regions(&self) -> usize {
         match self {
             Target::Skerry(cluster) => cluster.regions().count(),
-            Target::Peer(_) => 1,
+            Target::Other(_) => 1,
         }
     }
 }

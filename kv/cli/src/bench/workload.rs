@@ -10,7 +10,7 @@ use super::keys::{Chooser, Distribution, Rng};
 
 /// A mix of operations. The `Ycsb` variants follow YCSB's core workloads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Workload {
+pub enum Workload {
     /// Overwrite keys
     Put,
     /// Read keys
@@ -64,7 +64,7 @@ pub(super) enum Operation {
 type Mix = [(u64, Operation); 2];
 
 impl Workload {
-    pub(super) fn name(self) -> String {
+    pub fn name(self) -> String {
         self.to_possible_value().map_or_else(String::new, |value| value.get_name().to_string())
     }
 
@@ -83,8 +83,7 @@ impl Workload {
         matches!(self, Workload::TxnTwoRegions | Workload::FourPuts)
     }
 
-    /// Whether the target must keep keys ordered.
-    pub(super) fn scans(self) -> bool {
+    fn scans(self) -> bool {
         matches!(self, Workload::Scan | Workload::YcsbE)
     }
 
@@ -198,33 +197,33 @@ impl Plan {
 /// Maximum pairs per request while loading.
 const LOAD_BATCH: u64 = 256;
 /// Maximum keys per request. etcd is configured to accept as many.
-pub(super) const BATCH_SIZE_MAX: u64 = 1_024;
+pub const BATCH_SIZE_MAX: u64 = 1_024;
 /// Maximum key and value bytes per batch request: below the limit of every measured system.
 pub(super) const REQUEST_BYTES_MAX: u64 = 1 << 20;
 /// Parameters of a run, common to all workloads.
 #[derive(Clone, Debug)]
-pub(super) struct RunParams {
-    pub(super) clients: usize,
+pub struct RunParams {
+    pub clients: usize,
     /// Keys per operation, for workloads that support batches.
-    pub(super) batch_size: usize,
-    pub(super) keys: u64,
-    pub(super) key_size: usize,
-    pub(super) value_size: usize,
-    pub(super) distribution: Option<Distribution>,
-    pub(super) reads: u64,
-    pub(super) scan_length: u32,
-    pub(super) warm_up: Duration,
-    pub(super) time: Duration,
-    pub(super) operations: Option<u64>,
-    pub(super) rate: Option<u64>,
-    pub(super) seed: u64,
+    pub batch_size: usize,
+    pub keys: u64,
+    pub key_size: usize,
+    pub value_size: usize,
+    pub distribution: Option<Distribution>,
+    pub reads: u64,
+    pub scan_length: u32,
+    pub warm_up: Duration,
+    pub time: Duration,
+    pub operations: Option<u64>,
+    pub rate: Option<u64>,
+    pub seed: u64,
     /// Suppresses progress output.
-    pub(super) is_quiet: bool,
+    pub is_quiet: bool,
 }
 
 impl RunParams {
     /// Bytes of a key and its value.
-    pub(super) fn pair_bytes(&self) -> u64 {
+    pub fn pair_bytes(&self) -> u64 {
         (self.key_size + self.value_size) as u64
     }
 

@@ -24,7 +24,6 @@ const TENANTS: &str = "needs tenants; tests/tests/processes/security/quotas.rs r
 const SILENT: &str = "the store must have not responded for 20 seconds";
 
 pub(super) const LISTED: &[(&str, Care)] = &[
-    ("skerry bench scenario failover --regions 1000", Understood("takes minutes")),
     (
         "target/debug/skerry demo ...",
         Understood("tests/tests/processes/demo.rs runs it, half a minute"),
@@ -74,11 +73,10 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("import socket ...", Left(CONTAINER)),
     ("--release", Left("a flag of cargo")),
     ("--max-request-bytes", Left("a flag of etcd")),
-    ("--force", Left("a flag of benches/src/bin/bench-compare.rs")),
+    ("--force", Left("a flag of benches/src/main.rs")),
     ("pip install tikv- ...", Left("tests/src/python.rs installs these packages")),
     ("etcdctl --endpoints 127.0.0.1:20200 ...", Left("tests/clients/etcd/lock_test.go types it")),
     ("go get ...", Left("tests/tests/processes/languages.rs builds with that version")),
-    ("apt-get ...", Left("installs packages, as root")),
     ("perf record ...", Left("profiles processes that the user chooses")),
 ];
 

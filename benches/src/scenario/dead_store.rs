@@ -6,16 +6,15 @@
 use std::collections::BTreeMap;
 
 use skerry_base::time::{Clock, SystemClock};
+use skerry_cli::bench::keys::key_at;
+use skerry_cli::bench::target::System;
+use skerry_cli::cluster::Cluster;
+use skerry_cli::error::{Error, Result};
+use skerry_cli::security::dialer;
 use skerry_server::scheduler_client::SchedulerClient;
 
 use super::clients::{Background, put_everywhere};
 use super::scene::{Report, Scene};
-use crate::bench::keys::key_at;
-use crate::bench::target::System;
-use crate::cluster::Cluster;
-use crate::error::{Error, Result};
-use crate::peers;
-use crate::security::dialer;
 
 /// High enough to list all regions.
 const REGIONS_MAX: i32 = 1 << 20;
@@ -54,8 +53,8 @@ pub(super) async fn play(scene: &mut Scene<'_>, report: &mut Report) -> Result<(
 /// Returns the name of the server with the most leaders.
 async fn leading(scene: &Scene<'_>) -> Result<String> {
     let addresses = scene.servers.addresses();
-    if scene.arguments.target == System::Etcd {
-        let place = peers::installed()?.etcd_leader(&addresses).await?;
+    if let System::Other(other) = scene.arguments.system() {
+        let place = other.leader(&addresses).await?;
         return Ok(scene.servers.stores().swap_remove(place));
     }
     let address = leading_store(&addresses, scene.target.own()?).await?.1;

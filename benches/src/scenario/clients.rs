@@ -7,11 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::{Clock, SystemClock};
+use skerry_cli::bench::keys::{Rng, key_at, key_bytes, value_bytes};
+use skerry_cli::bench::target::Target;
+use skerry_cli::error::{Error, Result};
 use tokio::task::JoinSet;
-
-use crate::bench::keys::{Rng, key_at, key_bytes, value_bytes};
-use crate::bench::target::Target;
-use crate::error::{Error, Result};
 
 /// Number of distinct keys written.
 const KEYS: u64 = 100_000;
@@ -62,7 +61,7 @@ async fn write(target: Arc<Target>, is_over: Arc<AtomicBool>, number: usize) -> 
         let key = rng.draw() % KEYS;
         let value = Bytes::from(value_bytes(&mut rng, VALUE_BYTES));
         let began = clock.monotonic();
-        let is_done = target.put(number, &key_bytes(key, 0), value).await.is_ok();
+        let is_done = target.put(&key_bytes(key, 0), value).await.is_ok();
         seen.push(Sample { key, began, took: clock.monotonic() - began, is_done });
     }
     seen
@@ -134,7 +133,7 @@ pub(super) async fn put_everywhere(target: &Arc<Target>, parts: u64) -> Result<V
         let target = target.clone();
         puts.spawn(async move {
             let key = key_at((part as f64 + 0.5) / parts as f64);
-            let done = target.put(part as usize, &key, Bytes::from_static(b"there")).await;
+            let done = target.put(&key, Bytes::from_static(b"there")).await;
             done.map(|()| SystemClock.monotonic())
         });
     }

@@ -4,6 +4,10 @@
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
+use skerry_cli::bench::keys::key_at;
+use skerry_cli::bench::regions;
+use skerry_cli::error::{Error, Result};
+use skerry_cli::http::Http;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::NewBalancer;
 use skerry_scheduler::api::shapes::RegionsShape;
@@ -11,10 +15,6 @@ use skerry_scheduler::api::shapes::RegionsShape;
 use super::clients::Background;
 use super::dead_store::leading_store;
 use super::scene::{Report, Scene};
-use crate::bench::keys::key_at;
-use crate::bench::regions;
-use crate::error::{Error, Result};
-use crate::http::Http;
 
 /// How long latency is observed after a split.
 const AFTER_CUT: Duration = Duration::from_millis(500);

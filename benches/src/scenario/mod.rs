@@ -1,4 +1,4 @@
-//! `skerry bench scenario`: measures, from outside the cluster, how an event affects clients.
+//! `make bench WHAT=scenario`: measures, from outside the cluster, how an event affects clients.
 //!
 //! 1. Servers are started as separate processes, and the keys are split into regions.
 //! 2. The event happens while clients write, or just before.
@@ -6,32 +6,31 @@
 //!
 //! | scenario | what happens | module |
 //! | --- | --- | --- |
-//! | `failover` | the store with the most leaders is killed | [`dead_store`] |
-//! | `leader-eviction` | all leaders are evicted from a store | [`moves`] |
-//! | `split` | a region under write load is split repeatedly | [`moves`] |
-//! | `cut` | a region under write load is split into many at once | [`moves`] |
-//! | `restart` | a store is killed and restarted | [`dead_store`] |
-//! | `fill` | two empty stores join one that has data | [`fill`] |
-//! | `fill-unlimited` | the same, without the snapshot rate limit | [`fill`] |
-//! | `idle` | nothing | [`quiet`] |
-//! | `timestamps` | many clients request timestamps | [`quiet`] |
-//! | `data` | the amount of data grows | [`growth`] |
-//! | `lists` | lists of keys grow, and are emptied | [`growth`] |
-//! | `histories` | one key gets more and more versions | [`growth`] |
+//! | `failover` | the store with the most leaders is killed | `dead_store` |
+//! | `leader-eviction` | all leaders are evicted from a store | `moves` |
+//! | `split` | a region under write load is split repeatedly | `moves` |
+//! | `cut` | a region under write load is split into many at once | `moves` |
+//! | `restart` | a store is killed and restarted | `dead_store` |
+//! | `fill` | two empty stores join one that has data | `fill` |
+//! | `fill-unlimited` | the same, without the snapshot rate limit | `fill` |
+//! | `idle` | nothing | `quiet` |
+//! | `timestamps` | many clients request timestamps | `quiet` |
+//! | `data` | the amount of data grows | `growth` |
+//! | `lists` | lists of keys grow, and are emptied | `growth` |
+//! | `histories` | one key gets more and more versions | `growth` |
 //!
 //! An interrupt ends the scenario and prints the figures so far.
 
 use serde_json::{Value, json};
+use skerry_cli::bench::regions;
+use skerry_cli::bench::servers::commands::ServerSpec;
+use skerry_cli::bench::servers::{Servers, read, start};
+use skerry_cli::error::{Error, Result};
+use skerry_cli::process::{StopSignals, say};
+use skerry_cli::text::table;
 
-use self::scene::{Arguments, Name, Report, Scene, connect};
-use super::regions;
-use super::servers::commands::ServerSpec;
-use super::servers::{Servers, read, start};
-use super::target::System;
-use crate::error::{Error, Result};
-use crate::peers;
-use crate::process::{StopSignals, say};
-use crate::text::table;
+pub use self::scene::Arguments;
+use self::scene::{Name, Report, Scene, connect};
 
 mod clients;
 mod dead_store;
@@ -39,20 +38,11 @@ mod fill;
 mod growth;
 mod moves;
 mod quiet;
-pub(super) mod scene;
+mod scene;
 
-pub(super) async fn run(arguments: Arguments) -> Result<()> {
-    if arguments.target != System::Skerry
-        && (arguments.target, arguments.name) != (System::Etcd, Name::Failover)
-    {
-        let (name, target) = (arguments.name.name(), arguments.target.name());
-        return Err(Error(format!("{name} is not measured on {target}")));
-    }
-    if arguments.target != System::Skerry {
-        peers::installed()?;
-    }
-    if arguments.tls && arguments.target != System::Skerry {
-        return Err(Error("--tls applies only to Skerry".to_string()));
+pub async fn run(arguments: Arguments) -> Result<()> {
+    if arguments.etcd && arguments.name != Name::Failover {
+        return Err(Error(format!("{} is not measured on etcd", arguments.name.name())));
     }
     if arguments.name == Name::Cut && arguments.regions < 2 {
         let reason = "cut: --regions says into how many, 2 or more";
@@ -63,7 +53,7 @@ pub(super) async fn run(arguments: Arguments) -> Result<()> {
     let spec = ServerSpec {
         has_tls: arguments.tls,
         program: arguments.program.clone(),
-        system: arguments.target,
+        system: arguments.system(),
         stores,
         is_separate: true,
         settings: match &arguments.config {
@@ -122,7 +112,7 @@ fn print_results(arguments: &Arguments, stores: u16, report: &Report, is_complet
         );
         let all = json!({
             "complete": is_complete, "scenario": name,
-            "target": arguments.target.name(), "regions": arguments.regions, "stores": stores,
+            "target": arguments.system().name(), "regions": arguments.regions, "stores": stores,
             "figures": figures.collect::<Vec<Value>>(), "rates": report.rates,
         });
         return say(&format!("{all}\n"));

@@ -7,13 +7,13 @@ use std::sync::atomic::AtomicBool;
 
 use futures_util::TryStreamExt as _;
 use skerry_base::time::{Clock, SystemClock};
+use skerry_cli::bench::pairs::load;
+use skerry_cli::bench::run::Run;
+use skerry_cli::bench::workload::{RunParams, Workload};
+use skerry_cli::error::{Error, Result};
 use skerry_client::{Client, Scan};
 
 use super::scene::{Report, Scene};
-use crate::bench::pairs::load;
-use crate::bench::run::Run;
-use crate::bench::workload::{RunParams, Workload};
-use crate::error::{Error, Result};
 
 const VALUE_BYTES: usize = 1 << 10;
 /// Entries of a list that one transaction writes.

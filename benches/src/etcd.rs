@@ -1,4 +1,5 @@
-//! A minimal etcd client for benchmarks: put, range, transactions of puts or ranges, and finding the leader.
+//! etcd as a target of the load generator: its members' command lines, and a minimal client with put, range,
+//! transactions of puts or ranges, and finding the leader. Like Skerry's stores, the members sync every write.
 //!
 //! The messages are hand-written from the public v3 API (`etcdserverpb.KV` and `Maintenance`) and sent through the same
 //! gRPC library as ours, so client overhead is comparable. The published client library needs `protoc` to build, which
@@ -8,12 +9,20 @@
 //! failover is measured, attempts time out early: a put forwarded to the dead leader would return only after seven
 //! seconds, long after the new leader accepts writes.
 
+use std::ffi::OsString;
+use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_cli::peers::{Error, Peer, Result};
+use skerry_cli::bench::servers::commands::{PORTS, ServerCommand};
+use skerry_cli::bench::target::{ClientOptions, OtherClient, OtherSystem, System};
+use skerry_cli::bench::workload::BATCH_SIZE_MAX;
+use skerry_cli::cluster::Api;
+use skerry_cli::error::{Error, Result};
+use skerry_cli::supervisor::free_ports;
 use skerry_proto::etcdserverpb::request_op::Request::{RequestPut, RequestRange};
 use skerry_proto::etcdserverpb::response_op::Response::ResponseRange;
 use skerry_proto::etcdserverpb::{
@@ -42,30 +51,97 @@ const RANGE: &str = "/etcdserverpb.KV/Range";
 const TRANSACTION: &str = "/etcdserverpb.KV/Txn";
 const STATUS: &str = "/etcdserverpb.Maintenance/Status";
 
-pub(super) struct Etcd {
+/// etcd for measuring throughput and latency: a slow response is measured, not abandoned.
+pub const FOR_LOAD: System = System::Other(&Etcd { attempt_timeout: Duration::MAX });
+/// etcd for measuring failover, with attempts that time out early.
+pub const FOR_FAILOVER: System =
+    System::Other(&Etcd { attempt_timeout: Duration::from_millis(250) });
+
+#[derive(Debug)]
+struct Etcd {
+    attempt_timeout: Duration,
+}
+
+#[tonic::async_trait]
+impl OtherSystem for Etcd {
+    fn name(&self) -> &'static str {
+        "etcd"
+    }
+
+    fn commands(&self, count: u16, directory: &Path) -> Result<Vec<ServerCommand>> {
+        if let Err(error) = Command::new("etcd").arg("--version").output() {
+            return Err(Error(format!(
+                "`etcd` cannot be run ({error}): install it, on Debian and Ubuntu with `apt-get install etcd-server`"
+            )));
+        }
+
+        let first_port = free_ports(PORTS, 2 * count, |_| false)?;
+        let name = |number: u16| format!("member-{number}");
+        let peer_url = |number: u16| format!("http://127.0.0.1:{}", first_port + count + number);
+        let members: Vec<String> =
+            (0..count).map(|number| format!("{}={}", name(number), peer_url(number))).collect();
+
+        let command = |number: u16| {
+            let address = format!("127.0.0.1:{}", first_port + number);
+            let flags = [
+                format!("--name={}", name(number)),
+                format!("--initial-cluster={}", members.join(",")),
+                format!("--listen-client-urls=http://{address}"),
+                format!("--advertise-client-urls=http://{address}"),
+                format!("--listen-peer-urls={}", peer_url(number)),
+                format!("--initial-advertise-peer-urls={}", peer_url(number)),
+                // With the default quota, etcd is full after two gigabytes.
+                "--quota-backend-bytes=8589934592".to_string(),
+                // Allow transactions as large as our batches; the default is 128.
+                format!("--max-txn-ops={BATCH_SIZE_MAX}"),
+                "--logger=zap".to_string(),
+                "--log-level=error".to_string(),
+            ];
+            let mut words = flags.map(OsString::from).to_vec();
+            words.extend(["--data-dir".into(), directory.join(name(number)).into_os_string()]);
+
+            ServerCommand {
+                name: name(number),
+                program: "etcd".into(),
+                words,
+                address,
+                ready_line: None,
+                statuses: Vec::new(),
+            }
+        };
+        Ok((0..count).map(command).collect())
+    }
+
+    async fn leader(&self, members: &[String]) -> Result<usize> {
+        agreed_leader(members).await
+    }
+
+    fn connect(&self, members: &[String], options: ClientOptions) -> Result<Box<dyn OtherClient>> {
+        if options.api == Api::Batch {
+            return Err(Error("etcd has no batch commands".to_string()));
+        }
+
+        let addresses = (0..options.connections).flat_map(|_| members);
+        Ok(Box::new(Client {
+            channels: addresses.map(|address| channel(address)).collect::<Result<_>>()?,
+            next: AtomicUsize::new(0),
+            patience: options.patience,
+            attempt_timeout: self.attempt_timeout,
+            repeated: AtomicU64::new(0),
+        }))
+    }
+}
+
+struct Client {
     /// Interleaved by member, so a retry goes to a different one.
     channels: Vec<Channel>,
     next: AtomicUsize,
     patience: Duration,
-    /// How long one attempt may take.
-    attempt: Duration,
+    attempt_timeout: Duration,
     repeated: AtomicU64,
 }
 
-impl Etcd {
-    /// Creates a client with `connections` connections to each member.
-    pub(super) fn connect(
-        members: &[String],
-        connections: usize,
-        patience: Duration,
-        attempt: Duration,
-    ) -> Result<Etcd> {
-        let all = (0..connections).flat_map(|_| members);
-        let channels = all.map(|member| channel(member)).collect::<Result<Vec<_>>>()?;
-        let (next, repeated) = (AtomicUsize::new(0), AtomicU64::new(0));
-        Ok(Etcd { channels, next, patience, attempt, repeated })
-    }
-
+impl Client {
     /// Retries a call until a member responds or time runs out.
     async fn with_retries<Q, A>(&self, path: &'static str, request: Q) -> Result<A>
     where
@@ -77,7 +153,8 @@ impl Etcd {
         loop {
             let turn = self.next.fetch_add(1, Ordering::Relaxed);
             let channel = self.channels[turn % self.channels.len()].clone();
-            let left = self.patience.saturating_sub(clock.monotonic() - began).min(self.attempt);
+            let left =
+                self.patience.saturating_sub(clock.monotonic() - began).min(self.attempt_timeout);
             let status =
                 match tokio::time::timeout(left, call(channel, path, request.clone())).await {
                     Ok(Ok(answer)) => return Ok(answer),
@@ -95,18 +172,18 @@ impl Etcd {
 }
 
 #[tonic::async_trait]
-impl Peer for Etcd {
+impl OtherClient for Client {
     fn repeated(&self) -> u64 {
         self.repeated.load(Ordering::Relaxed)
     }
 
-    async fn put(&self, _: usize, key: &[u8], value: Bytes) -> Result<()> {
+    async fn put(&self, key: &[u8], value: Bytes) -> Result<()> {
         let request = PutRequest { key: Bytes::copy_from_slice(key), value, ..Default::default() };
         self.with_retries::<_, ()>(PUT, request).await.map(drop)
     }
 
     /// A linearizable read of one key.
-    async fn get(&self, _: usize, key: &[u8]) -> Result<Option<Bytes>> {
+    async fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let key = Bytes::copy_from_slice(key);
         let request = RangeRequest { key, ..RangeRequest::default() };
         let answer: RangeResponse = self.with_retries(RANGE, request).await?;
@@ -122,7 +199,7 @@ impl Peer for Etcd {
     }
 
     /// Writes many pairs with one transaction.
-    async fn put_many(&self, _: usize, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
+    async fn put_many(&self, pairs: Vec<(Vec<u8>, Bytes)>) -> Result<()> {
         let put = |(key, value): (Vec<u8>, Bytes)| PutRequest {
             key: key.into(),
             value,
@@ -134,7 +211,7 @@ impl Peer for Etcd {
     }
 
     /// A linearizable read of many keys in one transaction. Returns how many exist.
-    async fn get_many(&self, _: usize, keys: Vec<Vec<u8>>) -> Result<usize> {
+    async fn get_many(&self, keys: Vec<Vec<u8>>) -> Result<usize> {
         let range = |key: Vec<u8>| RangeRequest { key: key.into(), ..RangeRequest::default() };
         let ranges =
             keys.into_iter().map(|key| RequestOp { request: Some(RequestRange(range(key))) });
@@ -171,7 +248,7 @@ where
     Ok(answer.into_inner())
 }
 
-pub(super) async fn leader(members: &[String]) -> Result<usize> {
+async fn agreed_leader(members: &[String]) -> Result<usize> {
     let (mut ids, mut named) = (Vec::new(), Vec::new());
     for member in members {
         let answer: std::result::Result<StatusResponse, Status> =

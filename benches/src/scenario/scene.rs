@@ -5,27 +5,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
+use skerry_cli::bench::servers::Servers;
+use skerry_cli::bench::target::{ClientOptions, System, Target};
+use skerry_cli::bench::workload::RunParams;
+use skerry_cli::cluster::Api;
+use skerry_cli::error::Result;
 
-use crate::bench::servers::Servers;
-use crate::bench::target::{System, Target};
-use crate::bench::workload::RunParams;
-use crate::cluster::Api;
-use crate::error::Result;
-use crate::peers::{self, ClientOptions};
+use crate::etcd;
 
 /// How long an operation is retried: longer than any event may take.
 const PATIENCE: Duration = Duration::from_secs(60);
 const KEY_BYTES: usize = 21;
-/// Timeout of one etcd attempt.
-const ATTEMPT: Duration = Duration::from_millis(250);
+
 #[derive(Debug, Args)]
-pub(crate) struct Arguments {
+pub struct Arguments {
     /// The scenario to run
     #[arg(value_enum)]
     pub(super) name: Name,
-    /// The system to measure; etcd supports only `failover`, Redis no scenario
-    #[arg(long, value_enum, default_value = "skerry", hide = peers::installed().is_err())]
-    pub(super) target: System,
+    /// Measure etcd instead of Skerry; only for `failover`
+    #[arg(long, conflicts_with_all = ["tls", "regions", "config", "program"])]
+    pub(super) etcd: bool,
     /// Split the keys into this many regions
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=100_000))]
     pub(super) regions: u64,
@@ -56,12 +55,18 @@ pub(crate) struct Arguments {
     /// Where the servers keep their data
     #[arg(long, value_name = "DIR")]
     pub(super) scratch: Option<PathBuf>,
-    /// Start the servers from another build of skerry, to compare it with this one
+    /// The build of skerry to measure; default: the one beside this program
     #[arg(long, value_name = "FILE")]
-    pub(super) program: Option<PathBuf>,
+    pub program: Option<PathBuf>,
     /// Print JSON instead of a table
     #[arg(long)]
     pub(super) json: bool,
+}
+
+impl Arguments {
+    pub(super) fn system(&self) -> System {
+        if self.etcd { etcd::FOR_FAILOVER } else { System::Skerry }
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -187,14 +192,8 @@ impl Scene<'_> {
 }
 
 pub(super) async fn connect(arguments: &Arguments, servers: &Servers) -> Result<Arc<Target>> {
-    let options = ClientOptions {
-        api: Api::Unary,
-        connections: 4,
-        clients: arguments.clients.into(),
-        patience: PATIENCE,
-        replica_read: false,
-        attempt: ATTEMPT,
-    };
-    let target = Target::connect(arguments.target, &servers.addresses(), options).await?;
+    let options =
+        ClientOptions { api: Api::Unary, connections: 4, patience: PATIENCE, replica_read: false };
+    let target = Target::connect(arguments.system(), &servers.addresses(), options).await?;
     Ok(Arc::new(target))
 }

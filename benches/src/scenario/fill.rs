@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use serde_json::Value;
 use skerry_base::time::{Clock, SystemClock};
+use skerry_cli::bench::keys::{Rng, value_bytes};
+use skerry_cli::bench::pairs::load;
+use skerry_cli::bench::servers::check_replicated;
+use skerry_cli::error::{Error, Result};
+use skerry_cli::http::page;
 
 use super::clients::Background;
 use super::scene::{Report, Scene};
-use crate::bench::keys::{Rng, value_bytes};
-use crate::bench::pairs::load;
-use crate::bench::servers::check_replicated;
-use crate::error::{Error, Result};
-use crate::http::page;
 
 const VALUE_BYTES: usize = 4 << 10;
 /// Polling interval.

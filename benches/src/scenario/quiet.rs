@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use skerry_base::time::{Clock, SystemClock};
+use skerry_cli::error::{Error, Result};
 use tokio::task::JoinSet;
 
 use super::scene::{Report, Scene};
-use crate::error::Result;
 
 /// Measuring starts once the servers have written almost nothing for this long. Until then, leaders and replicas are
 /// still moving.
@@ -71,7 +71,7 @@ pub(super) async fn timestamps(scene: &mut Scene<'_>, report: &mut Report) -> Re
     let taken = scene.servers.resource_usage().since(&before);
     is_over.store(true, Ordering::Relaxed);
     while let Some(ended) = clients.join_next().await {
-        ended.map_err(|error| crate::error::Error(format!("a client failed: {error}")))??;
+        ended.map_err(|error| Error(format!("a client failed: {error}")))??;
     }
     report.add("timestamps", count as f64 / took.as_secs_f64(), "/s");
     report.add("processor of the servers", taken.cpu * 1e6 / count.max(1) as f64, "us each");

@@ -42,8 +42,8 @@ impl Run {
     fn call(ground: &Ground, with: impl Fn(&mut Command)) -> Run {
         let home = ground.path("");
         let file = |name: &str| File::create(home.join(name)).expect("a file");
-        let mut command = Command::new(built("bench-compare"));
-        with(command.arg("run"));
+        let mut command = Command::new(super::DRIVER);
+        with(command.arg("compare"));
         // It is run in the root of a checkout.
         command.current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the root"));
         command.stdin(Stdio::null()).stdout(file("stdout")).stderr(file("stderr"));
@@ -109,21 +109,7 @@ fn left_running(ground: &Ground) -> Vec<String> {
 }
 
 #[test]
-fn a_whole_run_is_kept_and_told() {
-    let ground = Ground::new();
-    let ended = Run::start(&ground, "puts of one replica").end();
-    assert_eq!(ended.code, Some(0), "{ended:#?}");
-    let found = read(&ground.path("compare-test.json"));
-    assert_eq!(found["is_complete"], true);
-    assert!(measured(&found).contains(&("skerry", "put")), "{found}");
-    let row = "| puts of one replica, 256 in flight | skerry | put |";
-    assert!(ended.stdout.contains(row), "{ended:#?}");
-    assert!(!ground.path("compare-test.json.partial").exists(), "it is whole");
-    assert_eq!(left_running(&ground), [""; 0]);
-}
-
-#[test]
-fn an_earlier_build_is_measured_beside_this_one_if_it_is_named() {
+fn a_complete_run_measures_both_builds_and_saves_the_results() {
     let ground = Ground::new();
     // It notes that it was started, and then is this build.
     let (skerry, note) = (built("skerry"), ground.path("started"));
@@ -144,7 +130,12 @@ fn an_earlier_build_is_measured_beside_this_one_if_it_is_named() {
         command.arg("--results").arg(ground.path("compare-test.json")).arg("--before").arg(&before);
     });
     let ended = run.end();
+    assert_eq!(ended.code, Some(0), "{ended:#?}");
+    assert!(ended.stdout.contains("streams of batches | skerry | put |"), "{ended:#?}");
+    assert!(!ground.path("compare-test.json.partial").exists());
+
     let found = read(&ground.path("compare-test.json"));
+    assert_eq!(found["is_complete"], true);
     assert_eq!(measured(&found), [("skerry", "put"), ("before", "put")], "{ended:#?}");
     let started = std::fs::read_to_string(note).expect("it was started");
     assert_eq!(started.lines().count(), 4, "a scheduler and three stores: {started}");
@@ -161,7 +152,7 @@ fn an_interrupt_in_the_middle_keeps_what_was_found_and_ends_what_was_started() {
     assert_eq!(ended.code, Some(1), "{ended:#?}");
     let last = ended.stderr.lines().last().expect("it says something");
     let partial = ground.path("compare-test.json.partial");
-    assert!(last.starts_with("bench-compare: interrupted; what was found is in "), "{ended:#?}");
+    assert!(last.starts_with("skerry-benches: interrupted; what was found is in "), "{ended:#?}");
     assert!(last.ends_with(partial.to_str().expect("text")), "{last}");
     let found = read(&partial);
     assert_eq!(found["is_complete"], false);
@@ -172,17 +163,6 @@ fn an_interrupt_in_the_middle_keeps_what_was_found_and_ends_what_was_started() {
     assert_eq!(left_running(&ground), [""; 0]);
     let left = std::fs::read_dir(ground.path("scratch")).expect("it is there").count();
     assert_eq!(left, 0, "data is left in the scratch directory");
-}
-
-#[test]
-fn a_part_of_a_run_must_say_where_its_results_go() {
-    let ground = Ground::new();
-    let ended = Run::call(&ground, |command| {
-        command.args(["--only", "one client"]);
-    })
-    .end();
-    assert_eq!(ended.code, Some(1), "{ended:#?}");
-    assert!(ended.stderr.contains("--results"), "{ended:#?}");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! The command behind `make bench WHAT=compare` and `make bench WHAT=page`.
+//! `skerry-benches`: the benchmarks of whole clusters that are not part of `skerry`. `benches/run` starts it.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -7,11 +7,19 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use clap::{Args, Parser, Subcommand};
 use skerry_base::time::spawn;
-use skerry_benches::compare::{Options, Result, machine, run};
-use skerry_benches::page;
+use skerry_benches::compare::{self, Options, Result, machine};
+use skerry_benches::{etcd, page, scenario};
+use skerry_cli::bench::{LoadArguments, run_load};
+use skerry_cli::error::Error;
+use skerry_cli::process::runtime;
+use skerry_cli::supervisor;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Compares Skerry with etcd and Redis, and writes docs/results/compare.md.
+/// The same allocator as in `skerry`, so that the load generator costs the same.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// Measures events in a cluster, and compares Skerry with etcd.
 #[derive(Debug, Parser)]
 struct CommandLine {
     #[command(subcommand)]
@@ -20,14 +28,28 @@ struct CommandLine {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Measure everything, then write the page
-    Run(Run),
-    /// Write the page from the newest results
+    /// Compare Skerry with etcd, then write docs/results/compare.md
+    Compare(CompareArguments),
+    /// Write that page from the newest results
     Page,
+    /// Run the load generator of `skerry bench`, against Skerry or etcd
+    Load {
+        /// Start and measure etcd instead of Skerry
+        #[arg(long)]
+        etcd: bool,
+        #[command(flatten)]
+        arguments: LoadArguments,
+    },
+    /// Measure an event: a dead store, a split, a restart...
+    #[command(arg_required_else_help = true)]
+    Scenario(scenario::Arguments),
+    /// Run a program that ends when the process that started it ends
+    #[command(hide = true)]
+    Guarded(supervisor::Arguments),
 }
 
 #[derive(Debug, Args)]
-struct Run {
+struct CompareArguments {
     /// The build of skerry to measure; default: the one beside this program
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
@@ -55,16 +77,34 @@ struct Run {
 }
 
 fn main() -> ExitCode {
-    let done = match CommandLine::parse().command {
-        Command::Run(arguments) => measure(arguments),
-        Command::Page => root().and_then(|root| page::write(&root)),
-    };
-    match done {
+    match run(CommandLine::parse().command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            eprintln!("bench-compare: {reason}");
+            eprintln!("skerry-benches: {reason}");
             ExitCode::FAILURE
         }
+    }
+}
+
+fn run(command: Command) -> std::result::Result<(), Error> {
+    // Servers run from `skerry`, which cargo builds into the same folder.
+    let skerry = std::env::current_exe()?.with_file_name("skerry");
+
+    match command {
+        Command::Compare(arguments) => measure(arguments, skerry).map_err(Error),
+        Command::Page => root().and_then(|root| page::write(&root)).map_err(Error),
+        Command::Load { etcd, mut arguments } => {
+            if etcd {
+                arguments.target = etcd::FOR_LOAD;
+            }
+            arguments.program.get_or_insert(skerry);
+            runtime(0)?.block_on(run_load(&arguments))
+        }
+        Command::Scenario(mut arguments) => {
+            arguments.program.get_or_insert(skerry);
+            runtime(0)?.block_on(scenario::run(arguments))
+        }
+        Command::Guarded(arguments) => supervisor::run(arguments),
     }
 }
 
@@ -77,9 +117,9 @@ fn root() -> Result<PathBuf> {
     }
 }
 
-fn measure(arguments: Run) -> Result<()> {
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
-    let skerry = arguments.program.unwrap_or_else(|| program.with_file_name("skerry"));
+fn measure(arguments: CompareArguments, default_program: PathBuf) -> Result<()> {
+    let driver = std::env::current_exe().map_err(|error| error.to_string())?;
+    let skerry = arguments.program.unwrap_or(default_program);
     let day = machine::describe(&skerry)?.day;
     let root = root()?;
     let usual = root.join("docs/results").join(format!("compare-{day}.json"));
@@ -89,7 +129,7 @@ fn measure(arguments: Run) -> Result<()> {
     }
     let options = Options {
         skerry,
-        driver: program.with_file_name("skerry-peers"),
+        driver,
         before: arguments.before,
         scratch: arguments.scratch.unwrap_or_else(std::env::temp_dir),
         results: arguments.results.unwrap_or(usual),
@@ -99,7 +139,7 @@ fn measure(arguments: Run) -> Result<()> {
         only: arguments.only,
         is_interrupted: interrupts()?,
     };
-    let results = run(&options)?;
+    let results = compare::run(&options)?;
     println!("{}", page::told(&results));
     println!("results: {}", options.results.display());
     if is_usual { page::write(&root) } else { Ok(()) }
@@ -127,10 +167,10 @@ fn interrupts() -> Result<Arc<AtomicBool>> {
                 }
                 raised.store(true, Ordering::Relaxed);
                 if is_second {
-                    eprintln!("bench-compare: asked twice, ending at once");
+                    eprintln!("skerry-benches: asked twice, ending at once");
                     std::process::exit(1);
                 }
-                eprintln!("bench-compare: interrupted, stopping what was started");
+                eprintln!("skerry-benches: interrupted, stopping what was started");
             }
         });
     });

@@ -1,0 +1,87 @@
+//! Process tests of `skerry-benches`. They start servers from the `skerry` binary, which must have been built.
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+use skerry_tests::not_tested;
+use skerry_tests::process::{Ground, Launch};
+
+mod compare;
+
+const DRIVER: &str = env!("CARGO_BIN_EXE_skerry-benches");
+
+/// Runs a subcommand to its end and returns its JSON output.
+fn run(subcommand: &str, arguments: &str) -> Value {
+    let ground = Ground::new();
+    let ended = Launch::of(subcommand)
+        .program(Path::new(DRIVER))
+        .words(arguments)
+        .with("--scratch", ground.path(""))
+        .argument("--json")
+        .run_to_end();
+    ended.assert_clean();
+
+    let output: Value = serde_json::from_str(&ended.stdout).expect("JSON");
+    assert_eq!(output["complete"], true, "{output}");
+    output
+}
+
+fn short_scenario(arguments: &str) -> Value {
+    run("scenario", &format!("{arguments} --trials 1 --seconds 1"))
+}
+
+/// Returns the first figure whose label starts with `prefix`.
+fn figure(report: &Value, prefix: &str) -> f64 {
+    for figure in report["figures"].as_array().expect("a list") {
+        if figure["what"].as_str().expect("a label").starts_with(prefix) {
+            return figure["value"].as_f64().expect("a number");
+        }
+    }
+    panic!("no figure {prefix:?} in {report}");
+}
+
+#[test]
+fn a_killed_store_is_found_to_be_replaced_in_every_region() {
+    let report = short_scenario("failover --regions 4");
+
+    // An election takes at least an election timeout, unless the killed store led nothing.
+    assert!(figure(&report, "until every region takes writes") > 0.5, "{report}");
+    assert!(report["rates"].as_array().expect("a list").len() > 10, "{report}");
+}
+
+#[test]
+fn split_fill_and_growth_scenarios_report_their_figures() {
+    for (arguments, label) in [
+        ("split", "longest operation around a cut"),
+        ("cut --regions 8", "until one region is 8"),
+        ("fill --data 4", "into two empty stores"),
+        ("data --data 3", "3 MiB: put, rate"),
+        ("lists --length 1200", "1200 entries: the last"),
+        ("histories --length 50", "50 versions: a scan"),
+    ] {
+        let report = short_scenario(arguments);
+        assert!(figure(&report, label) > 0.0, "{report}");
+    }
+}
+
+#[test]
+fn etcd_runs_the_same_workloads() {
+    if Command::new("etcd").arg("--version").output().is_err() {
+        return not_tested("the load on etcd", "etcd is not installed");
+    }
+
+    // A batch of 200 is more than etcd allows in a transaction by default.
+    for workloads in ["put get scan", "put get ycsb-f --batch-size 200"] {
+        let arguments = format!("{workloads} --etcd --keys 500 --clients 8 --operations 20");
+        let output = run("load", &arguments);
+        assert_eq!(output["target"], "etcd");
+
+        let results = output["results"].as_array().expect("a list");
+        assert_eq!(results.len(), 3, "{output}");
+        for result in results {
+            assert_eq!(result["operations"], 20, "{result}");
+            assert_eq!(result["failed"], 0, "{result}");
+        }
+    }
+}
