@@ -5,11 +5,11 @@
 use axum::Router;
 use axum::body::Bytes;
 use axum::http::StatusCode;
-use axum::routing::{any, get, post};
 use serde_json::{Value, json};
 
 use super::handler::{Answer, Api, Json, Refusal};
 use super::input::parsed;
+use super::routing::{any, get, post};
 
 /// Groups of names, each with the reason why it is unsupported.
 type Reasons = &'static [(&'static [&'static str], &'static str)];

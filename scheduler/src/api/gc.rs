@@ -4,7 +4,6 @@
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
-use axum::routing::{delete, get, post};
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
@@ -12,6 +11,7 @@ use super::handler::{Answer, Api, Json, sorted};
 use super::input::parsed;
 use super::paths;
 use super::requests::NewBarrier;
+use super::routing::{delete, get, post};
 use super::shapes::{GcBarrier, GcRound, GcShape, GcStore};
 use super::text::hexadecimal;
 use crate::Error;

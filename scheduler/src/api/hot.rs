@@ -7,13 +7,13 @@ use std::sync::Arc;
 use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, Uri};
-use axum::routing::get;
 use serde::Serialize;
 use serde_json::{Value, json};
 use skerry_proto::types::StoreId;
 
 use super::handler::{Answer, Api, Json, Refusal};
 use super::input::{Parameters, store_id};
+use super::routing::get;
 use crate::state::region_tree::RegionRecord;
 
 pub(super) fn router() -> Router<Api> {

@@ -3,13 +3,13 @@
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
-use axum::routing::{delete, get, post};
 use serde_json::{Value, json};
 
 use super::handler::{Answer, Api, Json, sorted};
 use super::input::{parsed, refused};
 use super::paths;
 use super::requests::Priority;
+use super::routing::{delete, get, post};
 use super::shapes::{MemberHealth, MemberShape};
 use crate::leader_state::members::Listed;
 

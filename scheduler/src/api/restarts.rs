@@ -4,12 +4,12 @@
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
-use axum::routing::post;
 
 use super::handler::{Answer, Api, Json};
 use super::input::{parsed, store_id};
 use super::paths;
 use super::requests::Restart;
+use super::routing::post;
 use crate::cluster::restarts::Wait;
 use crate::leader_state::members::Listed;
 

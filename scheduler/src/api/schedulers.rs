@@ -9,7 +9,6 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::Uri;
-use axum::routing::get;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use skerry_proto::types::StoreId;
@@ -19,6 +18,7 @@ use super::handler::{Answer, Api, Json, Refusal};
 use super::input::{Parameters, parsed, refused, store_id};
 use super::paths;
 use super::requests::{NewBalancer, Pause};
+use super::routing::get;
 use super::shapes::Diagnosis;
 use crate::schedule::balance::{BalancerStatus, Name, Spec};
 
@@ -27,11 +27,11 @@ pub(super) fn router() -> Router<Api> {
         .route(paths::BALANCERS, get(schedulers).post(add))
         .route(paths::DIAGNOSES, get(diagnoses))
         .route("/schedulers/diagnostic/{name}", get(diagnosis))
-        .route(paths::BALANCER, axum::routing::delete(remove).post(pause))
+        .route(paths::BALANCER, super::routing::delete(remove).post(pause))
         .route("/scheduler-config", get(configurations))
         .route("/scheduler-config/{name}/list", get(configuration))
-        .route("/scheduler-config/{name}/config", axum::routing::post(add_store))
-        .route("/scheduler-config/{name}/delete/{store}", axum::routing::delete(remove_store))
+        .route("/scheduler-config/{name}/config", super::routing::post(add_store))
+        .route("/scheduler-config/{name}/delete/{store}", super::routing::delete(remove_store))
 }
 
 /// The longest pause is a day. For longer, disable the balancer.

@@ -2,12 +2,12 @@
 
 use axum::Router;
 use axum::extract::State;
-use axum::routing::{get, post};
 use serde_json::{Value, json};
 use skerry_raftstore::engine::format;
 
 use super::handler::{Answer, Api, Json, sorted};
 use super::paths;
+use super::routing::{get, post};
 use super::shapes::{StatusShape, StoreFormat, UpgradeShape};
 use super::text::calendar;
 use crate::cluster::upgrade::newest_format;

@@ -9,7 +9,6 @@ use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{Path, State};
 use axum::http::Uri;
-use axum::routing::{get, post};
 use serde_json::{Value, json};
 use skerry_proto::types::Ts;
 
@@ -17,6 +16,7 @@ use super::handler::{Answer, Api, Json};
 use super::input::{Parameters, parsed, refused, store_id};
 use super::paths;
 use super::requests::ResetTs;
+use super::routing::{get, post};
 
 /// The largest jump without `force-use-larger`, as in PD. A jump cannot be undone, and ages all locks and versions.
 const JUMP_MS_MAX: u64 = 24 * 3_600_000;

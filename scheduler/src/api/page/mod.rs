@@ -24,10 +24,10 @@ mod regions;
 pub mod shapes;
 
 use axum::Router;
-use axum::routing::get;
 
 use super::handler::Api;
 use super::paths;
+use crate::api::routing::get;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
