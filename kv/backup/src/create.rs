@@ -16,6 +16,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use futures_util::future::{Either, select};
 use futures_util::stream::{self, StreamExt as _};
 use skerry_proto::backuppb::Space;
@@ -78,58 +79,66 @@ pub struct Created {
 }
 
 /// Adds a backup of `cluster` to `repository`.
-pub async fn create(
-    cluster: &dyn Cluster,
-    repository: &Repository,
-    workers: &Workers,
+pub fn create<'a>(
+    cluster: &'a dyn Cluster,
+    repository: &'a Repository,
+    workers: &'a Workers,
     options: Options,
-    meter: &Meter<'_>,
-) -> Result<Created> {
-    let (number, previous) = follow(repository, cluster.id()).await?;
-    let previous_ts = previous.as_ref().map(|previous| previous.ts);
-    let (draft_of, unfinished) =
-        ((number, cluster.id(), options.is_full), repository.unfinished().await?);
-    let unfinished = unfinished.filter(|it| (it.number, it.cluster_id, it.is_full) == draft_of);
-    let is_resumed = unfinished.is_some();
-    let mut draft = match (unfinished, previous) {
-        (Some(unfinished), _) => Draft::resumed(unfinished),
-        (None, Some(previous)) if !options.is_full && previous.number + 1 == number => {
-            Draft::after(previous)
-        }
-        _ => Draft::empty(number, cluster.id(), options.is_full),
-    };
-    // A backup by hand must not remove the barrier of the schedule.
-    let kind = if options.is_scheduled { "scheduled-backup" } else { "backup" };
-    let barrier = format!("{kind}-{}", &sha256(repository.location().as_bytes())[..8]);
-    // If this backup fails, its barrier must still last until the next.
-    let barrier_life = BARRIER_LIFE.max(options.next_within);
-    let mut run = Run {
-        cluster,
-        repository,
-        workers,
-        meter,
-        barrier,
-        barrier_life,
-        kept_from: 0,
-        began: (cluster.client().timestamp().await?, cluster.client().transport().now()),
-        deleted: RefCell::default(),
-    };
-    draft.drop_corrupted(repository, options.verified_within, meter).await?;
-    run.hold_versions(&mut draft, options.is_scheduled).await?;
-    let cut = run.read_all(&mut draft).await?;
-    draft.progress_ts = run.now();
+    meter: &'a Meter<'_>,
+) -> LocalBoxFuture<'a, Result<Created>> {
+    Box::pin(async move {
+        let (number, previous) = follow(repository, cluster.id()).await?;
+        let previous_ts = previous.as_ref().map(|previous| previous.ts);
+        let (draft_of, unfinished) =
+            ((number, cluster.id(), options.is_full), repository.unfinished().await?);
+        let unfinished = unfinished.filter(|it| (it.number, it.cluster_id, it.is_full) == draft_of);
+        let is_resumed = unfinished.is_some();
+        let mut draft = match (unfinished, previous) {
+            (Some(unfinished), _) => Draft::resumed(unfinished),
+            (None, Some(previous)) if !options.is_full && previous.number + 1 == number => {
+                Draft::after(previous)
+            }
+            _ => Draft::empty(number, cluster.id(), options.is_full),
+        };
+        // A backup by hand must not remove the barrier of the schedule.
+        let kind = if options.is_scheduled { "scheduled-backup" } else { "backup" };
+        let barrier = format!("{kind}-{}", &sha256(repository.location().as_bytes())[..8]);
+        // If this backup fails, its barrier must still last until the next.
+        let barrier_life = BARRIER_LIFE.max(options.next_within);
+        let mut run = Run {
+            cluster,
+            repository,
+            workers,
+            meter,
+            barrier,
+            barrier_life,
+            kept_from: 0,
+            began: (cluster.client().timestamp().await?, cluster.client().transport().now()),
+            deleted: RefCell::default(),
+        };
+        draft.drop_corrupted(repository, options.verified_within, meter).await?;
+        run.hold_versions(&mut draft, options.is_scheduled).await?;
+        let cut = run.read_all(&mut draft).await?;
+        draft.progress_ts = run.now();
 
-    // Asked last, so that it lists every keyspace that has data in the backup.
-    let manifest = draft.finish(cut.ts, cluster.about().await?);
-    for moment in [manifest.earliest(), manifest.ts] {
-        Moment::new(repository, &manifest, moment)?;
-    }
-    repository.publish(&manifest).await?;
-    // The backup is complete even if this fails. The old barrier then expires by itself.
-    let _ = cluster.set_barrier(run.barrier, cut.ts, options.next_within).await;
-    let new = manifest.files().filter(|file| File::written_at(&file.name) > previous_ts);
-    let new_bytes = new.map(|file| file.stored_bytes).sum();
-    Ok(Created { manifest, is_resumed, read_bytes: meter.spent(), new_bytes, raw_pause: cut.pause })
+        // Asked last, so that it lists every keyspace that has data in the backup.
+        let manifest = draft.finish(cut.ts, cluster.about().await?);
+        for moment in [manifest.earliest(), manifest.ts] {
+            Moment::new(repository, &manifest, moment)?;
+        }
+        repository.publish(&manifest).await?;
+        // The backup is complete even if this fails. The old barrier then expires by itself.
+        let _ = cluster.set_barrier(run.barrier, cut.ts, options.next_within).await;
+        let new = manifest.files().filter(|file| File::written_at(&file.name) > previous_ts);
+        let new_bytes = new.map(|file| file.stored_bytes).sum();
+        Ok(Created {
+            manifest,
+            is_resumed,
+            read_bytes: meter.spent(),
+            new_bytes,
+            raw_pause: cut.pause,
+        })
+    })
 }
 
 /// Returns the number of the next backup, and the newest manifest that is not corrupted.

@@ -8,6 +8,7 @@
 
 use std::cell::Cell;
 
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
 use skerry_client::{Client, Transaction};
 use skerry_proto::backuppb::Space;
@@ -77,25 +78,30 @@ impl Running {
 }
 
 /// Copies the source's pairs to the target, and compares them. Returns how many it wrote.
-pub async fn import(
-    source: &dyn Source,
-    target: &Target<'_>,
-    scheduler: &dyn Scheduler,
+pub fn import<'a>(
+    source: &'a dyn Source,
+    target: &'a Target<'_>,
+    scheduler: &'a dyn Scheduler,
     from: Checkpoint,
-    meter: &Meter<'_>,
-) -> Result<u64> {
-    let (copied, compared) = (copy(source, target, scheduler, from, meter).await?, Cell::new(0));
-    meter.begin("comparing keys", 0);
-    let comparisons = chunks(source, target.keys, meter).map_ok(|pairs| {
-        compared.set(compared.get() + lasting(&pairs));
-        compare(target, pairs, meter)
-    });
-    comparisons.try_buffer_unordered(PARALLEL).try_collect::<()>().await?;
-    let (Checkpoint { done: copied, pairs }, compared) = (copied, compared.get());
-    match copied == compared {
-        true => Ok(pairs),
-        false => Err(differs(&format!("{copied} keys were copied, and the source has {compared}"))),
-    }
+    meter: &'a Meter<'_>,
+) -> LocalBoxFuture<'a, Result<u64>> {
+    Box::pin(async move {
+        let (copied, compared) =
+            (copy(source, target, scheduler, from, meter).await?, Cell::new(0));
+        meter.begin("comparing keys", 0);
+        let comparisons = chunks(source, target.keys, meter).map_ok(|pairs| {
+            compared.set(compared.get() + lasting(&pairs));
+            compare(target, pairs, meter)
+        });
+        comparisons.try_buffer_unordered(PARALLEL).try_collect::<()>().await?;
+        let (Checkpoint { done: copied, pairs }, compared) = (copied, compared.get());
+        match copied == compared {
+            true => Ok(pairs),
+            false => {
+                Err(differs(&format!("{copied} keys were copied, and the source has {compared}")))
+            }
+        }
+    })
 }
 
 /// Fails if the target has more than `pairs`. An interrupted import may have copied keys that its source has lost.

@@ -64,6 +64,9 @@
 //!
 //! What it does not do: it has no clock, thread or socket of its own, so it also runs in the simulator. It does not
 //! read the formats of TiKV's `br`.
+//!
+//! The entry points return boxed futures. An `async fn` would be compiled again in each crate that awaits it, and
+//! without optimisation in a development build of the command line.
 
 pub mod access;
 mod cluster;

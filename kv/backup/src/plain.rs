@@ -11,6 +11,7 @@ use std::io::{BufRead as _, BufReader, Write};
 use std::path::PathBuf;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 use skerry_proto::backuppb::Space;
@@ -46,22 +47,25 @@ enum Kind {
 }
 
 /// Writes the source's pairs to `output`. Returns how many there were.
-pub async fn export(
-    source: &dyn Source,
-    keys: &Keys,
-    output: &mut dyn Write,
-    meter: &Meter<'_>,
-) -> Result<u64> {
-    let failed = |error: std::io::Error| Error::Storage(format!("cannot write the keys: {error}"));
-    meter.begin("writing keys", 0);
-    let (mut pairs, mut count) = (source.pairs(keys), 0);
-    while let Some(pair) = pairs.try_next().await? {
-        meter.spend((pair.key.len() + pair.value.len()) as u64).await;
-        writeln!(output, "{}", line_of(pair)).map_err(failed)?;
-        count += 1;
-    }
-    output.flush().map_err(failed)?;
-    Ok(count)
+pub fn export<'a>(
+    source: &'a dyn Source,
+    keys: &'a Keys,
+    output: &'a mut dyn Write,
+    meter: &'a Meter<'_>,
+) -> LocalBoxFuture<'a, Result<u64>> {
+    Box::pin(async move {
+        let failed =
+            |error: std::io::Error| Error::Storage(format!("cannot write the keys: {error}"));
+        meter.begin("writing keys", 0);
+        let (mut pairs, mut count) = (source.pairs(keys), 0);
+        while let Some(pair) = pairs.try_next().await? {
+            meter.spend((pair.key.len() + pair.value.len()) as u64).await;
+            writeln!(output, "{}", line_of(pair)).map_err(failed)?;
+            count += 1;
+        }
+        output.flush().map_err(failed)?;
+        Ok(count)
+    })
 }
 
 /// A file of such lines.

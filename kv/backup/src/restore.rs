@@ -13,6 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
 use serde::{Deserialize, Serialize};
 use skerry_client::Client;
@@ -176,40 +177,42 @@ impl<'a> Restore<'a> {
     }
 
     /// Steps 2 and 3, for each keyspace that has a target. Returns the number of pairs, with those of the checkpoint.
-    pub async fn run(
-        &self,
-        targets: &Targets<'_>,
-        scheduler: &dyn Scheduler,
+    pub fn run<'run>(
+        &'run self,
+        targets: &'run Targets<'_>,
+        scheduler: &'run dyn Scheduler,
         mut reached: Checkpoint,
-        workers: &Workers,
-        meter: &Meter<'_>,
-    ) -> Result<u64> {
-        let steps = self.steps.get(reached.done as usize..).unwrap_or_default();
-        meter.begin("writing keys", steps.len());
-        for round in steps.chunk_by(|one, other| one.round() == other.round()) {
-            let starts = round.iter().filter(|step| step.starts_region);
-            split_near(scheduler, starts.filter_map(|step| step.boundary(targets))).await;
-            let has_failed = Cell::new(false);
-            let mut writes = stream::iter(round.iter().take_while(|_| !has_failed.get()))
-                .map(|step| self.write(step, targets, workers, meter))
-                .buffered(workers.parallel());
-            while let Some(pairs) = writes.next().await {
-                let Ok(pairs) = pairs else {
-                    // A job that is still running could overwrite what the next command writes.
-                    has_failed.set(true);
-                    writes.count().await;
-                    workers.settle().await;
-                    return pairs;
-                };
-                reached = Checkpoint { done: reached.done + 1, pairs: reached.pairs + pairs };
-                meter.step();
-                if reached.done <= self.first_corrupted {
-                    scheduler.save(reached).await;
+        workers: &'run Workers,
+        meter: &'run Meter<'_>,
+    ) -> LocalBoxFuture<'run, Result<u64>> {
+        Box::pin(async move {
+            let steps = self.steps.get(reached.done as usize..).unwrap_or_default();
+            meter.begin("writing keys", steps.len());
+            for round in steps.chunk_by(|one, other| one.round() == other.round()) {
+                let starts = round.iter().filter(|step| step.starts_region);
+                split_near(scheduler, starts.filter_map(|step| step.boundary(targets))).await;
+                let has_failed = Cell::new(false);
+                let mut writes = stream::iter(round.iter().take_while(|_| !has_failed.get()))
+                    .map(|step| self.write(step, targets, workers, meter))
+                    .buffered(workers.parallel());
+                while let Some(pairs) = writes.next().await {
+                    let Ok(pairs) = pairs else {
+                        // A job that is still running could overwrite what the next command writes.
+                        has_failed.set(true);
+                        writes.count().await;
+                        workers.settle().await;
+                        return pairs;
+                    };
+                    reached = Checkpoint { done: reached.done + 1, pairs: reached.pairs + pairs };
+                    meter.step();
+                    if reached.done <= self.first_corrupted {
+                        scheduler.save(reached).await;
+                    }
                 }
             }
-        }
-        workers.settle().await;
-        Ok(reached.pairs)
+            workers.settle().await;
+            Ok(reached.pairs)
+        })
     }
 
     async fn write(
@@ -382,36 +385,42 @@ impl PieceJob {
 }
 
 /// Applies a write of the log to the keyspaces that have a target. Returns the number of keys that it has written.
-pub async fn apply(write: Write, targets: &Targets<'_>, meter: &Meter<'_>) -> Result<u64> {
-    let (has_keyspaces, mut count) = (!targets.contains_key(&None), 0);
-    match write {
-        Write::Records(space, records) => {
-            let mut all = BTreeMap::<Keyspace, Vec<Record>>::new();
-            for record in records {
-                let (keyspace, key) = split_key(&record.key, has_keyspaces);
-                if targets.get(&keyspace).is_some_and(|target| target.keys.contains(key)) {
-                    let key = record.key.slice_ref(key);
-                    all.entry(keyspace).or_default().push(Record { key, ..record });
-                    count += 1;
+pub fn apply<'a>(
+    write: Write,
+    targets: &'a Targets<'_>,
+    meter: &'a Meter<'_>,
+) -> LocalBoxFuture<'a, Result<u64>> {
+    Box::pin(async move {
+        let (has_keyspaces, mut count) = (!targets.contains_key(&None), 0);
+        match write {
+            Write::Records(space, records) => {
+                let mut all = BTreeMap::<Keyspace, Vec<Record>>::new();
+                for record in records {
+                    let (keyspace, key) = split_key(&record.key, has_keyspaces);
+                    if targets.get(&keyspace).is_some_and(|target| target.keys.contains(key)) {
+                        let key = record.key.slice_ref(key);
+                        all.entry(keyspace).or_default().push(Record { key, ..record });
+                        count += 1;
+                    }
+                }
+                let writes = stream::iter(all)
+                    .map(|(keyspace, records)| targets[&keyspace].change(space, records, meter));
+                // All end first, so that none overwrites what a further attempt writes.
+                let results: Vec<_> = writes.buffer_unordered(KEYSPACES_TOGETHER).collect().await;
+                results.into_iter().collect::<Result<()>>()?;
+            }
+            Write::Erase(space, erased) => {
+                let range = KeyBounds::new(&erased.start, &erased.end);
+                for (keyspace, target) in targets {
+                    if let Some(keys) = target.keys.within(space, *keyspace, range) {
+                        target.erase(space, &keys).await?;
+                    }
                 }
             }
-            let writes = stream::iter(all)
-                .map(|(keyspace, records)| targets[&keyspace].change(space, records, meter));
-            // All end first, so that none overwrites what a further attempt writes.
-            let results: Vec<_> = writes.buffer_unordered(KEYSPACES_TOGETHER).collect().await;
-            results.into_iter().collect::<Result<()>>()?;
+            Write::Tenant(_) => {}
         }
-        Write::Erase(space, erased) => {
-            let range = KeyBounds::new(&erased.start, &erased.end);
-            for (keyspace, target) in targets {
-                if let Some(keys) = target.keys.within(space, *keyspace, range) {
-                    target.erase(space, &keys).await?;
-                }
-            }
-        }
-        Write::Tenant(_) => {}
-    }
-    Ok(count)
+        Ok(count)
+    })
 }
 
 /// Divides pieces among regions, and orders them for writing. Checkpoints of other releases count in this order too.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt as _};
 
 use crate::error::{Error, Result};
@@ -26,43 +27,45 @@ pub struct Verified {
 }
 
 /// Checks backup `number`, or all and the log. A file that several backups share is read once.
-pub async fn verify(
-    repository: &Repository,
+pub fn verify<'a>(
+    repository: &'a Repository,
     number: Option<u64>,
-    meter: &Meter<'_>,
-) -> Result<Verified> {
-    let numbers = match number {
-        Some(number) => vec![number],
-        None => repository.numbers().await?,
-    };
-    let (mut verified, mut files) = (Verified::default(), BTreeSet::new());
-    let mut oldest_ts = None;
-    for number in numbers {
-        let checked = async {
-            let Some(manifest) = repository.manifest(number).await? else { return Ok(0) };
-            oldest_ts.get_or_insert(manifest.ts);
-            files.extend(manifest.files().cloned());
-            Moment::new(repository, &manifest, manifest.earliest())?;
-            Moment::new(repository, &manifest, manifest.ts).map(|_| 1)
+    meter: &'a Meter<'_>,
+) -> LocalBoxFuture<'a, Result<Verified>> {
+    Box::pin(async move {
+        let numbers = match number {
+            Some(number) => vec![number],
+            None => repository.numbers().await?,
         };
-        match checked.await {
-            Ok(count) => verified.backups += count,
-            Err(error @ Error::Corrupted { .. }) => verified.corrupted.push(error),
-            Err(error) => return Err(error),
+        let (mut verified, mut files) = (Verified::default(), BTreeSet::new());
+        let mut oldest_ts = None;
+        for number in numbers {
+            let checked = async {
+                let Some(manifest) = repository.manifest(number).await? else { return Ok(0) };
+                oldest_ts.get_or_insert(manifest.ts);
+                files.extend(manifest.files().cloned());
+                Moment::new(repository, &manifest, manifest.earliest())?;
+                Moment::new(repository, &manifest, manifest.ts).map(|_| 1)
+            };
+            match checked.await {
+                Ok(count) => verified.backups += count,
+                Err(error @ Error::Corrupted { .. }) => verified.corrupted.push(error),
+                Err(error) => return Err(error),
+            }
         }
-    }
-    if verified.backups == 0 && verified.corrupted.is_empty() {
-        // Nothing to check is no success. This has the words for it.
-        repository.find(number).await?;
-    }
-    verified.files = files.len();
-    verified.stored_bytes = files.iter().map(|file| file.stored_bytes).sum();
-    let corrupted = corrupted_among(repository, files.iter().collect(), meter).await?;
-    verified.corrupted.extend(corrupted.into_iter().map(|(_, error)| error));
-    if let Some(ts) = oldest_ts.filter(|_| number.is_none()) {
-        verified.segments = repository.verify_log(ts, &mut verified.corrupted, meter).await?;
-    }
-    Ok(verified)
+        if verified.backups == 0 && verified.corrupted.is_empty() {
+            // Nothing to check is no success. This has the words for it.
+            repository.find(number).await?;
+        }
+        verified.files = files.len();
+        verified.stored_bytes = files.iter().map(|file| file.stored_bytes).sum();
+        let corrupted = corrupted_among(repository, files.iter().collect(), meter).await?;
+        verified.corrupted.extend(corrupted.into_iter().map(|(_, error)| error));
+        if let Some(ts) = oldest_ts.filter(|_| number.is_none()) {
+            verified.segments = repository.verify_log(ts, &mut verified.corrupted, meter).await?;
+        }
+        Ok(verified)
+    })
 }
 
 /// Checks the files that a backup is about to take over: that all are there, and the checksums of one in `parts`.

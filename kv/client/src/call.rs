@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use futures_util::future::{Either, select};
 use skerry_proto::errorpb;
 use skerry_proto::kvrpcpb::ApiVersion;
@@ -105,44 +106,48 @@ impl Client {
         Ok(self.call(Target::At(&form.boundary(key)), |_| request.clone()).await?.response)
     }
 
-    async fn retry(
-        &self,
-        target: Target<'_>,
+    // Boxed, so that it is compiled once, and not in every crate that awaits it.
+    fn retry<'a>(
+        &'a self,
+        target: Target<'a>,
         effect: Effect,
-        build: &mut (dyn FnMut(&Region) -> Request + Send),
-    ) -> Result<Reply<Response>> {
-        let may_repeat = match effect {
-            Effect::Harmless | Effect::Idempotent => true,
-            Effect::Overwrites => self.options.repeat_raw_writes,
-            Effect::Swaps => false,
-        };
-        let (mut backoff, mut after_loss) = (Backoff::new(self), false);
-        let attempts = async {
-            loop {
-                let route = self.route(target, &mut backoff).await?;
-                // A request that cannot be sent twice gets all the time there is.
-                let time = if may_repeat { backoff.attempt_time() } else { backoff.time_left() };
-                let reason = match self.attempt(&route, build(&route.region), time).await {
-                    Ok(response) => {
-                        return Ok(Reply { response, region: route.region, after_loss });
-                    }
-                    Err(Failure::Fatal(error)) => return Err(error),
-                    Err(Failure::Refused(reason)) => reason,
-                    Err(Failure::Lost(reason)) if !may_repeat => {
-                        return Err(Error::Unknown(reason));
-                    }
-                    Err(Failure::Lost(reason)) => {
-                        after_loss |= effect != Effect::Harmless;
-                        reason
-                    }
-                };
-                let region = route.region.id;
-                backoff
-                    .pause(Error::Busy(format!("region {region} is unavailable: {reason}")))
-                    .await?;
-            }
-        };
-        attempts.await.map_err(|error| if after_loss { error.into_unknown() } else { error })
+        build: &'a mut (dyn FnMut(&Region) -> Request + Send),
+    ) -> BoxFuture<'a, Result<Reply<Response>>> {
+        Box::pin(async move {
+            let may_repeat = match effect {
+                Effect::Harmless | Effect::Idempotent => true,
+                Effect::Overwrites => self.options.repeat_raw_writes,
+                Effect::Swaps => false,
+            };
+            let (mut backoff, mut after_loss) = (Backoff::new(self), false);
+            let attempts = async {
+                loop {
+                    let route = self.route(target, &mut backoff).await?;
+                    // A request that cannot be sent twice gets all the time there is.
+                    let time =
+                        if may_repeat { backoff.attempt_time() } else { backoff.time_left() };
+                    let reason = match self.attempt(&route, build(&route.region), time).await {
+                        Ok(response) => {
+                            return Ok(Reply { response, region: route.region, after_loss });
+                        }
+                        Err(Failure::Fatal(error)) => return Err(error),
+                        Err(Failure::Refused(reason)) => reason,
+                        Err(Failure::Lost(reason)) if !may_repeat => {
+                            return Err(Error::Unknown(reason));
+                        }
+                        Err(Failure::Lost(reason)) => {
+                            after_loss |= effect != Effect::Harmless;
+                            reason
+                        }
+                    };
+                    let region = route.region.id;
+                    backoff
+                        .pause(Error::Busy(format!("region {region} is unavailable: {reason}")))
+                        .await?;
+                }
+            };
+            attempts.await.map_err(|error| if after_loss { error.into_unknown() } else { error })
+        })
     }
 
     /// Sends a request once. If that fails, corrects the cache for the next attempt.

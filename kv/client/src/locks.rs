@@ -169,41 +169,44 @@ fn commit(lock: &LockInfo, commit_ts: Ts) -> CommitRequest {
 
 impl Client {
     /// Resolves the locks of transactions that have ended. Returns one lock of each transaction.
-    pub(crate) async fn resolve<'a>(
-        &self,
+    // Boxed, so that it is compiled once, and not in every crate that awaits it.
+    pub(crate) fn resolve<'a>(
+        &'a self,
         locks: &'a [LockInfo],
         read_ts: Ts,
-    ) -> Result<Vec<Resolution<'a>>> {
-        // The status says less about a pessimistic lock than about a prewritten one, so they are not mixed.
-        let mut groups: BTreeMap<_, (&LockInfo, Vec<Bytes>)> = BTreeMap::new();
-        for lock in locks {
-            let group = (lock.lock_version, &lock.primary_lock, is_pessimistic(lock));
-            groups.entry(group).or_insert((lock, Vec::new())).1.push(lock.key.clone());
-        }
-        let (now, mut resolutions) = (self.timestamp().await?, Vec::new());
-        for (lock, mut keys) in groups.into_values() {
-            let is_dead = lock.lock_version < self.transport().dead_before().get();
-            let mut status =
-                txn_status(self, lock, read_ts, if is_dead { Ts::MAX } else { now }).await?;
-            keys.sort();
-            let mut refusal = None;
-            match status {
-                TxnStatus::Ended(_) if is_pessimistic(lock) => {
-                    self.unlock(&keys, lock.lock_version, lock.lock_for_update_ts).await?
-                }
-                TxnStatus::Ended(commit_ts) => {
-                    // The status is out of date if the lock was resolved meanwhile and its records were collected. The
-                    // store then refuses, which is no fault of the caller: it only has to look again.
-                    refusal = self.finish(&keys, lock.lock_version, commit_ts.get()).await?;
-                    if refusal.is_some() {
-                        status = TxnStatus::Alive;
-                    }
-                }
-                TxnStatus::Pushed | TxnStatus::Alive => {}
+    ) -> BoxFuture<'a, Result<Vec<Resolution<'a>>>> {
+        Box::pin(async move {
+            // The status says less about a pessimistic lock than about a prewritten one, so they are not mixed.
+            let mut groups: BTreeMap<_, (&LockInfo, Vec<Bytes>)> = BTreeMap::new();
+            for lock in locks {
+                let group = (lock.lock_version, &lock.primary_lock, is_pessimistic(lock));
+                groups.entry(group).or_insert((lock, Vec::new())).1.push(lock.key.clone());
             }
-            resolutions.push(Resolution { lock, status, refusal });
-        }
-        Ok(resolutions)
+            let (now, mut resolutions) = (self.timestamp().await?, Vec::new());
+            for (lock, mut keys) in groups.into_values() {
+                let is_dead = lock.lock_version < self.transport().dead_before().get();
+                let mut status =
+                    txn_status(self, lock, read_ts, if is_dead { Ts::MAX } else { now }).await?;
+                keys.sort();
+                let mut refusal = None;
+                match status {
+                    TxnStatus::Ended(_) if is_pessimistic(lock) => {
+                        self.unlock(&keys, lock.lock_version, lock.lock_for_update_ts).await?
+                    }
+                    TxnStatus::Ended(commit_ts) => {
+                        // The status is out of date if the lock was resolved meanwhile and its records were collected. The
+                        // store then refuses, which is no fault of the caller: it only has to look again.
+                        refusal = self.finish(&keys, lock.lock_version, commit_ts.get()).await?;
+                        if refusal.is_some() {
+                            status = TxnStatus::Alive;
+                        }
+                    }
+                    TxnStatus::Pushed | TxnStatus::Alive => {}
+                }
+                resolutions.push(Resolution { lock, status, refusal });
+            }
+            Ok(resolutions)
+        })
     }
 
     /// Resolves `locks` or pauses, so that the blocked request can be tried again. Returns the start timestamps of the

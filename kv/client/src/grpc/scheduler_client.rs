@@ -13,6 +13,7 @@ use std::sync::{RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::{BoxFuture, TryFutureExt as _};
 use skerry_proto::etcdpb::tenants_client::TenantsClient;
 use skerry_proto::gcpb::gc_client::GcClient;
 use skerry_proto::health::HealthCheckRequest;
@@ -69,6 +70,12 @@ impl From<Failure> for Error {
 
 /// The result of a call to the scheduler.
 pub type Outcome<T> = Result<T, Failure>;
+
+/// The content of a response of any type.
+type AnyContent = Box<dyn std::any::Any + Send>;
+
+/// A call to one scheduler.
+type Attempt<'a> = BoxFuture<'a, tonic::Result<(Option<pdpb::ResponseHeader>, AnyContent)>>;
 
 /// A client of the scheduler.
 pub struct SchedulerClient {
@@ -348,10 +355,27 @@ impl SchedulerClient {
     }
 
     /// Makes one call, at each address until one responds. `call` returns the response's header and its content.
-    async fn exchange<T, F>(&self, name: &'static str, call: impl Fn(Channel) -> F) -> Outcome<T>
+    async fn exchange<T, F>(
+        &self,
+        name: &'static str,
+        call: impl Fn(Channel) -> F + Sync,
+    ) -> Outcome<T>
     where
-        F: Future<Output = Result<(Option<pdpb::ResponseHeader>, T), Status>>,
+        T: Send + 'static,
+        F: Future<Output = tonic::Result<(Option<pdpb::ResponseHeader>, T)>> + Send,
     {
+        let erase = |(header, content): (_, T)| (header, Box::new(content) as AnyContent);
+        let attempt = |channel| -> Attempt<'_> { Box::pin(call(channel).map_ok(erase)) };
+        let content = self.exchange_any(name, &attempt).await?;
+        Ok(*content.downcast().expect("`call` returns this type"))
+    }
+
+    /// Not generic, so that the search for a scheduler is compiled once for all kinds of calls.
+    async fn exchange_any<'a>(
+        &self,
+        name: &'static str,
+        call: &(dyn Fn(Channel) -> Attempt<'a> + Sync),
+    ) -> Outcome<AnyContent> {
         let (first, mut reasons) = (self.current.load(Ordering::Relaxed), Vec::new());
         // A former member's address may belong to another cluster by now, so that is no reason to stop.
         let (count, mut stranger) = (self.endpoints().len(), None);
