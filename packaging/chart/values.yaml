@@ -1,5 +1,5 @@
 image:
-  # Required: no image is published yet. Build one, and push it to your registry (packaging/README.md).
+  # A released chart names the image of its release. In a clone, set this to your own (packaging/README.md).
   repository: ''
   # Default: the chart's appVersion.
   tag: ''
@@ -19,6 +19,8 @@ nodes:
     requests: {cpu: '1', memory: 4Gi}
     limits: {memory: 4Gi}
   nodeSelector: {}
+  # A pod's affinity.nodeAffinity. To keep pods apart, see antiAffinity and zones.
+  nodeAffinity: {}
   tolerations: []
 
 # Further stores. Drain one before you lower the count.
@@ -30,7 +32,20 @@ stores:
     requests: {cpu: '1', memory: 4Gi}
     limits: {memory: 4Gi}
   nodeSelector: {}
+  nodeAffinity: {}
   tolerations: []
+
+# The Service for clients, with the scheduler's port and the etcd port.
+service:
+  # NodePort and LoadBalancer let etcd and HTTP clients connect from outside Kubernetes.
+  type: ClusterIP
+  annotations: {}
+
+networkPolicy:
+  # Accepts connections only from this release's pods and from the peers below. Outgoing ones are not restricted.
+  enabled: false
+  # Your applications and Prometheus, such as [{podSelector: {matchLabels: {app: shop}}}].
+  from: []
 
 # NAME is the name of the release, followed by -skerry unless it has that word.
 tls:
@@ -45,6 +60,11 @@ tls:
   # For `cert-manager`, such as {kind: ClusterIssuer, name: vault}. Default: an authority for this release alone.
   # Any certificate of this issuer with the name skerry-node or skerry-admin controls the cluster.
   issuerRef: {}
+  # For `cert-manager`: how long certificates last, in hours. They are renewed after half of that time. Skerry's alert
+  # fires 30 days before one expires, so with 1440h or less it fires before each renewal.
+  duration: 2160h
+  # For `cert-manager`: more names for the servers' certificate, such as that of a load balancer.
+  extraDnsNames: []
   # A Secret whose ca.crt is trusted instead of that beside the certificates.
   caSecret: ''
 

@@ -4,9 +4,19 @@ nodes:
   replicas: 5
   storageClass: fast
   nodeSelector: {disk: nvme}
+  nodeAffinity:
+    requiredDuringSchedulingIgnoredDuringExecution:
+      nodeSelectorTerms: [{matchExpressions: [{key: spot, operator: DoesNotExist}]}]
   tolerations: [{key: database, operator: Exists}]
 stores: {replicas: 3, storage: 1Ti}
-tls: {source: cert-manager, issuerRef: {kind: ClusterIssuer, name: vault}, caSecret: trust}
+service: {type: LoadBalancer, annotations: {team: a}}
+networkPolicy: {enabled: true, from: [{podSelector: {matchLabels: {app: shop}}}, {ipBlock: {cidr: 192.0.2.0/24}}]}
+tls:
+  source: cert-manager
+  issuerRef: {kind: ClusterIssuer, name: vault}
+  duration: 8760h
+  extraDnsNames: ['*.etcd.example.com']
+  caSecret: trust
 zones: {source: pod, required: true}
 antiAffinity: soft
 backup: {url: 's3://bucket/path', credentialsSecret: s3, keySecret: key}

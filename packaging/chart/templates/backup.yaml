@@ -25,6 +25,10 @@ spec:
       {{- include "skerry.pod" . | nindent 6 }}
       restartPolicy: Never
       nodeSelector: {{ toJson .Values.nodes.nodeSelector }}
+      {{- with .Values.nodes.nodeAffinity }}
+      affinity:
+        nodeAffinity: {{ toJson . }}
+      {{- end }}
       tolerations: {{ toJson .Values.nodes.tolerations }}
       initContainers:
         - name: wait

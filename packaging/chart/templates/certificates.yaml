@@ -37,9 +37,8 @@ metadata:
 spec:
   commonName: skerry-{{ $role }}
   secretName: {{ $name }}-{{ $role }}-tls
-  # Skerry warns 30 days before the end.
-  duration: 2160h
-  renewBefore: 1080h
+  duration: {{ $.Values.tls.duration }}
+  renewBefore: {{ div (trimSuffix "h" $.Values.tls.duration | atoi) 2 }}h
   privateKey: {algorithm: ECDSA, size: 256, encoding: PKCS8, rotationPolicy: Always}
   issuerRef: {{ $.Values.tls.issuerRef | default (dict "name" (print $name "-ca")) | toJson }}
   {{- if eq $role "node" }}
@@ -52,6 +51,9 @@ spec:
     - {{ $name }}.{{ $.Release.Namespace }}.svc.{{ $.Values.clusterDomain }}
     # For `kubectl port-forward`.
     - localhost
+    {{- range $.Values.tls.extraDnsNames }}
+    - {{ quote . }}
+    {{- end }}
   {{- else }}
   usages: [digital signature, client auth]
   {{- end }}

@@ -3,7 +3,11 @@ apiVersion: v1
 kind: Service
 metadata:
   {{- include "skerry.metadata" (list . "") | nindent 2 }}
+  {{- with .Values.service.annotations }}
+  annotations: {{ toJson . }}
+  {{- end }}
 spec:
+  type: {{ .Values.service.type }}
   selector:
     {{- include "skerry.selector" . | nindent 4 }}
     app.kubernetes.io/component: node

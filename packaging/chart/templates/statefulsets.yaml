@@ -29,6 +29,9 @@ spec:
       nodeSelector: {{ toJson $set.nodeSelector }}
       tolerations: {{ toJson $set.tolerations }}
       affinity:
+        {{- with $set.nodeAffinity }}
+        nodeAffinity: {{ toJson . }}
+        {{- end }}
         podAntiAffinity:
           {{- if eq $.Values.antiAffinity "hard" }}
           requiredDuringSchedulingIgnoredDuringExecution:
