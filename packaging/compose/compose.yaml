@@ -38,6 +38,10 @@ services:
     <<: *node
     command: node --join node1,node2,node3 --addr 0.0.0.0:2379 --advertise-addr node1:2379 --certs /certs --data-dir /data
     volumes: ['node1:/data', 'certs:/certs:ro']
+    # For this machine only: the web UI and the HTTP API, and etcd's API.
+    ports:
+      - 127.0.0.1:${SKERRY_PORT:-2379}:2379
+      - 127.0.0.1:${SKERRY_ETCD_PORT:-20200}:20200
   node2:
     <<: *node
     command: node --join node1,node2,node3 --addr 0.0.0.0:2379 --advertise-addr node2:2379 --certs /certs --data-dir /data
