@@ -14,7 +14,7 @@ use skerry_base::time::splitmix64;
 use skerry_benches::{VALUE_BYTES, load_runtime, value};
 use skerry_client::{Client, Event, Watch, WatchOptions};
 use skerry_server::metrics::cpu_seconds;
-use skerry_tests::chaos::{Placement, cut};
+use skerry_tests::cluster::{Placement, cut};
 use skerry_tests::process::{Ground, Process, ctl};
 use skerry_tests::wait::{PATIENCE, Stopwatch, let_pass, poll};
 use skerry_tests::{client, text_from_environment};

@@ -3,9 +3,12 @@
 //! [`RawClient`] does what a TiKV client does first: it asks the scheduler which region holds the keys and
 //! which store leads it, then sends that region's epoch with every request. It never retries and it hides
 //! nothing: tests want to see each answer. Requests that it has no method for are made from its
-//! [`RawClient::context`] and sent through its [`RawClient::store`].
+//! [`RawClient::context`] and sent through its [`RawClient::store`]. A [`Router`] chooses the client for a key where
+//! regions split and leaders move. A test that wants retries uses `skerry-client`, or a loop of its own.
 //!
 //! [`call_with_body`] sends a gRPC body byte by byte, and [`send_raw`] sends bytes that are no HTTP at all.
+
+mod router;
 
 use std::fmt;
 use std::future::poll_fn;
@@ -27,6 +30,7 @@ use tonic::codegen::{Body as _, Service as _};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
+pub use self::router::{Route, Router};
 use crate::process::ctl;
 use crate::wait::PATIENCE;
 
@@ -46,6 +50,20 @@ pub enum Failure {
     Region(Box<errorpb::Error>),
     /// The store returned an error message. Certainly nothing was done.
     Refused(String),
+}
+
+impl Failure {
+    /// Returns whether the request may have been executed.
+    pub fn is_undetermined(&self) -> bool {
+        let Failure::Status(status) = self else { return false };
+
+        // A refused connection has sent nothing.
+        let causes =
+            std::iter::successors(std::error::Error::source(status), |cause| cause.source());
+        !causes
+            .filter_map(|cause| cause.downcast_ref::<std::io::Error>())
+            .any(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+    }
 }
 
 impl fmt::Display for Failure {
@@ -153,6 +171,7 @@ pub struct RawClient {
     store: TikvClient,
     context: kvrpcpb::Context,
     prefix: &'static [u8],
+    for_cas: bool,
 }
 
 impl RawClient {
@@ -161,7 +180,7 @@ impl RawClient {
         let prefix = if api_version == ApiVersion::V2 { DEFAULT_KEYSPACE } else { b"" };
         // V2 regions are split at encoded keys; the first region of V1 holds any key in use.
         let Leader { store, context } = Leader::of(address, prefix, api_version).await?;
-        Ok(RawClient { store, context, prefix })
+        Ok(RawClient { store, context, prefix, for_cas: false })
     }
 
     /// The same for API V1, once the first region is split and has a leader. A `skerry server` is ready before that.
@@ -177,7 +196,19 @@ impl RawClient {
     pub async fn leading(address: SocketAddr, key: &Bytes) -> Answer<RawClient> {
         let Leader { store, context } =
             Leader::of_region(address, key.clone(), ApiVersion::V1).await?;
-        Ok(RawClient { store, context, prefix: b"" })
+        Ok(RawClient { store, context, prefix: b"", for_cas: false })
+    }
+
+    /// Returns a client for replica reads of API V1 at `peer`, whose store listens at `address`.
+    pub fn replica(address: SocketAddr, region: &metapb::Region, peer: metapb::Peer) -> RawClient {
+        let mut context = context_of(region, peer, ApiVersion::V1);
+        context.replica_read = true;
+        RawClient { store: store(address), context, prefix: b"", for_cas: false }
+    }
+
+    /// Returns a clone whose puts and deletes cannot come between the read and the write of a compare-and-swap.
+    pub fn atomic(&self) -> RawClient {
+        RawClient { for_cas: true, ..self.clone() }
     }
 
     /// Makes another replica the leader, and waits until the scheduler at `address` knows. This client does not follow.
@@ -235,16 +266,44 @@ impl RawClient {
         ttl: u64,
     ) -> Answer<()> {
         let (context, key, value) = (self.context(), self.key(key), value.into());
-        let request = kvrpcpb::RawPutRequest { context, key, value, ttl, ..Default::default() };
+        let request = kvrpcpb::RawPutRequest {
+            context,
+            key,
+            value,
+            ttl,
+            for_cas: self.for_cas,
+            ..Default::default()
+        };
         let answer = self.store().raw_put(request).await?.into_inner();
         check(answer.region_error, answer.error)
     }
 
     pub async fn delete(&self, key: impl AsRef<[u8]>) -> Answer<()> {
         let (context, key) = (self.context(), self.key(key));
-        let request = kvrpcpb::RawDeleteRequest { context, key, ..Default::default() };
+        let request =
+            kvrpcpb::RawDeleteRequest { context, key, for_cas: self.for_cas, ..Default::default() };
         let answer = self.store().raw_delete(request).await?.into_inner();
         check(answer.region_error, answer.error)
+    }
+
+    /// Sets `key` if it has the `expected` value. Returns the value that it had.
+    pub async fn compare_and_swap(
+        &self,
+        key: &[u8],
+        expected: Option<Bytes>,
+        value: Bytes,
+    ) -> Answer<Option<Bytes>> {
+        let request = kvrpcpb::RawCasRequest {
+            context: self.context(),
+            key: self.key(key),
+            value,
+            previous_not_exist: expected.is_none(),
+            previous_value: expected.unwrap_or_default(),
+            ..Default::default()
+        };
+        let answer = self.store().raw_compare_and_swap(request).await?.into_inner();
+        check(answer.region_error, answer.error)?;
+        Ok((!answer.previous_not_exist).then_some(answer.previous_value))
     }
 
     /// Sets several keys at once.

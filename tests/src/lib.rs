@@ -35,16 +35,15 @@
 //!
 //! [`skerry_sim`] is a cluster in virtual time, with the labs' driver and the checkers of histories.
 //!
-//! The modules here serve process tests: [`process`] starts the binary, [`client`] and [`commands`] talk to it,
-//! [`power_loss`] cuts its power, [`slow_disk`] delays its syncs (both by [`preload`]), [`chaos`] runs a cluster of
-//! processes, [`director`] places its replicas, [`proxy`] partitions its stores, [`corruption`] corrupts their files,
-//! [`small_disk`] fills up, [`terminal`] is a pseudo-terminal, [`python`] installs the Python client, and [`wait`] is
-//! the only clock. A process test costs a second and is sensitive to machine load, so write one only where nothing
-//! cheaper will do.
+//! The modules here serve process tests. Start with [`cluster`], which runs a cluster of processes, and [`workload`],
+//! which writes to it and checks that nothing is lost. [`process`] starts a single process, [`client`] and [`commands`]
+//! talk to it without retries, [`power_loss`] cuts its power, [`corruption`] corrupts its files, [`terminal`] is a
+//! pseudo-terminal, [`python`] installs the Python client, and [`wait`] is the only clock. A process test costs a
+//! second and is sensitive to machine load, so write one only where nothing cheaper will do.
 
 pub mod browser;
-pub mod chaos;
 pub mod client;
+pub mod cluster;
 pub mod commands;
 pub mod corruption;
 pub mod director;
@@ -54,7 +53,6 @@ pub mod http;
 pub mod java;
 pub mod local_cluster;
 pub mod machine;
-pub mod members;
 pub mod network;
 pub mod power_loss;
 pub mod preload;
@@ -69,9 +67,8 @@ pub mod small_disk;
 pub mod snippets;
 pub mod terminal;
 pub mod wait;
+pub mod workload;
 pub mod wrong_clock;
-
-use std::time::Duration;
 
 pub use skerry_sim::{number_from_environment, text_from_environment};
 
@@ -91,73 +88,9 @@ pub fn is_full_size() -> bool {
     text_from_environment("TIER").is_some_and(|tier| tier == "nightly")
 }
 
-/// Checks durations and rates, at full size only: a machine that also runs other tests may be arbitrarily slow.
-///
-/// A missed limit fails the test when this is dropped, so that a slow run still gets to its checks for lost writes.
-pub struct TimeLimits {
-    are_enforced: bool,
-    /// With `SKERRY_KEEP_FAILED`, because a test that runs to its end deletes its logs and data.
-    fails_at_once: bool,
-    missed: Vec<String>,
-}
-
-impl TimeLimits {
-    pub fn at_full_size() -> TimeLimits {
-        let fails_at_once = text_from_environment("SKERRY_KEEP_FAILED").is_some();
-        TimeLimits { are_enforced: is_full_size(), fails_at_once, missed: Vec::new() }
-    }
-
-    #[track_caller]
-    pub fn check(&mut self, holds: bool, measured: impl std::fmt::Display) {
-        if self.are_enforced && !holds {
-            assert!(!self.fails_at_once, "too slow: {measured}");
-            self.missed.push(format!("{}: {measured}", std::panic::Location::caller()));
-        }
-    }
-
-    /// Prints a duration, and checks it.
-    #[track_caller]
-    pub fn at_most(&mut self, what: &str, took: Duration, limit: Duration) {
-        println!("drill: {what}: {took:.2?}, accepted {limit:?}");
-        self.check(took <= limit, format!("{what}: {took:?}"));
-    }
-}
-
-impl Drop for TimeLimits {
-    fn drop(&mut self) {
-        assert!(self.missed.is_empty() || std::thread::panicking(), "too slow: {:#?}", self.missed);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn missed(are_enforced: bool) -> TimeLimits {
-        let mut limits = TimeLimits { are_enforced, fails_at_once: false, missed: Vec::new() };
-        limits.at_most("a pause", Duration::from_secs(2), Duration::from_secs(1));
-        limits
-    }
-
-    #[test]
-    #[should_panic(expected = "a pause: 2s")]
-    fn a_missed_limit_fails_the_test() {
-        missed(true);
-    }
-
-    #[test]
-    #[should_panic(expected = "a write was lost")]
-    fn a_missed_limit_does_not_hide_a_later_failure() {
-        drop(missed(false));
-        let _limits = missed(true);
-        panic!("a write was lost");
-    }
-
-    #[test]
-    #[should_panic(expected = "too slow: a pause")]
-    fn it_fails_at_once_if_logs_are_to_be_kept() {
-        let mut limits = TimeLimits { are_enforced: true, fails_at_once: true, missed: Vec::new() };
-        limits.check(false, "a pause");
-        panic!("it went on");
-    }
+/// Prints a latency or a rate for `make bench WHAT=faults`. No test passes or fails on one, because a machine may be
+/// arbitrarily slow. `reference` is the goal, or a value from the same run to compare with.
+pub fn measured(what: &str, value: &dyn std::fmt::Debug, reference: &str) {
+    // With one test thread, libtest leaves the line with the test's name open.
+    println!("\nmeasured: {what}: {value:.2?} ({reference})");
 }

@@ -445,6 +445,15 @@ impl Process {
         self.addresses
     }
 
+    /// Waits for the `Ready:` line of a process that was [spawned](Launch::spawn).
+    #[track_caller]
+    pub fn until_ready(&mut self) {
+        if self.ready_line.is_empty() {
+            self.ready_line = self.next_line();
+            assert!(self.ready_line.starts_with("Ready:"), "printed {:?}", self.ready_line);
+        }
+    }
+
     /// Its `Ready:` line.
     pub fn ready_line(&self) -> &str {
         &self.ready_line

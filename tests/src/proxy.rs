@@ -7,7 +7,7 @@
 //! A cut stalls traffic, like a broken cable under TCP: neither side is notified, and the data arrives late and in
 //! order when the cut is healed, unless one side has given up.
 //!
-//! What it does not do: it cuts no connections to the scheduler, and loses or reorders nothing by itself.
+//! What it does not do: it cuts no connections to a separate scheduler, and loses or reorders nothing by itself.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -47,13 +47,15 @@ impl ProxySet {
         }
     }
 
-    /// Opens a proxy for the next store, which keeps its data in `directory` and will listen at `store`. Returns the
-    /// proxy's address.
+    /// Opens a proxy to `store`, a port of the process that keeps its data in `directory`, and returns its address.
+    /// Processes are numbered in the order of their first proxy.
     pub fn open(&self, directory: PathBuf, store: SocketAddr) -> SocketAddr {
         let mut number = 0;
         self.directories.send_modify(|directories| {
-            number = directories.len();
-            directories.push(directory);
+            number = directories.iter().take_while(|known| **known != directory).count();
+            if number == directories.len() {
+                directories.push(directory);
+            }
         });
         let runtime = self.runtime.as_ref().expect("it is there until the end");
         let address = SocketAddr::from(([127, 0, 0, 1], crate::process::free_port()));

@@ -32,7 +32,24 @@ pub fn poll<T>(limit: Duration, mut probe: impl FnMut() -> Option<T>) -> Option<
 /// Polls `probe` until it returns `Some`. Panics, mentioning `what`, after [`PATIENCE`].
 #[track_caller]
 pub fn until<T>(what: &str, probe: impl FnMut() -> Option<T>) -> T {
-    poll(PATIENCE, probe).unwrap_or_else(|| panic!("waited {PATIENCE:?} in vain until {what}"))
+    until_within(PATIENCE, what, probe)
+}
+
+/// Like [`until`], for steps that move much data.
+#[track_caller]
+pub fn until_within<T>(limit: Duration, what: &str, probe: impl FnMut() -> Option<T>) -> T {
+    poll(limit, probe).unwrap_or_else(|| panic!("waited {limit:?} in vain until {what}"))
+}
+
+/// Repeats `attempt` until it succeeds. Panics with its last error after [`PATIENCE`].
+#[track_caller]
+pub fn until_ok<T, E: std::fmt::Display>(
+    what: &str,
+    mut attempt: impl FnMut() -> Result<T, E>,
+) -> T {
+    let mut last_error = String::new();
+    let result = poll(PATIENCE, || attempt().map_err(|error| last_error = error.to_string()).ok());
+    result.unwrap_or_else(|| panic!("waited {PATIENCE:?} in vain until {what}: {last_error}"))
 }
 
 /// Like [`until`], for async probes.

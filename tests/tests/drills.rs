@@ -1,9 +1,9 @@
 //! Drills: one part of a cluster of real processes stays down, hangs or is slow, and the rest must keep serving.
 //!
-//! `make nightly` runs them at full size and with the default settings; `make verify` in a short form. Each prints its
-//! measurements in a line that begins with `drill:`.
+//! `make nightly` runs them at full size and with the default settings; `make verify` in a short form. No write may be
+//! lost. Durations and rates are only reported, beside these goals, by `make bench WHAT=faults`.
 //!
-//! | fault | accepted |
+//! | fault | goal |
 //! | --- | --- |
 //! | the scheduler is dead, stores restart, connections break | raw clients with cached routes pause at most 3 s |
 //! | a store is away while a gibibyte is written | it has caught up after 20 s; p99 of others at most doubles |
@@ -20,10 +20,8 @@
 //! | a cluster that was set up by the production page loses a node | an alert fires; its backup can be restored |
 //! | a cluster under JuiceFS is killed, and its standby promoted | `fsck` is clean; at most 10 s of writes are lost |
 //! | rolling restarts, ten rounds | no failed write, 99.9 % under 200 ms, the longest 1 s |
-//!
-//! Times are checked at full size only: a machine that also runs the other tests may be arbitrarily slow.
 
-use skerry_tests::{TimeLimits, is_full_size};
+use skerry_tests::is_full_size;
 
 mod drills {
     mod alerts;

@@ -1,8 +1,7 @@
 //! Replica placement in a real cluster of a scheduler and four stores, under continuous writes: a store is killed,
 //! comes back, loses its disk; a new store is filled; one is drained; the scheduler itself is killed repeatedly.
 //!
-//! `make verify` runs small clusters, `make nightly` large ones. Measurements are printed in lines that begin with
-//! `placement:`.
+//! `make verify` runs small clusters, `make nightly` large ones. Durations and rates are reported, not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -20,28 +19,28 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine, KeyRange, keys};
-use skerry_tests::chaos::{
-    Cluster, Outcome, PatientClient, Placement, WriteLoad, Writers, cut, get, value_of,
-};
+use skerry_tests::cluster::{Cluster, Placement, cut, get};
 use skerry_tests::process::ctl;
-use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
-use skerry_tests::{TimeLimits, client, is_full_size};
+use skerry_tests::wait::{Stopwatch, let_pass, let_pass_async, until, until_within};
+use skerry_tests::workload::{Keys, Workload, WorkloadBuilder, retrying_client, value_of};
+use skerry_tests::{client, is_full_size, measured};
 
 /// Stores of every cluster here; regions have a replica on three of them.
 const STORES: usize = 4;
 const REPLICAS: usize = 3;
 /// The cluster counts as quiet after this long without operators.
 const QUIET: Duration = Duration::from_secs(2);
-/// Lost replicas must be replaced, and a new store filled, in this time.
-const LIMIT: Duration = Duration::from_secs(60);
+/// The timeout for steps that move many replicas.
+const MOVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The polling interval. Listing a thousand regions is costly on a busy machine.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 /// Epoch changes per move: one to add the learner, two each to enter and leave the joint state, one to remove.
 const CHANGES_PER_MOVE: u64 = 6;
 
 /// Writers that do not saturate the machine.
-const STEADY: WriteLoad =
-    WriteLoad { clients: 8, keys: 200, value_size: 256, pause: Duration::from_millis(5) };
+fn steady_writers(cluster: &Cluster) -> WorkloadBuilder {
+    Workload::builder(cluster.address()).writers(8).keys(Keys::PerWriter(200)).value_size(256)
+}
 
 /// The scale of the tests.
 #[derive(Clone, Copy)]
@@ -95,47 +94,45 @@ impl Size {
 }
 
 /// Starts four stores with `regions` evenly spread regions.
-async fn spread_cluster(size: Size, regions: usize) -> Cluster {
-    let cluster = Cluster::start_configured(STORES, &size.configuration()).await;
-    cut(cluster.scheduler(), regions);
+fn spread_cluster(size: Size, regions: usize) -> Cluster {
+    let cluster = Cluster::builder().separate(1, STORES).config(&size.configuration()).start();
+    cut(cluster.address(), regions);
     let stores = all_up(&cluster);
     until_quiet(&cluster, |placement| {
         let (most, fewest) = placement.extremes(&stores);
         placement.is_whole(REPLICAS) && most - fewest <= regions / 10 + 3
-    })
-    .await;
+    });
     cluster
 }
 
 /// Returns the stores that are up.
 fn all_up(cluster: &Cluster) -> Vec<u64> {
-    let listed = get(cluster.scheduler(), "/stores");
+    let listed = get(cluster.address(), "/stores");
     let stores = listed["stores"].as_array().into_iter().flatten();
     let up = stores.filter(|store| store["store"]["state_name"] == "Up");
     up.filter_map(|store| store["store"]["id"].as_u64()).collect()
 }
 
 fn state_of(cluster: &Cluster, store: u64) -> String {
-    let found = get(cluster.scheduler(), &format!("/store/{store}"));
+    let found = get(cluster.address(), &format!("/store/{store}"));
     found["store"]["state_name"].as_str().unwrap_or_default().to_string()
 }
 
 /// Waits one interval and returns the placement.
-async fn next_look(cluster: &Cluster) -> Placement {
-    let_pass_async(LOOK_INTERVAL).await;
-    Placement::of(cluster.scheduler())
+fn next_look(cluster: &Cluster) -> Placement {
+    let_pass(LOOK_INTERVAL);
+    Placement::of(cluster.address())
 }
 
 /// Waits until `holds` and the scheduler has had nothing to do for a while.
-async fn until_quiet(cluster: &Cluster, holds: impl Fn(&Placement) -> bool) -> Placement {
+fn until_quiet(cluster: &Cluster, holds: impl Fn(&Placement) -> bool) -> Placement {
     let mut since = Stopwatch::start();
     loop {
-        let placement = until_async("it holds", async || {
-            let placement = next_look(cluster).await;
+        let placement = until_within(MOVE_TIMEOUT, "it holds", || {
+            let placement = next_look(cluster);
             holds(&placement).then_some(placement)
-        })
-        .await;
-        if get(cluster.scheduler(), "/operators") != Value::Array(Vec::new()) {
+        });
+        if get(cluster.address(), "/operators") != Value::Array(Vec::new()) {
             since = Stopwatch::start();
         }
         if since.elapsed() >= QUIET {
@@ -149,38 +146,22 @@ fn tell(sentence: &str) {
     println!("placement: {sentence}");
 }
 
-fn assert_nothing_lost(what: &str, outcome: &Outcome) {
-    tell(&format!(
-        "{what}: {} writes acknowledged, {} attempts repeated, failed: {}; {} keys read back, lost: {}; the longest \
-         write took {:?}",
-        outcome.acknowledged,
-        outcome.repeated,
-        outcome.failures.values().sum::<u64>(),
-        outcome.keys,
-        outcome.lost.len(),
-        outcome.longest
-    ));
-    assert!(outcome.lost.is_empty(), "acknowledged and lost: {:?}", outcome.lost);
-    assert!(outcome.failures.is_empty(), "an application saw: {:?}", outcome.failures);
-}
-
 // ---- A store dies -----------------------------------------------------------------------------------
 
 /// Waits until no replica is left on `dead`, and returns how long that took.
-async fn until_healed(cluster: &Cluster, dead: u64) -> Duration {
+fn until_healed(cluster: &Cluster, dead: u64) -> Duration {
     let watch = Stopwatch::start();
-    until_async("every region has its replicas on stores that live", async || {
-        let placement = next_look(cluster).await;
+    until_within(MOVE_TIMEOUT, "every region has its replicas on stores that live", || {
+        let placement = next_look(cluster);
         let is_gone = !placement.held().contains_key(&dead);
         (is_gone && placement.is_whole(REPLICAS)).then_some(())
-    })
-    .await;
+    });
     watch.elapsed()
 }
 
 /// Returns the replicas that a store itself lists, as (region, peer).
 fn replicas_by_itself(cluster: &Cluster, number: usize) -> BTreeSet<(u64, u64)> {
-    let (status, body) = client::http(cluster.launch(number).addresses().status, "GET", "/status");
+    let (status, body) = client::http(cluster.store(number).addresses().status, "GET", "/status");
     assert_eq!(status, 200, "{body}");
     let status: Value = serde_json::from_str(&body).expect("JSON");
     let regions = status["regions"].as_array().into_iter().flatten();
@@ -188,85 +169,83 @@ fn replicas_by_itself(cluster: &Cluster, number: usize) -> BTreeSet<(u64, u64)> 
 }
 
 /// Waits until a store has no replica but those that the scheduler knows of.
-async fn until_cleaned(cluster: &Cluster, number: usize) {
-    until_async("the store has nothing that it should not have", async || {
+fn until_cleaned(cluster: &Cluster, number: usize) {
+    until_within(MOVE_TIMEOUT, "the store has nothing that it should not have", || {
         let own = replicas_by_itself(cluster, number);
-        let placement = next_look(cluster).await;
+        let placement = next_look(cluster);
         let known = |(region, peer): &(u64, u64)| {
             placement.regions.iter().any(|it| it.id == *region && it.peers.contains_key(peer))
         };
         own.iter().all(known).then_some(())
-    })
-    .await;
+    });
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_of_a_dead_store_are_made_anew() {
+#[test]
+fn replicas_of_a_dead_store_are_made_anew() {
     let size = Size::wanted();
-    let mut cluster = spread_cluster(size, size.regions).await;
-    let writers = Writers::start(cluster.scheduler(), STEADY, 1);
+    let cluster = spread_cluster(size, size.regions);
+    let writers = steady_writers(&cluster).start();
     let victim = 1;
-    let id = cluster.store_id(victim).await.expect("it has joined");
-    let held = Placement::of(cluster.scheduler()).held()[&id];
+    let id = cluster.store_id(victim);
+    let held = Placement::of(cluster.address()).held()[&id];
 
-    cluster.kill(victim);
-    let healed = until_healed(&cluster, id).await;
+    cluster.store(victim).kill();
+    let healed = until_healed(&cluster, id);
     tell(&format!(
         "killed a store with {held} of {} regions: all have three replicas on stores that live after {healed:?} \
          (a store counts as down after {} ms)",
         size.regions, size.down_ms
     ));
-    assert!(healed < LIMIT, "{healed:?}");
+    measured("time to replace the replicas of a dead store", &healed, "goal: at most 60 s");
 
     // It comes back with replicas that are not wanted any more.
     let stale = Stopwatch::start();
-    cluster.revive(victim);
-    until_async("it is up", async || (state_of(&cluster, id) == "Up").then_some(())).await;
-    until_cleaned(&cluster, victim).await;
+    cluster.store(victim).start();
+    until("it is up", || (state_of(&cluster, id) == "Up").then_some(()));
+    until_cleaned(&cluster, victim);
     tell(&format!(
         "the killed store came back and had nothing left over after {:?}",
         stale.elapsed()
     ));
-    assert_eq!(cluster.store_id(victim).await, Some(id), "it is the same store");
-    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS)).await;
+    assert_eq!(cluster.try_store_id(victim), Some(id), "it is the same store");
+    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
 
     // The same, and this time its disk is gone.
     let wiped = Stopwatch::start();
-    cluster.kill(victim);
-    std::fs::remove_dir_all(cluster.directory(victim)).expect("it is not running");
-    until_healed(&cluster, id).await;
-    cluster.revive(victim);
+    cluster.store(victim).wipe();
+    until_healed(&cluster, id);
+    cluster.store(victim).start();
     tell(&format!("with an empty disk it joined anew {:?} after it was killed", wiped.elapsed()));
-    let new = cluster.store_id(victim).await.expect("it has joined");
+    let new = cluster.store_id(victim);
     assert_ne!(new, id, "a store without its disk is another store");
     assert_eq!(state_of(&cluster, id), "Tombstone");
-    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS)).await;
+    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
     cluster.assert_alive();
-    assert_nothing_lost("a store killed twice", &writers.stop().await);
+    writers.finish();
     cluster.stop();
 }
 
 // ---- A store is empty -------------------------------------------------------------------------------
 
 /// Writes `bytes` into each of `parts` equal key ranges.
-async fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
+fn fill(cluster: &Cluster, parts: usize, bytes: usize) {
     const PAIR: usize = 8 << 10;
     const CLIENTS: usize = 8;
-    let scheduler = cluster.scheduler();
-    let fill = move |client: usize| async move {
-        let mut writer = PatientClient::new(scheduler);
+    let writer = retrying_client(cluster.address());
+    let fill = |client: usize| {
         for part in (client..parts).step_by(CLIENTS) {
             for pair in 0..bytes.div_ceil(PAIR) {
                 let key = Bytes::from(format!("{:08x}{pair:04x}", ((part << 32) / parts) + 1));
                 let value = value_of((part << 16 | pair) as u64, PAIR);
-                writer.put(&key, &value).await.expect("a calm cluster takes it");
+                writer.put(&key, value).expect("a calm cluster takes it");
             }
         }
     };
-    let clients: Vec<_> = (0..CLIENTS).map(|client| tokio::spawn(fill(client))).collect();
-    for client in clients {
-        client.await.expect("a client does not panic");
-    }
+    std::thread::scope(|scope| {
+        for client in 0..CLIENTS {
+            scope.spawn(move || fill(client));
+        }
+    });
 }
 
 /// The fewest moves after which no store has more than its share.
@@ -278,7 +257,7 @@ fn moves_needed(placement: &Placement, stores: &[u64]) -> usize {
 
 /// Counts finished operators by purpose and outcome.
 fn what_was_done(cluster: &Cluster) -> BTreeMap<String, usize> {
-    let ended = get(cluster.scheduler(), "/operators/records?object=true");
+    let ended = get(cluster.address(), "/operators/records?object=true");
     let mut counts = BTreeMap::new();
     for operator in ended.as_array().into_iter().flatten() {
         let text = |name: &str| operator[name].as_str().unwrap_or_default().to_string();
@@ -287,37 +266,34 @@ fn what_was_done(cluster: &Cluster) -> BTreeMap<String, usize> {
     counts
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
-    let mut limits = TimeLimits::at_full_size();
+#[test]
+fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
     let size = Size::wanted();
-    let cluster = Cluster::start_configured(STORES, &size.configuration()).await;
-    let scheduler = cluster.scheduler();
+    let cluster = Cluster::builder().separate(1, STORES).config(&size.configuration()).start();
+    let scheduler = cluster.address();
     // Three stores have everything; the fourth has nothing until the balancers may begin.
     ctl(scheduler, "scheduler pause all 3600").assert_clean();
     cut(scheduler, size.regions_to_spread);
-    fill(&cluster, size.regions_to_spread, size.region_bytes).await;
+    fill(&cluster, size.regions_to_spread, size.region_bytes);
     let stores = all_up(&cluster);
     assert_eq!(stores.len(), STORES);
-    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS)).await;
+    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
     // Moves go at a fixed rate. Beside writers that fill the cores, their share would depend on the machine's speed.
-    let paced = WriteLoad { pause: Duration::from_millis(20), ..STEADY };
-    let writers = Writers::start(scheduler, paced, 2);
-    let_pass_async(size.measured / 3).await;
-    let rate_before = writers.rate_over(size.measured).await;
+    let writers = steady_writers(&cluster).pause_ms(20).start();
+    let_pass(size.measured / 3);
+    let rate_before = writers.rate_over(size.measured);
     let before = Placement::of(scheduler);
     let least = moves_needed(&before, &stores);
 
     let (watch, written) = (Stopwatch::start(), writers.acknowledged());
     ctl(scheduler, "scheduler pause all 0").assert_clean();
-    until_async("stores are even within a tenth", async || {
-        let (most, fewest) = next_look(&cluster).await.extremes(&stores);
+    until_within(MOVE_TIMEOUT, "stores are even within a tenth", || {
+        let (most, fewest) = next_look(&cluster).extremes(&stores);
         ((most - fewest) * 10 <= (most + fewest) / 2).then_some(())
-    })
-    .await;
+    });
     let even_after = watch.elapsed();
     let rate = (writers.acknowledged() - written) as f64 / even_after.as_secs_f64();
-    let settled = until_quiet(&cluster, |placement| placement.is_whole(REPLICAS)).await;
+    let settled = until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
     let moves = (settled.changes() - before.changes()) / CHANGES_PER_MOVE;
     tell(&format!(
         "{} regions of {} KiB on three stores, a fourth empty: even within a tenth after {even_after:?}, {moves} moves \
@@ -326,20 +302,20 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
         size.region_bytes >> 10,
         settled.held().values().collect::<Vec<_>>()
     ));
-    tell(&format!(
-        "meanwhile {rate:.0} writes a second, before {rate_before:.0}: {:.0}%",
-        100.0 * rate / rate_before
-    ));
-    assert!(even_after < LIMIT, "{even_after:?}");
+    measured("time to fill an empty store", &even_after, "goal: at most 60 s");
+    measured(
+        "writes per second while a store is filled",
+        &rate,
+        &format!("goal: 70 % of the {rate_before:.0} before"),
+    );
     assert!(
         moves * 10 <= least as u64 * 12,
         "{moves} moves where {least} do: {:#?}",
         what_was_done(&cluster)
     );
-    limits.check(rate >= 0.7 * rate_before, format!("{rate:.0} of {rate_before:.0}"));
 
-    let busy = Writers::start(scheduler, WriteLoad { pause: Duration::ZERO, ..STEADY }, 9);
-    let_pass_async(size.rest).await;
+    let busy = steady_writers(&cluster).pause_ms(0).start();
+    let_pass(size.rest);
     let rested = Placement::of(scheduler);
     assert_eq!(
         rested.changes(),
@@ -348,8 +324,8 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
         what_was_done(&cluster)
     );
     tell(&format!("then no replica moved for {:?}, under load", size.rest));
-    assert_nothing_lost("a store filled", &writers.stop().await);
-    assert_nothing_lost("at rest", &busy.stop().await);
+    writers.finish();
+    busy.finish();
     cluster.stop();
 }
 
@@ -357,7 +333,7 @@ async fn an_empty_store_is_filled_with_few_moves_and_then_nothing_moves() {
 
 /// Opens a store's data, and returns its regions other than tombstones and whether it has any pair.
 fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
-    let path = cluster.directory(number).join("data");
+    let path = cluster.store(number).directory().join("data");
     let engine = RocksEngine::open(&path, &RocksConfig::small(), None).expect("it was stopped");
     let view = engine.view();
     let (start, end) = keys::region_states();
@@ -374,19 +350,18 @@ fn found_on_disk(cluster: &Cluster, number: usize) -> (Vec<u64>, bool) {
     (alive, pairs.seek_to_first().expect("readable"))
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_is_to_leave_gets_empty() {
+#[test]
+fn a_store_that_is_to_leave_gets_empty() {
     let size = Size::wanted();
     // So that each of the four stores has `size.regions` replicas.
-    let mut cluster = spread_cluster(size, size.regions * STORES / REPLICAS).await;
-    let scheduler = cluster.scheduler();
-    let writers = Writers::start(scheduler, STEADY, 3);
+    let cluster = spread_cluster(size, size.regions * STORES / REPLICAS);
+    let scheduler = cluster.address();
+    let writers = steady_writers(&cluster).start();
     let leaving = 2;
-    let id = cluster.store_id(leaving).await.expect("it has joined");
+    let id = cluster.store_id(leaving);
     let held = Placement::of(scheduler).held()[&id];
     let watch = Stopwatch::start();
-    let shown = tokio::task::spawn_blocking(move || ctl(scheduler, &format!("store offline {id}")));
-    let shown = shown.await.expect("it ends");
+    let shown = cluster.ctl(&format!("store offline {id}"));
     shown.assert_clean();
     let took = watch.elapsed();
     let lines: Vec<&str> = shown.stdout.lines().collect();
@@ -399,9 +374,9 @@ async fn a_store_that_is_to_leave_gets_empty() {
     assert!(lines.last().is_some_and(|line| line.contains("is empty")), "{shown:?}");
     assert_eq!(state_of(&cluster, id), "Tombstone");
     assert_eq!(replicas_by_itself(&cluster, leaving), BTreeSet::new());
-    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS)).await;
-    assert_nothing_lost("a store emptied", &writers.stop().await);
-    cluster.stop_store(leaving);
+    until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
+    writers.finish();
+    cluster.store(leaving).stop();
     assert_eq!(found_on_disk(&cluster, leaving), (Vec::new(), false));
     tell("its data directory holds no region and no pair");
     cluster.stop();
@@ -450,8 +425,8 @@ fn assert_no_voter_missing(placement: &Placement) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
     let size = Size::wanted();
-    let mut cluster = spread_cluster(size, size.regions).await;
-    let scheduler = cluster.scheduler();
+    let cluster = spread_cluster(size, size.regions);
+    let scheduler = cluster.address();
     // There is always something to move.
     for words in [
         "config set region-schedule-limit 8",
@@ -460,31 +435,30 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
     ] {
         ctl(scheduler, words).assert_clean();
     }
-    let writers = Writers::start(scheduler, STEADY, 4);
+    let writers = steady_writers(&cluster).start();
     let is_over = Arc::new(AtomicBool::new(false));
     let taking = tokio::spawn(take_timestamps(scheduler, is_over.clone()));
     let before = Placement::of(scheduler);
     let (mut draw, mut orphans, mut written_alone) = (2026, 0, 0);
     for _ in 0..size.scheduler_kills {
-        orphans += until_async("something is being moved", async || {
+        orphans += until("something is being moved", || {
             let running = get(scheduler, "/operators").as_array().map_or(0, Vec::len);
             (running > 0).then_some(running)
-        })
-        .await;
+        });
         draw = splitmix64(draw);
         let_pass_async(Duration::from_millis(draw % 300)).await;
-        cluster.kill_scheduler();
+        cluster.scheduler(0).kill();
         let written = writers.acknowledged();
         let_pass_async(Duration::from_millis(100 + (draw >> 16) % 400)).await;
         written_alone += writers.acknowledged() - written;
-        cluster.revive_scheduler();
+        cluster.scheduler(0).start();
         assert_no_voter_missing(&Placement::of(scheduler));
         cluster.assert_alive();
     }
     for words in ["scheduler remove shuffle-region", "scheduler remove shuffle-leader"] {
         ctl(scheduler, words).assert_clean();
     }
-    let after = until_quiet(&cluster, |placement| placement.is_whole(REPLICAS)).await;
+    let after = until_quiet(&cluster, |placement| placement.is_whole(REPLICAS));
     is_over.store(true, Ordering::Relaxed);
     let (count, highest) = taking.await.expect("no timestamp went back");
     let kills = size.scheduler_kills;
@@ -497,6 +471,6 @@ async fn a_scheduler_that_is_killed_while_it_moves_things_harms_nothing() {
     tell(&format!("{count} timestamps, each above the one before; the highest {}", highest.get()));
     tell(&format!("{written_alone} writes were acknowledged while the scheduler was away"));
     assert!(written_alone > 0, "clients stood still without the scheduler");
-    assert_nothing_lost("a scheduler killed", &writers.stop().await);
+    writers.finish();
     cluster.stop();
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde_json::json;
 use skerry_base::time::splitmix64;
-use skerry_tests::chaos::Cluster;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::{Stopwatch, let_pass_async};
 use skerry_tests::{client, number_from_environment};
 
@@ -41,7 +41,7 @@ struct Mishaps {
 
 /// Requests a leader transfer for a random region. The scheduler may refuse.
 async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
-    let regions = cluster.regions().await.ok()?;
+    let regions = cluster.regions().ok()?;
     let region = regions.get(draw as usize % regions.len().max(1))?;
     let leader = region.leader?.store_id;
     let peers = &region.region.as_ref()?.peers;
@@ -53,7 +53,8 @@ async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
         "region_id": region.region.as_ref()?.id,
         "to_store_id": heir,
     });
-    let (scheduler, wish) = (cluster.scheduler(), wish.to_string());
+    let scheduler = cluster.address();
+    let wish = wish.to_string();
     let path = "/pd/api/v1/operators";
     let asked = tokio::task::spawn_blocking(move || {
         client::http_with_body(scheduler, "POST", path, &wish).0
@@ -62,7 +63,7 @@ async fn shuffle(cluster: &Cluster, draw: u64) -> Option<()> {
 }
 
 /// Injects faults for a while.
-async fn storm(cluster: &mut Cluster, time: Duration, draw: &mut u64, mishaps: &mut Mishaps) {
+async fn storm(cluster: &Cluster, time: Duration, draw: &mut u64, mishaps: &mut Mishaps) {
     let watch = Stopwatch::start();
     let (mut moves, mut dead) = (0, None);
     while watch.elapsed() < time {
@@ -71,21 +72,21 @@ async fn storm(cluster: &mut Cluster, time: Duration, draw: &mut u64, mishaps: &
         moves += 1;
         mishaps.leaders_moved += u64::from(shuffle(cluster, *draw).await.is_some());
         if moves % SHUFFLES_A_KILL == 0 {
-            let victim = (*draw >> 40) as usize % cluster.stores();
-            cluster.kill(victim);
+            let victim = (*draw >> 40) as usize % cluster.stores().count();
+            cluster.store(victim).kill();
             mishaps.stores_killed += 1;
             dead = Some((victim, moves));
         }
         if let Some((victim, since)) = dead
             && moves >= since + SHUFFLES_DEAD
         {
-            cluster.revive(victim);
+            cluster.store(victim).start();
             dead = None;
         }
         cluster.assert_alive();
     }
     if let Some((victim, _)) = dead {
-        cluster.revive(victim);
+        cluster.store(victim).start();
     }
 }
 
@@ -108,15 +109,15 @@ async fn clients_find_what_they_may_rely_on_in_a_storm() {
     let seconds = number_from_environment("SOAK_SECONDS").unwrap_or(SECONDS);
     let mut draw = number_from_environment("SOAK_SEED").unwrap_or(2026);
     for round in 1..=rounds {
-        let mut cluster = Cluster::start_configured(3, CONFIGURATION).await;
-        let scheduler = cluster.scheduler();
+        let cluster = Cluster::builder().separate(1, 3).config(CONFIGURATION).start();
+        let scheduler = cluster.address();
         let scenarios = scenarios::Scenarios::begin(scheduler).await;
         let mut mishaps = Mishaps::default();
-        storm(&mut cluster, Duration::from_secs(seconds), &mut draw, &mut mishaps).await;
+        storm(&cluster, Duration::from_secs(seconds), &mut draw, &mut mishaps).await;
         scenarios.get_on().await;
         let told = scenarios.end().await;
         let regions = count(scheduler);
-        cluster.until_whole(3).await;
+        cluster.until_replicated(3);
         cluster.stop();
         println!(
             "soak: round {round}: {} leaders moved, {} stores killed, {regions} regions; {told}",

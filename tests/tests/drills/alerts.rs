@@ -10,18 +10,20 @@ use serde_json::Value;
 use skerry_base::time::{Clock, SystemClock, spawn};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::disk::Disk;
-use skerry_tests::chaos::{Cluster, WriteLoad, Writers};
-use skerry_tests::members::Members;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::process::{Ground, Launch, ctl};
 use skerry_tests::prometheus::{Pace, Prometheus, printed};
 use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait::{Stopwatch, let_pass, until};
+use skerry_tests::workload::Workload;
 
 use crate::is_full_size;
 
 const FILES_MAX: u64 = 200;
-const LOAD: WriteLoad =
-    WriteLoad { clients: 8, keys: 100, value_size: 1_000, pause: Duration::from_millis(100) };
+
+fn start_writers(scheduler: SocketAddr) -> Workload {
+    Workload::builder(scheduler).writers(8).value_size(1_000).pause_ms(100).allow_failures().start()
+}
 
 fn watch(schedulers: &[SocketAddr], stores: usize) -> Option<Prometheus> {
     Prometheus::start(schedulers, stores, Pace::of_tier())
@@ -36,13 +38,13 @@ fn every_alert_has_a_drill() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
+#[test]
+fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     let ground = Ground::new();
     let launch = ground.replicated_playground().with("--config", ground.file("usual.toml", ""));
     let (playground, addresses) = (launch.start(), launch.addresses());
     let Some(prometheus) = watch(&[addresses.scheduler], 3) else { return };
-    let writers = Writers::start(addresses.scheduler, LOAD, 22);
+    let writers = start_writers(addresses.scheduler);
     let (queries, peace) = (dashboard_queries(), Stopwatch::start());
     for name in metric_names(&(queries.join(" ") + &printed("alerts"))) {
         assert!(!prometheus.query(&name).is_empty(), "no target has {name}");
@@ -63,7 +65,8 @@ async fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
         format!(r#"last_over_time(ALERTS{{alertstate="firing",alertname!~"{ignored}"}}[2h])"#);
     assert_eq!(prometheus.query(&fired), [] as [Value; 0]);
     let pending = prometheus.query("count by (alertname) (last_over_time(ALERTS[2h]))").len();
-    let (writes, took) = (writers.stop().await.acknowledged, peace.elapsed());
+    let writes = writers.finish();
+    let took = peace.elapsed();
     println!(
         "drill: {writes} writes in {took:.0?} of peace: no alert fired, {pending} were pending"
     );
@@ -86,19 +89,21 @@ fn metric_names(text: &str) -> BTreeSet<String> {
     names
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn disks_that_are_slow_or_hang_raise_their_alerts() {
-    let Some(cluster) = Cluster::start_on_slow_disks(3, "").await else { return };
-    let Some(prometheus) = watch(&[cluster.scheduler()], 3) else { return };
-    let writers = Writers::start(cluster.scheduler(), LOAD, 22);
-    let all_take = |time| (0..3).for_each(|number| cluster.disk(number).takes(time));
-    prometheus.fires_after("SkerryDiskHangs", || cluster.disk(0).hangs());
+#[test]
+fn disks_that_are_slow_or_hang_raise_their_alerts() {
+    let Some(cluster) = Cluster::builder().separate(1, 3).slow_disks().try_start() else { return };
+    let Some(prometheus) = watch(&[cluster.address()], 3) else { return };
+    let writers = start_writers(cluster.address());
+    let all_take = |time| (0..3).for_each(|number| cluster.store(number).slow_disk().takes(time));
+    prometheus.fires_after("SkerryDiskHangs", || cluster.store(0).slow_disk().hangs());
     all_take(Duration::ZERO);
     prometheus.until_silent("SkerryDiskHangs");
-    prometheus.fires_after("SkerryDiskSlow", || cluster.disk(0).takes(Duration::from_millis(300)));
+    prometheus.fires_after("SkerryDiskSlow", || {
+        cluster.store(0).slow_disk().takes(Duration::from_millis(300))
+    });
     prometheus.fires_after("SkerryRequestsSlow", || all_take(Duration::from_millis(1_200)));
     all_take(Duration::ZERO);
-    assert_eq!(writers.stop().await.lost, [] as [bytes::Bytes; 0]);
+    writers.finish();
     cluster.stop();
 }
 
@@ -207,25 +212,16 @@ fn leak(address: SocketAddr, count: u64) {
 
 #[test]
 fn machines_that_die_one_by_one_raise_their_alerts() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&Members::schedulers(&ground, 3));
-    let small = ground.file("small.toml", "[storage]\ndisk-reserve-size = \"0B\"\n");
-    let launches: Vec<Launch> = ["a", "b", "c"]
-        .map(|name| ground.member(members.address(0), name).with("--config", &small))
-        .into();
-    let mut stores: Vec<_> = launches.iter().map(Launch::start).collect();
-    until("every region has three replicas", || {
-        members.ctl("ready --replicas 3").status.success().then_some(())
-    });
-    let Some(prometheus) = watch(&[0, 1, 2].map(|it| members.address(it)), 3) else {
+    let cluster = Cluster::builder().separate(3, 3).start();
+    let Some(prometheus) = watch(&[0, 1, 2].map(|it| cluster.scheduler(it).scheduler_address()), 3)
+    else {
         return;
     };
-    let mut kill_store = || _ = stores.pop().expect("one runs").kill();
-    prometheus.fires_after("SkerryStoreDown", &mut kill_store);
-    prometheus.fires_after("SkerryRegionsUnavailable", &mut kill_store);
-    let leader = members.leader();
-    let mut kill_scheduler =
-        |after_leader: usize| _ = members.take((leader + after_leader) % 3).kill();
+    prometheus.fires_after("SkerryStoreDown", || cluster.store(2).kill());
+    prometheus.fires_after("SkerryRegionsUnavailable", || cluster.store(1).kill());
+    let leader = cluster.scheduler_leader();
+    let kill_scheduler =
+        |after_leader: usize| cluster.scheduler((leader + after_leader) % 3).kill();
     prometheus.fires_after("SkerrySchedulerDown", || kill_scheduler(1));
     prometheus.fires_after("SkerryStoreCutOff", || {
         prometheus.fires_after("SkerryNoScheduler", || kill_scheduler(2));

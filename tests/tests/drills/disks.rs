@@ -2,71 +2,72 @@
 
 use std::time::Duration;
 
-use skerry_tests::chaos::{Cluster, Steady, WriteLoad, Writers};
-use skerry_tests::wait::{Stopwatch, let_pass_async, until_async};
+use skerry_tests::cluster::Cluster;
+use skerry_tests::measured;
+use skerry_tests::wait::{Stopwatch, let_pass, until_within};
+use skerry_tests::workload::{Requests, Workload};
 
-use crate::{TimeLimits, is_full_size};
+use crate::is_full_size;
 
-/// How soon others must lead.
-const HANDED_OVER: Duration = Duration::from_secs(5);
-/// How soon the process must have ended.
-const ENDED: Duration = Duration::from_secs(90);
+/// Three times the default of `hang-ticks-max`.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long clients may notice a slow disk.
 const NOTICED: Duration = Duration::from_secs(10);
-/// The fraction of the previous rate that clients must keep.
-const KEPT: f64 = 0.7;
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
-    let mut limits = TimeLimits::at_full_size();
+#[test]
+fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
     // A minute at full size, less in the smoke test.
     let soon = if is_full_size() { "" } else { "[raftstore]\nhang-ticks-max = 100\n" };
-    let Some(mut cluster) = Cluster::start_on_slow_disks(3, soon).await else { return };
-    let client = Steady::start(cluster.scheduler()).await;
-    client.pause().await;
-    let leader = until_async("a leader is known", async || cluster.leader().await).await;
-    client.mark();
-    let watch = Stopwatch::start();
-    cluster.disk(leader).hangs();
-    let_pass_async(Duration::from_secs(1)).await;
-    limits.at_most("a pause while the leader's disk hangs", client.pause().await, HANDED_OVER);
-    let ended = loop {
-        if let Some(ended) = cluster.ended(leader) {
-            break ended;
-        }
-        assert!(watch.elapsed() < 2 * ENDED, "the process does not end");
-        let_pass_async(Duration::from_millis(100)).await;
+    let Some(cluster) = Cluster::builder().separate(1, 3).config(soon).slow_disks().try_start()
+    else {
+        return;
     };
+    let writer = Workload::builder(cluster.address())
+        .writers(1)
+        .requests(Requests::WithoutRetries { timeout: Duration::from_secs(3) })
+        .start();
+    writer.wait_for_writes(1);
+    let leader = cluster.leader();
+    writer.reset_measurements();
+    let watch = Stopwatch::start();
+    cluster.store(leader).slow_disk().hangs();
+    let_pass(Duration::from_secs(1));
+    measured(
+        "pause of writes when the leader's disk hangs",
+        &writer.longest_pause(),
+        "goal: at most 5 s",
+    );
+    let ended = until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).exited());
     ended.assert_failed(&["hang-ticks-max"]);
-    limits.at_most("the end of a process whose disk hangs", watch.elapsed(), ENDED);
-    cluster.disk(leader).takes(Duration::ZERO);
-    cluster.revive(leader);
-    cluster.until_whole(3).await;
-    println!("drill: {} writes by one client, none lost", client.stop().await);
+    measured(
+        "time until a store with a hanging disk exits",
+        &watch.elapsed(),
+        "goal: at most 90 s",
+    );
+    cluster.store(leader).slow_disk().takes(Duration::ZERO);
+    cluster.store(leader).start();
+    cluster.until_replicated(3);
+    println!("drill: {} writes by one client, none lost", writer.finish());
     cluster.stop();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_keep_their_rate_while_one_disk_is_slow() {
-    let mut limits = TimeLimits::at_full_size();
-    let Some(cluster) = Cluster::start_on_slow_disks(3, "").await else { return };
-    let habit = WriteLoad { clients: 8, keys: 100, value_size: 1_000, pause: Duration::ZERO };
-    let writers = Writers::start(cluster.scheduler(), habit, 18);
-    let measured = Duration::from_secs(if is_full_size() { 10 } else { 2 });
-    let_pass_async(measured / 2).await;
-    let before = writers.rate_over(measured).await;
-    let leader = until_async("a leader is known", async || cluster.leader().await).await;
+#[test]
+fn clients_keep_their_rate_while_one_disk_is_slow() {
+    let Some(cluster) = Cluster::builder().separate(1, 3).slow_disks().try_start() else { return };
+    let writers =
+        Workload::builder(cluster.address()).writers(8).value_size(1_000).pause_ms(0).start();
+    let window = Duration::from_secs(if is_full_size() { 10 } else { 2 });
+    let_pass(window / 2);
+    let before = writers.rate_over(window);
+    let leader = cluster.leader();
     for delay in [500, 4_000].map(Duration::from_millis) {
-        cluster.disk(leader).takes(delay);
-        let_pass_async(NOTICED).await;
-        let rate = writers.rate_over(measured).await;
-        println!(
-            "drill: {rate:.0} writes a second while one disk takes {delay:?} for a sync, {before:.0} before"
-        );
-        limits.check(rate > KEPT * before, format!("{rate} of {before}"));
+        cluster.store(leader).slow_disk().takes(delay);
+        let_pass(NOTICED);
+        let rate = writers.rate_over(window);
+        let what = format!("writes per second while one disk takes {delay:?} to sync");
+        measured(&what, &rate, &format!("goal: 70 % of the {before:.0} before"));
     }
-    cluster.disk(leader).takes(Duration::ZERO);
-    let outcome = writers.stop().await;
-    assert!(outcome.failures.is_empty() && outcome.lost.is_empty(), "{outcome:?}");
+    cluster.store(leader).slow_disk().takes(Duration::ZERO);
+    writers.finish();
     cluster.stop();
 }

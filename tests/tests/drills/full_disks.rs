@@ -4,17 +4,18 @@
 //! refused: the smallest disk must stop them, whichever store leads. In `make verify` the disks have a few hundred
 //! megabytes; `DRILL_DISK_MIB=700` sets their size, `DRILL_ROUNDS=5` how often they are filled and emptied.
 
-use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::splitmix64;
-use skerry_tests::chaos::value_of;
-use skerry_tests::client::{Answer, Failure, RawClient};
-use skerry_tests::process::{Ground, Launch, Process, ctl};
+use skerry_tests::client::{Failure, Router};
+use skerry_tests::cluster::{Cluster, Instance};
+use skerry_tests::process::{Ground, ctl};
 use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait::{self, Stopwatch};
-use skerry_tests::{not_tested, number_from_environment};
+use skerry_tests::workload::{Ledger, Write};
+use skerry_tests::{measured, not_tested, number_from_environment};
 
 /// The default size of the largest disk.
 const DISK_MIB: u64 = 320;
@@ -25,10 +26,8 @@ const VALUE_BYTES: usize = 64 << 10;
 const REFUSALS: u32 = 16;
 /// The pause after a refusal.
 const PAUSE: Duration = Duration::from_millis(200);
-/// How soon every call must be answered, even on a busy machine.
-const ANSWER_MAX: Duration = Duration::from_secs(20);
-/// How soon writes must resume after a quarter of the data is deleted.
-const RELIEF_MAX: Duration = Duration::from_secs(60);
+/// Compactions have to run before deleted data frees space.
+const SPACE_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Written {
@@ -37,255 +36,109 @@ enum Written {
     Refused,
 }
 
-/// A client that looks its region up again when it moves or splits, and checks that every call is answered in time.
-struct Client {
-    scheduler: SocketAddr,
-    region: Option<RawClient>,
+/// Repeats a write until it is acknowledged, or refused because a disk is full.
+fn send(router: &mut Router, ledger: &Ledger, write: &Write) -> Written {
+    wait::until_ok("a write is answered", || match write.send(router) {
+        Ok(()) => {
+            ledger.acknowledge(write);
+            Ok(Written::Done)
+        }
+        Err(Failure::Region(error)) if error.disk_full.is_some() => Ok(Written::Refused),
+        Err(failure) => Err(failure),
+    })
 }
 
-impl Client {
-    fn of(scheduler: SocketAddr) -> Client {
-        Client { scheduler, region: None }
-    }
-
-    /// Puts a value, or deletes the key if there is none.
-    async fn write(&mut self, key: &Bytes, value: Option<Bytes>) -> Written {
-        let watch = Stopwatch::start();
-        loop {
-            let written = match (self.region(key).await, value.clone()) {
-                (Err(failure), _) => Err(failure),
-                (Ok(region), Some(value)) => region.put(key, value).await,
-                (Ok(region), None) => region.delete(key).await,
-            };
-            match written {
-                Ok(()) => return Written::Done,
-                Err(Failure::Region(error)) if error.disk_full.is_some() => {
-                    return Written::Refused;
-                }
-                Err(failure) => self.miss(&watch, &failure).await,
-            }
-        }
-    }
-
-    async fn read(&mut self, key: &Bytes) -> Option<Bytes> {
-        let watch = Stopwatch::start();
-        loop {
-            let found = match self.region(key).await {
-                Ok(region) => region.get(key).await,
-                Err(failure) => Err(failure),
-            };
-            match found {
-                Ok(found) => return found,
-                Err(failure) => self.miss(&watch, &failure).await,
-            }
-        }
-    }
-
-    async fn region(&mut self, key: &Bytes) -> Answer<RawClient> {
-        if let Some(region) = &self.region {
-            return Ok(region.clone());
-        }
-        let region = RawClient::leading(self.scheduler, key).await?;
-        Ok(self.region.insert(region).clone())
-    }
-
-    /// The region is elsewhere, or between two leaders.
-    async fn miss(&mut self, watch: &Stopwatch, failure: &Failure) {
-        assert!(watch.elapsed() < ANSWER_MAX, "no answer for {ANSWER_MAX:?}: {failure}");
-        self.region = None;
-        wait::let_pass_async(Duration::from_millis(2)).await;
-    }
+/// Begins a put of a new key, anywhere among those of its writer.
+fn new_put(ledger: &Ledger, writer: u64) -> Write {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let position = splitmix64(NEXT.fetch_add(1, Ordering::Relaxed));
+    ledger.begin_put(vec![Bytes::from(format!("{writer}{position:016x}"))], VALUE_BYTES)
 }
 
-/// Three stores with disks of their own.
-struct Cluster {
-    scheduler: Process,
-    launches: Vec<Launch>,
-    stores: Vec<Process>,
-    _disks: Vec<SmallDisk>,
-    /// Numbers of pairs that are there.
-    present: Vec<u64>,
-    /// The first unused number.
-    next: u64,
-    /// Dropped last, because everything else lives in it.
-    _ground: Ground,
+/// Clients write until each is refused again and again.
+fn fill(cluster: &Cluster, ledger: &Ledger) {
+    let write_until_full = |writer| {
+        let mut router = Router::new(cluster.address(), wait::PATIENCE);
+        let mut refusals = 0;
+        while refusals < REFUSALS {
+            if send(&mut router, ledger, &new_put(ledger, writer)) == Written::Done {
+                refusals = 0;
+            } else {
+                refusals += 1;
+                wait::let_pass(PAUSE);
+            }
+        }
+    };
+    std::thread::scope(|scope| {
+        for writer in 0..WRITERS {
+            scope.spawn(move || write_until_full(writer));
+        }
+    });
+    cluster.assert_alive();
 }
 
-/// The key of a number: anywhere among those of its writer, which stay in few regions.
-fn key(number: u64) -> Bytes {
-    Bytes::from(format!("{}{:016x}", number % WRITERS, splitmix64(number)))
+/// Clients write until `health` reports a full disk. A store may still be clearing old logs when they first give up,
+/// and then rightly has space again.
+fn fill_until_reported(cluster: &Cluster, ledger: &Ledger) {
+    fill(cluster, ledger);
+    wait::until_ok("a full disk is reported", || {
+        let health = cluster.ctl("health");
+        if health.stdout.contains("has a full disk") && !health.status.success() {
+            return Ok(());
+        }
+        fill(cluster, ledger);
+        Err(health.stdout)
+    });
 }
 
-impl Cluster {
-    /// Returns `None` if disks cannot be mounted.
-    fn start(ground: Ground, mebibytes: [u64; 3]) -> Option<Cluster> {
-        let scheduler = ground.scheduler().start();
-        let address = scheduler.addresses().scheduler;
-        let (mut launches, mut stores, mut disks) = (Vec::new(), Vec::new(), Vec::new());
-        for (number, mebibytes) in (1..).zip(mebibytes) {
-            let disk =
-                SmallDisk::mount(ground.path(&format!("disk-{number}")), &format!("{mebibytes}m"))?;
-            let data = disk.path().join("store");
-            let launch = ground.member(address, "unused").with("--data-dir", data);
-            stores.push(launch.start());
-            launches.push(launch);
-            disks.push(disk);
-        }
-        wait::until("the cluster is whole", || {
-            ctl(address, "health").status.success().then_some(())
-        });
-        let present = Vec::new();
-        Some(Cluster {
-            scheduler,
-            launches,
-            stores,
-            _disks: disks,
-            present,
-            next: 0,
-            _ground: ground,
-        })
+/// Deletes every fourth pair, so that no table loses all that it has, and waits until a put succeeds again.
+fn free_space(cluster: &Cluster, ledger: &Ledger) {
+    let mut router = Router::new(cluster.address(), wait::PATIENCE);
+    for key in ledger.acknowledged_keys().into_iter().step_by(4) {
+        let deleted = send(&mut router, ledger, &ledger.begin_delete(key));
+        assert_eq!(deleted, Written::Done, "a delete is refused");
     }
+    cluster.assert_alive();
 
-    fn address(&self) -> SocketAddr {
-        self.scheduler.addresses().scheduler
-    }
-
-    /// Clients write until each is refused again and again.
-    async fn fill(&mut self) {
-        let address = self.address();
-        let writer = |writer: u64, first: u64| async move {
-            let mut client = Client::of(address);
-            let (mut done, mut refused, mut number) = (Vec::new(), 0, first + writer);
-            while refused < REFUSALS {
-                match client.write(&key(number), Some(value_of(number, VALUE_BYTES))).await {
-                    Written::Done => {
-                        done.push(number);
-                        refused = 0;
-                    }
-                    Written::Refused => {
-                        refused += 1;
-                        wait::let_pass_async(PAUSE).await;
-                    }
-                }
-                number += WRITERS;
-            }
-            (done, number)
-        };
-        let first = self.next;
-        let writers: Vec<_> = (0..WRITERS).map(|it| tokio::spawn(writer(it, first))).collect();
-        for writer in writers {
-            let (done, next) = writer.await.expect("a client does not panic");
-            self.present.extend(done);
-            self.next = self.next.max(next + WRITERS);
-        }
-        // Sort by key, so that later passes go region by region.
-        self.present.sort_by_cached_key(|number| key(*number));
-        self.assert_alive();
-    }
-
-    /// Clients write until `health` reports a full disk. A store may still be clearing old logs when they first give
-    /// up, and then rightly has space again.
-    async fn fill_until_reported(&mut self) {
-        self.fill().await;
-        let watch = Stopwatch::start();
-        loop {
-            let health = ctl(self.address(), "health");
-            if health.stdout.contains("has a full disk") && !health.status.success() {
-                return;
-            }
-            assert!(watch.elapsed() < wait::PATIENCE, "writes are refused, yet: {}", health.stdout);
-            self.fill().await;
-        }
-    }
-
-    /// Every fourth pair is deleted, so that no table loses all that it has. That is never refused.
-    async fn delete_a_quarter(&mut self) {
-        let mut client = Client::of(self.address());
-        for (place, number) in std::mem::take(&mut self.present).into_iter().enumerate() {
-            if place % 4 > 0 {
-                self.present.push(number);
-                continue;
-            }
-            let deleted = client.write(&key(number), None).await;
-            assert_eq!(deleted, Written::Done, "a delete is refused");
-        }
-        self.assert_alive();
-    }
-
-    /// Every pair is there.
-    async fn assert_kept(&mut self) {
-        let mut client = Client::of(self.address());
-        for number in &self.present {
-            let found = client.read(&key(*number)).await;
-            let found = found.unwrap_or_else(|| panic!("acknowledged and lost: {number}"));
-            assert!(found == value_of(*number, VALUE_BYTES), "changed: {number}");
-        }
-    }
-
-    fn assert_alive(&mut self) {
-        for store in &mut self.stores {
-            assert!(store.is_running(), "a store has died: {}", store.stderr());
-        }
-    }
-
-    /// Waits until a put is done.
-    async fn until_writable(&mut self) -> Duration {
-        let (mut client, watch) = (Client::of(self.address()), Stopwatch::start());
-        let number = self.next;
-        self.next += WRITERS;
-        while client.write(&key(number), Some(value_of(number, VALUE_BYTES))).await != Written::Done
-        {
-            assert!(
-                watch.elapsed() < RELIEF_MAX,
-                "a quarter was deleted, and nothing may be written"
-            );
-            wait::let_pass_async(Duration::from_millis(50)).await;
-        }
-        self.present.push(number);
-        watch.elapsed()
-    }
-
-    fn kill_all(&mut self) {
-        for store in self.stores.drain(..) {
-            store.kill();
-        }
-    }
+    let watch = Stopwatch::start();
+    let put = new_put(ledger, 0);
+    wait::until_within(SPACE_TIMEOUT, "there is space again", || {
+        wait::let_pass(PAUSE);
+        (send(&mut router, ledger, &put) == Written::Done).then_some(())
+    });
+    measured("time until deletes free a full disk", &watch.elapsed(), "goal: at most 60 s");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_fill_three_disks_and_every_store_lives_on() {
+#[test]
+fn clients_fill_three_disks_and_every_store_lives_on() {
     if !skerry_tests::root::goes_on_as_root() {
         return;
     }
     let large = number_from_environment("DRILL_DISK_MIB").unwrap_or(DISK_MIB);
     let rounds = number_from_environment("DRILL_ROUNDS").unwrap_or(1);
-    let Some(mut cluster) = Cluster::start(Ground::new(), [large, large * 3 / 4, large]) else {
-        not_tested("full disks of stores", "mounting is not allowed");
-        return;
-    };
-    for round in 1..=rounds {
-        let watch = Stopwatch::start();
-        cluster.fill_until_reported().await;
-        let (filled, pairs) = (watch.elapsed(), cluster.present.len());
-        cluster.assert_kept().await;
-        cluster.delete_a_quarter().await;
-        let relief = cluster.until_writable().await;
-        println!(
-            "round {round}: {pairs} pairs after {filled:?}, space {relief:?} after the deletes"
-        );
+    let builder = Cluster::builder().separate(1, 3).small_disks(&[large, large * 3 / 4, large]);
+    let Some(cluster) = builder.try_start() else { return };
+    wait::until("the cluster is healthy", || cluster.ctl("health").status.success().then_some(()));
+
+    let ledger = Ledger::default();
+    for _ in 0..rounds {
+        fill_until_reported(&cluster, &ledger);
+        let pairs = ledger.acknowledged_keys().len();
         assert!(pairs as u64 * VALUE_BYTES as u64 > large << 17, "full after only {pairs} pairs");
+        ledger.assert_kept(cluster.address());
+        free_space(&cluster, &ledger);
     }
-    cluster.fill().await;
-    cluster.kill_all();
-    cluster.stores = cluster.launches.iter().map(Launch::start).collect();
-    cluster.assert_kept().await;
-    cluster.delete_a_quarter().await;
-    cluster.until_writable().await;
+
+    fill(&cluster, &ledger);
+    cluster.stores().for_each(Instance::kill);
+    cluster.stores().for_each(Instance::start);
+    ledger.assert_kept(cluster.address());
+    free_space(&cluster, &ledger);
 }
 
 /// Another program, not a client, takes all the free space, and the stores are killed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
+#[test]
+fn a_store_and_a_scheduler_start_on_disks_without_a_free_byte() {
     if !skerry_tests::root::goes_on_as_root() {
         return;
     }

@@ -7,10 +7,9 @@ use skerry_base::random::Rng;
 use skerry_proto::etcd::{QUOTA_BYTES_MAX, TenantId};
 use skerry_proto::etcdserverpb::{PutRequest, RangeRequest};
 use skerry_proto::pdpb::Region;
-use skerry_tests::chaos::Cluster;
 use skerry_tests::client::http_with_body;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::etcd::{Etcd, block_on};
-use skerry_tests::process::ctl;
 use skerry_tests::wait::{self, PATIENCE, Stopwatch};
 
 use crate::is_full_size;
@@ -32,11 +31,12 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     };
     let configuration =
         format!("[raftstore]\n{settings}\n[scheduler]\nregion-schedule-limit = 0\n");
-    let mut cluster = block_on(Cluster::start_configured(3, &configuration));
+    let mut cluster = Cluster::builder().separate(1, 3).config(&configuration).start();
     let tenant = serde_json::json!({ "name": NAME, "quota_bytes": QUOTA_BYTES_MAX }).to_string();
-    assert_eq!(http_with_body(cluster.scheduler(), "POST", "/pd/api/v1/etcd", &tenant).0, 200);
-    cluster.add_store();
-    let clients = [0, 1, 2, 3].map(|store| Etcd::at(cluster.etcd_address(store)).tenant(NAME));
+    assert_eq!(http_with_body(cluster.address(), "POST", "/pd/api/v1/etcd", &tenant).0, 200);
+    cluster.add_store().start();
+    let clients =
+        [0, 1, 2, 3].map(|store| Etcd::at(cluster.store(store).etcd_address()).tenant(NAME));
     let values = bytes / VALUE_BYTES;
     for number in 0..values {
         block_on(clients[0].kv().put(pair(number))).expect("the tenant is filled");
@@ -45,9 +45,8 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
     let before = tenant_region(&cluster);
     let (id, from) =
         (before.region.unwrap_or_default().id, before.leader.unwrap_or_default().store_id);
-    let to = block_on(cluster.store_id(3)).expect("it has joined");
-    ctl(cluster.scheduler(), &format!("operator add transfer-peer {id} {from} {to}"))
-        .assert_clean();
+    let to = cluster.store_id(3);
+    cluster.ctl(&format!("operator add transfer-peer {id} {from} {to}")).assert_clean();
     let (watch, has_moved) = (Stopwatch::start(), AtomicBool::new(false));
     std::thread::scope(|scope| {
         let goes_on = || !has_moved.load(Ordering::Relaxed) && watch.elapsed() < patience;
@@ -61,13 +60,18 @@ fn a_replica_of_a_large_tenant_is_replaced_without_a_failed_request() {
         }
     });
     assert!(has_moved.into_inner(), "the replica has not moved");
-    let memory = (0..4).map(|store| cluster.resident_bytes(store) >> 20).max().unwrap_or(0);
+    let memory = (0..4).map(|store| cluster.store(store).resident_bytes() >> 20).max().unwrap_or(0);
     println!(
         "drill: {} MiB moved in {:.0?}; the largest process has {memory} MiB",
         bytes >> 20,
         watch.elapsed()
     );
-    assert_eq!(cluster.said(3).matches("snapshot installed").count(), 1, "{}", cluster.said(3));
+    assert_eq!(
+        cluster.store(3).log().matches("snapshot installed").count(),
+        1,
+        "{}",
+        cluster.store(3).log()
+    );
     for PutRequest { key, value, .. } in (0..values).step_by(16).map(pair) {
         let found =
             clients[3].range(RangeRequest { key, serializable: true, ..Default::default() });
@@ -88,7 +92,7 @@ fn pair(number: usize) -> PutRequest {
 }
 
 fn tenant_region(cluster: &Cluster) -> Region {
-    let mut regions = block_on(cluster.regions()).expect("the scheduler answers").into_iter();
+    let mut regions = cluster.regions().expect("the scheduler answers").into_iter();
     regions
         .find(|it| it.region.as_ref().and_then(TenantId::of_region).is_some())
         .expect("it has one")

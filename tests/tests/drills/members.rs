@@ -6,15 +6,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use skerry_base::time::spawn;
-use skerry_tests::members::{Members, Witness};
-use skerry_tests::process::Ground;
-use skerry_tests::slow_disk::SlowDisk;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::{let_pass, until};
-use skerry_tests::{go, python};
+use skerry_tests::workload::SchedulerLoad;
+use skerry_tests::{go, measured, python};
 use tikv_client::TransactionClient;
 use tokio::runtime::Runtime;
 
-use crate::{TimeLimits, is_full_size};
+use crate::is_full_size;
 
 /// The Rust client reconnects at most once a second, and gives up on a second failure within that time.
 const BETWEEN: Duration = Duration::from_millis(1_500);
@@ -118,34 +117,32 @@ async fn commit(client: &TransactionClient, number: u64) -> tikv_client::Result<
 
 #[test]
 fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
-    let mut limits = TimeLimits::at_full_size();
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&Members::schedulers(&ground, 3));
-    let _store = ground.server(members.address(0)).start();
-    members.ctl("ready --wait 60").assert_clean();
-    let (clients, witness) =
-        (Clients::start(members.address(1).to_string()), Witness::start(members.address(2)));
+    let cluster = Cluster::builder().separate(3, 1).start();
+    cluster.ctl("ready --wait 60").assert_clean();
+    let clients = Clients::start(cluster.scheduler(1).scheduler_address().to_string());
+    let load = SchedulerLoad::start(cluster.scheduler(2).scheduler_address());
     assert_eq!(clients.errors(), []);
     let (rounds, mut hand_overs, mut kills) =
         (if is_full_size() { 20 } else { 2 }, Vec::new(), Vec::new());
     for _ in 0..rounds {
-        witness.pause();
-        members.ctl("scheduler members transfer").assert_clean();
-        hand_overs.push(witness.pause());
+        load.until_served();
+        cluster.ctl("scheduler members transfer").assert_clean();
+        hand_overs.push(load.until_served());
         assert_eq!(clients.errors(), [], "at a hand-over");
         let_pass(BETWEEN / 3);
     }
     for _ in 0..rounds {
-        let leader = members.leader();
-        members.take(leader).kill();
-        let (pause, errors) = (witness.pause(), clients.errors());
+        let leader = cluster.scheduler_leader();
+        cluster.scheduler(leader).kill();
+        let pause = load.until_served();
+        let errors = clients.errors();
         errors.iter().for_each(|(name, error)| {
             println!("drill: in a pause of {pause:.2?}, {name}: {error}")
         });
         assert!(errors.is_empty() || pause >= Duration::from_secs(1) || !is_full_size());
         kills.push(pause);
-        members.revive(leader);
-        members.until_whole();
+        cluster.scheduler(leader).spawn();
+        cluster.until_schedulers_healthy();
         let_pass(BETWEEN);
     }
     hand_overs.sort();
@@ -155,34 +152,28 @@ fn the_leader_hands_over_and_is_killed_while_unmodified_clients_work() {
         clients.names,
         hand_overs[rounds - 1]
     );
-    limits.at_most(
-        "the median pause of timestamps at a hand-over",
-        hand_overs[rounds / 2],
-        Duration::from_millis(50),
+    measured(
+        "median pause of timestamps at a leader transfer",
+        &hand_overs[rounds / 2],
+        "goal: at most 50 ms",
     );
-    limits.at_most("the median pause at a kill", kills[rounds / 2], Duration::from_secs(1));
-    limits.at_most("the longest pause at a kill", kills[rounds - 1], Duration::from_secs(2));
-    println!("drill: {} commits, none lost", witness.stop());
+    measured("median pause of timestamps at a kill", &kills[rounds / 2], "goal: at most 1 s");
+    measured("longest pause of timestamps at a kill", &kills[rounds - 1], "goal: at most 2 s");
+    println!("drill: {} commits, none lost", load.finish());
 }
 
 #[test]
 fn a_leader_whose_disk_hangs_is_replaced() {
-    let mut limits = TimeLimits::at_full_size();
-    let (ground, mut members) = (Ground::new(), Members::default());
-    let Some(disk) = SlowDisk::new(ground.path("disk")) else { return };
-    let mut launches = Members::schedulers(&ground, 3);
-    launches[0] = launches[0].clone().environment(disk.environment());
-    members.add(&launches);
-    members.ctl(&format!("scheduler members transfer {}", members.address(0))).assert_clean();
-    let _store = ground.server(members.address(0)).start();
-    let witness = Witness::start(members.address(0));
-    witness.pause();
-    disk.hangs();
-    until("another member leads", || (members.leader() != 0).then_some(()));
-    limits.at_most(
-        "the pause of timestamps when the leader's disk hangs",
-        witness.pause(),
-        Duration::from_secs(2),
+    let Some(cluster) = Cluster::builder().separate(3, 1).slow_disks().try_start() else { return };
+    cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_clean();
+    let load = SchedulerLoad::start(cluster.address());
+    load.until_served();
+    cluster.scheduler(0).slow_disk().hangs();
+    until("another member leads", || (cluster.scheduler_leader() != 0).then_some(()));
+    measured(
+        "pause of timestamps when the leader's disk hangs",
+        &load.until_served(),
+        "goal: at most 2 s",
     );
-    witness.stop();
+    load.finish();
 }

@@ -2,38 +2,37 @@
 
 use std::time::Duration;
 
-use skerry_tests::chaos::{Cluster, WriteLoad, Writers};
-use skerry_tests::wait::let_pass_async;
+use skerry_tests::cluster::Cluster;
+use skerry_tests::measured;
+use skerry_tests::wait::let_pass;
+use skerry_tests::workload::Workload;
 
-use crate::{TimeLimits, is_full_size};
+use crate::is_full_size;
 
 /// A store that has just started can neither lead nor vote for about a second.
 const BETWEEN_STORES: Duration = Duration::from_secs(3);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_are_stopped_and_started_in_turn_and_no_client_notices() {
-    let mut limits = TimeLimits::at_full_size();
-    let mut cluster = Cluster::start(3, &[]).await;
-    let habit =
-        WriteLoad { clients: 4, keys: 100, value_size: 1_000, pause: Duration::from_millis(5) };
-    let writers = Writers::start(cluster.scheduler(), habit, 18);
-    let_pass_async(BETWEEN_STORES).await;
-    writers.mark();
-    let before = writers.acknowledged();
+#[test]
+fn stores_are_stopped_and_started_in_turn_and_no_client_notices() {
+    let cluster = Cluster::builder().separate(1, 3).start();
+    let writers = Workload::builder(cluster.address()).value_size(1_000).start();
+    let_pass(BETWEEN_STORES);
+    writers.reset_measurements();
     let rounds = if is_full_size() { 10 } else { 1 };
     for _ in 0..rounds {
         for store in 0..3 {
-            cluster.stop_store(store);
-            cluster.revive(store);
-            cluster.until_whole(3).await;
-            let_pass_async(BETWEEN_STORES).await;
+            cluster.store(store).stop();
+            cluster.store(store).start();
+            cluster.until_replicated(3);
+            let_pass(BETWEEN_STORES);
         }
     }
-    let (count, slow) = (writers.acknowledged() - before, writers.slow());
-    println!("drill: {rounds} rounds of restarts: {slow} of {count} writes took more than 200 ms");
-    limits.check(slow * 1_000 <= count, format!("{slow} of {count} writes were slow"));
-    limits.at_most("the longest write during restarts", writers.longest(), Duration::from_secs(1));
-    let outcome = writers.stop().await;
-    assert!(outcome.failures.is_empty() && outcome.lost.is_empty(), "{outcome:?}");
+    measured(
+        "p99.9 of writes during rolling restarts",
+        &writers.latency(0.999),
+        "goal: at most 200 ms",
+    );
+    measured("longest write during rolling restarts", &writers.latency(1.0), "goal: at most 1 s");
+    writers.finish();
     cluster.stop();
 }

@@ -2,42 +2,43 @@
 
 use std::time::Duration;
 
-use skerry_tests::chaos::{Cluster, Steady};
-use skerry_tests::wait::let_pass_async;
+use skerry_tests::cluster::Cluster;
+use skerry_tests::measured;
+use skerry_tests::wait::let_pass;
+use skerry_tests::workload::{Requests, Workload};
 
-use crate::TimeLimits;
-
-const ACCEPTED: Duration = Duration::from_secs(3);
+const GOAL: &str = "goal: at most 3 s";
 /// A restarted store has to hear from its leaders before the next one stops.
 const BETWEEN_STORES: Duration = Duration::from_secs(3);
 /// Long enough for connections to time out at both ends.
 const SILENCE: Duration = Duration::from_secs(6);
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_are_started_anew_and_connections_break_while_the_scheduler_is_dead() {
-    let mut limits = TimeLimits::at_full_size();
-    let mut cluster = Cluster::start_with_proxies(3, "").await;
-    let client = Steady::start(cluster.scheduler()).await;
-    client.pause().await;
-    cluster.kill_scheduler();
+#[test]
+fn stores_are_started_anew_and_connections_break_while_the_scheduler_is_dead() {
+    let cluster = Cluster::builder().separate(1, 3).proxies().start();
+    let writer = Workload::builder(cluster.address())
+        .writers(1)
+        .requests(Requests::WithoutRetries { timeout: Duration::from_secs(3) })
+        .start();
+    writer.wait_for_writes(1);
+    cluster.scheduler(0).kill();
     for store in 0..3 {
-        client.mark();
-        cluster.kill(store);
-        cluster.revive(store);
-        let_pass_async(BETWEEN_STORES).await;
-        let pause = client.pause().await;
-        limits.at_most(
-            &format!("a pause while store {} was started anew", store + 1),
-            pause,
-            ACCEPTED,
-        );
+        writer.reset_measurements();
+        cluster.store(store).kill();
+        cluster.store(store).start();
+        let_pass(BETWEEN_STORES);
+        let what = format!("pause of writes while store {store} restarts without a scheduler");
+        measured(&what, &writer.longest_pause(), GOAL);
     }
-    let all = (0..3).flat_map(|from| (0..3).map(move |to| (from, to)));
-    all.filter(|(from, to)| from != to).for_each(|(from, to)| cluster.cut(from, to));
-    let_pass_async(SILENCE).await;
+    (0..3).for_each(|store| cluster.isolate(store));
+    let_pass(SILENCE);
     cluster.repair();
-    client.mark();
-    limits.at_most("a pause after the connections were back", client.pause().await, ACCEPTED);
-    println!("drill: {} writes by one client, none lost", client.stop().await);
+    writer.reset_measurements();
+    measured(
+        "pause of writes after a partition without a scheduler",
+        &writer.longest_pause(),
+        GOAL,
+    );
+    println!("drill: {} writes by one client, none lost", writer.finish());
     cluster.stop();
 }

@@ -1,51 +1,63 @@
 //! The scheduler's disk is lost, and a new scheduler recovers from the stores.
 
-use std::net::SocketAddr;
+use std::time::Duration;
 
-use skerry_tests::chaos::{Cluster, Ledger, Steady};
 use skerry_tests::client::{cluster_id, scheduler};
-use skerry_tests::process::ctl;
+use skerry_tests::cluster::Cluster;
+use skerry_tests::process::Ended;
+use skerry_tests::workload::{Ledger, Requests, Workload};
 
-fn timestamp(scheduler: SocketAddr) -> u64 {
-    let text = ctl(scheduler, "tso").stdout;
-    let number = text.split(|letter: char| !letter.is_ascii_digit()).next();
-    number.and_then(|number| number.parse().ok()).unwrap_or_else(|| panic!("no timestamp: {text}"))
+/// Starts the scheduler once with `--recover` and the running stores.
+fn recover_scheduler(cluster: &Cluster) -> Result<(), Ended> {
+    let running = cluster.stores().filter(|store| store.is_started());
+    let statuses: Vec<String> = running.map(|store| store.addresses().status.to_string()).collect();
+
+    let scheduler = cluster.scheduler(0);
+    let usual = scheduler.launch();
+    scheduler.set_flag("--recover", &statuses.join(","));
+    let result = scheduler.try_start();
+    scheduler.set_launch(usual);
+    result
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stores_know() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let mut ledger = Ledger::default();
-    ledger.write(&cluster, 0..20, 100).await;
-    let known = cluster_id(&mut scheduler(cluster.scheduler())).await.expect("it is there");
-    let before = timestamp(cluster.scheduler());
-    let client = Steady::start(cluster.scheduler()).await;
-    cluster.lose_scheduler();
+    let mut cluster = Cluster::builder().separate(1, 3).start();
+    let ledger = Ledger::default();
+    ledger.write(cluster.address(), 0..20, 100);
+    let known = cluster_id(&mut scheduler(cluster.address())).await.expect("it is there");
+    let before = cluster.timestamp();
+    let writer = Workload::builder(cluster.address())
+        .writers(1)
+        .requests(Requests::WithoutRetries { timeout: Duration::from_secs(3) })
+        .start();
+    writer.wait_for_writes(1);
+    cluster.scheduler(0).wipe();
 
     // One store might know ids that the others do not.
-    cluster.kill(2);
-    let ended = cluster.recover_scheduler(&[]).expect("it refuses");
+    cluster.store(2).kill();
+    let ended = recover_scheduler(&cluster).expect_err("it refuses");
     ended.assert_failed(&["regions name stores that were not asked", "lost"]);
-    cluster.revive(2);
+    cluster.store(2).start();
 
-    assert!(cluster.recover_scheduler(&[]).is_none(), "all stores are there");
-    let again = cluster_id(&mut scheduler(cluster.scheduler())).await.expect("it is there");
+    recover_scheduler(&cluster).expect("all stores are there");
+    let again = cluster_id(&mut scheduler(cluster.address())).await.expect("it is there");
     assert_eq!(again, known, "the stores would refuse another cluster");
-    assert!(timestamp(cluster.scheduler()) > before);
-    cluster.until_whole(3).await;
-    let status = skerry_tests::process::ctl(cluster.scheduler(), "upgrade status").stdout;
+    assert!(cluster.timestamp() > before);
+    cluster.until_replicated(3);
+    let status = cluster.ctl("upgrade status").stdout;
     assert!(status.contains("uses data format 1"), "it cannot know more: {status}");
-    client.stop().await;
-    ledger.write(&cluster, 10..40, 100).await;
-    ledger.assert_kept(&cluster).await;
+    writer.finish();
+    ledger.write(cluster.address(), 10..40, 100);
+    ledger.assert_kept(cluster.address());
 
     // Now it has data of its own.
-    cluster.kill_scheduler();
-    let ended = cluster.recover_scheduler(&[]).expect("it refuses");
+    cluster.scheduler(0).kill();
+    let ended = recover_scheduler(&cluster).expect_err("it refuses");
     ended.assert_failed(&["data already"]);
-    cluster.revive_scheduler();
+    cluster.scheduler(0).start();
     // A new store needs an unused id.
-    cluster.add_store();
-    cluster.until_whole(3).await;
+    cluster.add_store().start();
+    cluster.until_replicated(3);
     cluster.stop();
 }

@@ -5,10 +5,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use skerry_tests::measured;
 use skerry_tests::process::{Ground, Launch, ctl};
 use skerry_tests::wait::{Stopwatch, let_pass, until};
 
-use crate::{TimeLimits, is_full_size};
+use crate::is_full_size;
 
 /// Each batch is one `juicefs sync` of this many files into a new directory. That needs no mount, and so no root.
 const FILES: usize = 10;
@@ -59,7 +60,6 @@ fn work(
 
 #[test]
 fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
-    let mut limits = TimeLimits::at_full_size();
     if Command::new("juicefs").arg("version").output().is_err() {
         return skerry_tests::not_tested("JuiceFS on a standby", "juicefs is not installed");
     }
@@ -93,7 +93,7 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     last.kill().and_then(|()| last.wait()).unwrap();
 
     ctl(to, "backup promote").assert_clean();
-    limits.at_most("the promotion", clock.elapsed() - killed, Duration::from_secs(20));
+    measured("time to promote a standby", &(clock.elapsed() - killed), "goal: at most 20 s");
     follower.end().assert_clean();
     for words in ["fsck URL", "fsck URL --path / --recursive"] {
         let log = succeed(juicefs(&ground, to, words));
@@ -106,5 +106,9 @@ fn juicefs_goes_on_at_the_standby_of_a_killed_cluster() {
     assert!(kept > 0 && is_whole(&ground.path("found/later")));
     assert!((kept + 1..=ended.len()).all(|batch| !found(batch).exists()), "batch {kept} is lost");
     println!("drill: the standby has {kept} of {} batches of {FILES} files", ended.len());
-    limits.at_most("the writes that are lost", killed - ended[kept - 1], Duration::from_secs(10));
+    measured(
+        "span of writes that a promoted standby lacks",
+        &(killed - ended[kept - 1]),
+        "goal: at most 10 s",
+    );
 }

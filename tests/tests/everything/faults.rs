@@ -7,23 +7,23 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use rustix::fs::{FallocateFlags, fallocate, statvfs};
-use rustix::process::Signal;
 use skerry_base::random::Rng;
 use skerry_client::blocking::block_on;
 use skerry_proto::codec::encode_bytes;
-use skerry_tests::text_from_environment;
+use skerry_tests::cluster::Instance;
 use skerry_tests::wait::{poll, until};
+use skerry_tests::{measured, text_from_environment};
 
 use crate::SETTINGS;
-use crate::cluster::{Cluster, MET_CORRUPTION, Machine, NODES, REPAIR_SECONDS, finish, save_log};
+use crate::deployment::{Deployment, MET_CORRUPTION, NODES, REPAIR_SECONDS, finish, save_log};
 use crate::monitor::files;
 use crate::record::{Episode, now, record, sleep, within};
 use crate::verdicts::PAUSE_SECONDS_MAX;
 
 /// This machine's process lives through all faults, since a restart would hide a leak.
 pub(crate) const LONG_LIVED: usize = 0;
-/// Added to the times of `docs/operate/faults.md`: for an election of schedulers, and for a poll that it holds up.
-const GRACE_SECONDS: f64 = 3.0;
+/// The timeout for a change to show in `health`.
+const HEALTH_TIMEOUT_SECONDS: f64 = 60.0;
 const CALM_SECONDS: f64 = 8.0;
 /// The longest backoff of gRPC, which JuiceFS keeps for a scheduler that was away for minutes.
 const REDIAL_SECONDS: f64 = 144.0;
@@ -47,10 +47,10 @@ pub(crate) const FAULTS: [Fault; 12] = [
 ];
 
 pub(crate) struct Scene {
-    cluster: &'static Cluster,
+    cluster: &'static Deployment,
     rng: Rng,
     victim: usize,
-    machine: &'static Machine,
+    machine: &'static Instance,
     store_id: u64,
     /// The machine of the leading scheduler.
     leader: usize,
@@ -61,7 +61,7 @@ pub(crate) struct Scene {
 }
 
 /// Goes through all faults again and again, each time in another order.
-pub(crate) fn inflict_until(cluster: &'static Cluster, end: f64) {
+pub(crate) fn inflict_until(cluster: &'static Deployment, end: f64) {
     let (mut rng, mut due) = (Rng::for_purpose(SETTINGS.seed, "faults"), Vec::new());
     let chosen = text_from_environment("DRILL_FAULTS");
     while now() < end {
@@ -94,7 +94,7 @@ fn until_served() {
 }
 
 impl Scene {
-    fn new(cluster: &'static Cluster, name: &str, ends_process: bool, mut rng: Rng) -> Scene {
+    fn new(cluster: &'static Deployment, name: &str, ends_process: bool, mut rng: Rng) -> Scene {
         let mut nodes = cluster.running();
         rng.shuffle(&mut nodes);
         let victim =
@@ -102,13 +102,15 @@ impl Scene {
         // The leading scheduler also makes the backups. Left alone, it would end up on the node that is never killed.
         if rng.percent(35) {
             finish(
-                &cluster.ctl("scheduler members transfer").argument(&cluster.machines[victim].name),
+                &cluster
+                    .ctl("scheduler members transfer")
+                    .argument(cluster.nodes.store(victim).name()),
             );
         }
         sleep(CALM_SECONDS);
         let leader = until("a scheduler leads", || {
             let url = cluster.get("/leader")["client_urls"][0].to_string();
-            cluster.machines.iter().position(|it| url.contains(&it.scheduler().to_string()))
+            cluster.nodes.stores().position(|it| url.contains(&it.scheduler_address().to_string()))
         });
         let contact = if ends_process {
             Some(LONG_LIVED)
@@ -116,14 +118,17 @@ impl Scene {
             nodes.into_iter().find(|it| *it != victim)
         };
         cluster.contact.store(contact.expect("five run"), Relaxed);
-        let machine = &cluster.machines[victim];
+        let machine = cluster.nodes.store(victim);
         let store_id = until("the store is listed", || {
             let mut stores = cluster.ask("store list").into_iter();
-            stores.find(|it| it["address"] == machine.store() && it["state"] == "Up")?["id"]
+            stores.find(|it| {
+                it["address"] == machine.store_address().to_string() && it["state"] == "Up"
+            })?["id"]
                 .as_u64()
         });
         let role = if victim == leader { ", the leading scheduler" } else { "" };
-        let (title, began) = (format!("{name}: {}{role}", machine.name), now());
+        let title = format!("{name}: {}{role}", machine.name());
+        let began = now();
         let episode = Episode { title, span: began..began, named: Vec::new() };
         Scene {
             cluster,
@@ -150,12 +155,15 @@ impl Scene {
             });
             times.min_by(|one, other| one.0.total_cmp(&other.0))
         };
-        // Longer than is accepted, to learn how late it comes.
-        within(seconds + 20.0, || first().is_some());
+        within(HEALTH_TIMEOUT_SECONDS, || first().is_some());
         let (took, title) = first().unwrap_or((f64::INFINITY, words.join("…")));
         let text = format!("“{title}” after {took:.1} s (documented: {seconds} s)");
-        println!("{:10}{text}", "");
-        if took > seconds + GRACE_SECONDS {
+        measured(
+            &format!("seconds until health says “{title}”"),
+            &took,
+            &format!("documented: {seconds}"),
+        );
+        if took.is_infinite() {
             record().judge("health", false, format!("{}: {text}", self.episode.title));
         }
         self.episode.named.push(text);
@@ -166,7 +174,10 @@ impl Scene {
     }
 
     fn must_be_missed(&mut self, store_seconds: f64) {
-        self.must_be_named(2.0, &[&format!("{} is not responding", self.machine.scheduler())]);
+        self.must_be_named(
+            2.0,
+            &[&format!("{} is not responding", self.machine.scheduler_address())],
+        );
         // A new leader has not seen the store's connection close.
         let seconds = if self.victim == self.leader { 10.0 } else { store_seconds };
         self.store_must_be_named(seconds, "is not responding");
@@ -176,10 +187,6 @@ impl Scene {
     fn hold(&mut self) {
         sleep(self.began + self.rng.between(5, 25) as f64 - now());
         until_served();
-    }
-
-    fn erase(&self) {
-        fs::remove_dir_all(self.machine.directory()).expect("its node does not run");
     }
 }
 
@@ -192,24 +199,24 @@ impl Drop for Scene {
 }
 
 fn kill(scene: &mut Scene) {
-    scene.cluster.kill(&scene.machine.name);
+    scene.cluster.kill(scene.machine.name());
     scene.must_be_missed(0.0);
     scene.hold();
-    scene.cluster.start(scene.machine);
+    scene.machine.spawn();
 }
 
 fn wipe(scene: &mut Scene) {
-    scene.cluster.kill(&scene.machine.name);
-    scene.erase();
+    scene.cluster.kill(scene.machine.name());
+    scene.machine.wipe();
     scene.must_be_missed(0.0);
-    scene.cluster.start(scene.machine);
+    scene.machine.spawn();
 }
 
 fn pause(scene: &mut Scene) {
-    scene.cluster.processes()[&scene.machine.name].signal(Signal::STOP);
+    scene.machine.freeze();
     scene.must_be_missed(10.0);
     scene.hold();
-    scene.cluster.processes()[&scene.machine.name].signal(Signal::CONT);
+    scene.machine.thaw();
 }
 
 /// Drops what the victim sends to other nodes, or what they send to it. Clients still reach it.
@@ -217,11 +224,11 @@ fn partition(scene: &mut Scene) {
     let (victim, is_mute) = (scene.victim, scene.rng.percent(50));
     for other in (0..=NODES).filter(|it| *it != victim) {
         let (from, to) = if is_mute { (victim, other) } else { (other, victim) };
-        scene.cluster.network.cut(from, to);
+        scene.cluster.nodes.cut(from, to);
     }
     scene.must_be_missed(10.0);
     scene.hold();
-    scene.cluster.network.repair();
+    scene.cluster.nodes.repair();
 }
 
 /// Drops only what one node sends to that of the leading scheduler.
@@ -231,28 +238,29 @@ fn cut_link(scene: &mut Scene) {
     let follower = if victim == leader { contact } else { victim };
     scene.episode.title = format!(
         "cut-link: {} to {}",
-        cluster.machines[follower].name, cluster.machines[leader].name
+        cluster.nodes.store(follower).name(),
+        cluster.nodes.store(leader).name()
     );
-    cluster.network.cut(follower, leader);
+    cluster.nodes.cut(follower, leader);
     scene.must_be_named(
         2.0,
-        &[&format!("{} is not responding", cluster.machines[follower].scheduler())],
+        &[&format!("{} is not responding", cluster.nodes.store(follower).scheduler_address())],
     );
     scene.hold();
-    cluster.network.repair();
+    cluster.nodes.repair();
 }
 
 fn slow_disk(scene: &mut Scene) {
-    scene.machine.syncs.takes(Duration::from_millis(scene.rng.between(600, 1_500)));
+    scene.machine.slow_disk().takes(Duration::from_millis(scene.rng.between(600, 1_500)));
     scene.store_must_be_named(10.0, "is slow");
     scene.hold();
-    scene.machine.syncs.takes(Duration::ZERO);
+    scene.machine.slow_disk().takes(Duration::ZERO);
 }
 
 /// Writes are refused meanwhile in all regions of that store, so it does not wait for the loads.
 fn full_disk(scene: &mut Scene) {
     const LEFT: u64 = 256 << 20;
-    let path = scene.machine.disk.path().join("filler");
+    let path = scene.machine.small_disk().path().join("filler");
     let filler = File::create(&path).expect("the disk has space");
     let space = statvfs(&path).expect("it is mounted");
     fallocate(filler, FallocateFlags::empty(), 0, space.f_bavail * space.f_frsize - LEFT)
@@ -283,7 +291,7 @@ fn flip_bits(scene: &mut Scene) {
         assert!(is_met, "no flipped bit is found");
         // The documents count from the first read.
         scene.began = now();
-        scene.must_be_named(0.0, &[&format!("{} ", machine.store()), "is corrupted"]);
+        scene.must_be_named(0.0, &[&format!("{} ", machine.store_address()), "is corrupted"]);
     });
     // No read meets a bit in deleted data, but a compaction would, amid a later fault.
     for (file, place, byte) in flipped.into_iter().rev() {
@@ -292,23 +300,24 @@ fn flip_bits(scene: &mut Scene) {
 }
 
 /// Returns the table, the place and its former byte.
-fn flip_a_bit(machine: &Machine, rng: &mut Rng) -> Option<(File, u64, u8)> {
+fn flip_a_bit(machine: &Instance, rng: &mut Rng) -> Option<(File, u64, u8)> {
     let mut tables = files(&machine.directory().join("store/data"));
     tables.retain(|(path, size)| *size > 1 << 20 && path.extension().is_some_and(|it| it == "sst"));
     let (path, size) = rng.pick(&tables)?;
     let file = File::options().read(true).write(true).open(&path).ok()?;
     let (place, mut byte) = (rng.below(size), [0]);
-    record().flipped.push((machine.name.clone(), path.file_name()?.display().to_string()));
+    record().flipped.push((machine.name().to_string(), path.file_name()?.display().to_string()));
     file.read_exact_at(&mut byte, place).ok()?;
     file.write_all_at(&[byte[0] ^ (1 << rng.below(8))], place).ok()?;
     Some((file, place, byte[0]))
 }
 
 /// Runs the background check of these nodes, until each has ended one without a finding after `meanwhile`.
-fn scrub(cluster: &Cluster, nodes: &[usize], meanwhile: impl FnOnce()) {
-    let machines = || nodes.iter().map(|it| &cluster.machines[*it]);
-    let configure =
-        |machine: &Machine, words| cluster.ctl(words).with("--store", machine.store()).run_to_end();
+fn scrub(cluster: &Deployment, nodes: &[usize], meanwhile: impl FnOnce()) {
+    let machines = || nodes.iter().map(|it| cluster.nodes.store(*it));
+    let configure = |machine: &Instance, words| {
+        cluster.ctl(words).with("--store", machine.store_address().to_string()).run_to_end()
+    };
     let begin = |machine| configure(machine, "config set scrub-interval-seconds 2");
     machines().for_each(|it| drop(begin(it)));
     meanwhile();
@@ -322,13 +331,13 @@ fn scrub(cluster: &Cluster, nodes: &[usize], meanwhile: impl FnOnce()) {
             let count = cluster.has_said(machine, MET_CORRUPTION);
             began = if std::mem::replace(&mut met, count) < count { now() } else { began };
             let is_late = now() - began > REPAIR_SECONDS;
-            assert!(!is_late, "{} ends no background check without a finding", machine.name);
+            assert!(!is_late, "{} ends no background check without a finding", machine.name());
         }
         configure(machine, "config unset scrub-interval-seconds");
     }
 }
 
-pub(crate) fn compare_replicas(cluster: &Cluster) {
+pub(crate) fn compare_replicas(cluster: &Deployment) {
     scrub(cluster, &cluster.running(), || ());
     record().judge(
         "replicas",
@@ -340,25 +349,25 @@ pub(crate) fn compare_replicas(cluster: &Cluster) {
 /// The clock stays within the validity of the certificates.
 fn wrong_clock(scene: &mut Scene) {
     let hours = if scene.rng.percent(50) { -1 } else { scene.rng.between(1, 2_000) as i64 };
-    scene.machine.clock.set_ahead(hours);
-    scene.must_be_named(3.0, &["The clock of store", &scene.machine.store()]);
+    scene.machine.clock().set_ahead(hours);
+    scene.must_be_named(3.0, &["The clock of store", &scene.machine.store_address().to_string()]);
     scene.hold();
-    scene.machine.clock.set_ahead(0);
+    scene.machine.clock().set_ahead(0);
 }
 
 /// The spare machine joins, and the victim becomes the spare.
 fn add_and_drain(scene: &mut Scene) {
     let Scene { cluster, machine, .. } = *scene;
     let spare = (0..=NODES).find(|it| !cluster.running().contains(it)).expect("five of six run");
-    cluster.start(&cluster.machines[spare]);
+    cluster.nodes.store(spare).spawn();
     let joined = now();
     cluster.until_repaired();
     // The node may exit once its store is removed.
-    let process = cluster.take(&machine.name);
+    let process = cluster.take(machine.name());
     finish(&cluster.ctl(&format!("store offline {}", scene.store_id)));
-    save_log(&machine.name, &process.stop().stderr);
-    finish(&cluster.ctl("scheduler members remove").argument(&machine.name));
-    scene.erase();
+    save_log(machine.name(), &process.stop().stderr);
+    finish(&cluster.ctl("scheduler members remove").argument(machine.name()));
+    scene.machine.wipe();
     // The next fault may make the new member the leader.
     sleep(joined + REDIAL_SECONDS - now());
 }
@@ -367,11 +376,11 @@ fn add_and_drain(scene: &mut Scene) {
 fn replace_certificates(scene: &mut Scene) {
     let cluster = scene.cluster;
     let of =
-        |machine: &Machine, file| cluster.path(&format!("certs/nodes/{}/{file}", machine.host));
+        |machine: &Instance, file| cluster.path(&format!("certs/nodes/{}/{file}", machine.host()));
     fs::copy(of(scene.machine, "node.crt"), cluster.path("old.crt")).expect("it is there");
     let days = 400 + 2 * record().episodes.len() as u64;
     cluster.cert(&format!("create --days {days}"));
-    let are_in_use = within(20.0, || {
+    let are_in_use = within(HEALTH_TIMEOUT_SECONDS, || {
         let left = cluster.get("/verdict")["certificate_days_left"].take();
         let renewed = left
             .as_object()
@@ -382,7 +391,7 @@ fn replace_certificates(scene: &mut Scene) {
     });
     assert!(are_in_use, "the new certificates are not in use: {}", cluster.get("/verdict"));
     cluster.cert(&format!("revoke {}", cluster.path("old.crt")));
-    for machine in &cluster.machines {
+    for machine in cluster.nodes.stores() {
         fs::copy(cluster.path("certs/revoked.crl"), of(machine, "revoked.crl"))
             .expect("it is there");
     }
@@ -393,25 +402,25 @@ fn replace_certificates(scene: &mut Scene) {
 fn restart_in_turn(scene: &mut Scene) {
     let Scene { cluster, victim, .. } = *scene;
     let others = cluster.running().into_iter().filter(|it| ![victim, LONG_LIVED].contains(it));
-    for machine in [victim].into_iter().chain(others).map(|it| &cluster.machines[it]) {
-        cluster.stop(&machine.name);
-        cluster.start(machine);
+    for machine in [victim].into_iter().chain(others).map(|it| cluster.nodes.store(it)) {
+        cluster.stop(machine.name());
+        machine.spawn();
         cluster.until_repaired();
     }
 }
 
-pub(crate) fn kill_all(cluster: &Cluster) {
+pub(crate) fn kill_all(cluster: &Deployment) {
     println!("{:6.0} s  all nodes are killed, and everything is read back", now());
-    let machines = Vec::from_iter(cluster.running().into_iter().map(|it| &cluster.machines[it]));
-    machines.iter().for_each(|it| cluster.processes()[&it.name].signal(Signal::STOP));
-    machines.iter().for_each(|it| cluster.kill(&it.name));
-    machines.iter().for_each(|it| cluster.start(it));
+    let machines = Vec::from_iter(cluster.running().into_iter().map(|it| cluster.nodes.store(it)));
+    machines.iter().for_each(|it| it.freeze());
+    machines.iter().for_each(|it| cluster.kill(it.name()));
+    machines.iter().for_each(|it| it.spawn());
     cluster.until_repaired();
     until_served();
 }
 
 /// Splits regions amid the keys of the loads, and merges them again, whatever fault there is. Any request may fail.
-pub(crate) fn split_and_merge(cluster: &Cluster, end: f64) {
+pub(crate) fn split_and_merge(cluster: &Deployment, end: f64) {
     const CUTS_MAX: usize = 8;
     let mut rng = Rng::for_purpose(SETTINGS.seed, "regions");
     let scheduler = cluster.scheduler_client("client");

@@ -14,7 +14,7 @@ use skerry_proto::codec::KeyMode;
 use skerry_proto::kvrpcpb::{BatchRollbackRequest, ScanLockRequest, ScanLockResponse};
 use tonic::transport::Channel;
 
-use crate::cluster::Cluster;
+use crate::deployment::Deployment;
 use crate::generator::{Generator, Wave};
 use crate::keys::{Keys, SECRET};
 use crate::record::{now, record, sleep};
@@ -35,13 +35,16 @@ struct Hostile {
     accepted: u64,
 }
 
-pub(crate) fn run(cluster: &Cluster) {
+pub(crate) fn run(cluster: &Deployment) {
     let (owner, targets) = (cluster.client(), Keys::Range.targets(KeyMode::Raw));
     let secrets = BTreeMap::from_iter(targets.iter().map(|key| (key.clone(), Vec::from(SECRET))));
     owner.put_many(secrets.clone()).expect("the cluster serves");
     owner.transaction(|txn| txn.put_many(secrets.clone())).expect("the cluster serves");
     let scheduler = cluster.scheduler_client("hostile");
-    let addresses = cluster.machines.iter().flat_map(|it| [it.store(), it.scheduler().to_string()]);
+    let addresses = cluster
+        .nodes
+        .stores()
+        .flat_map(|it| [it.store_address().to_string(), it.scheduler_address().to_string()]);
     let dial = |address: &str| {
         block_on(async { scheduler.dialer().lazy(&endpoint(address).expect("an address")) })
     };
@@ -62,7 +65,7 @@ pub(crate) fn run(cluster: &Cluster) {
 }
 
 impl Hostile {
-    async fn send_wave(&mut self, cluster: &Cluster) -> Option<()> {
+    async fn send_wave(&mut self, cluster: &Deployment) -> Option<()> {
         let stores = self.scheduler.stores().await.ok()?.into_iter();
         let stores =
             BTreeMap::from_iter(stores.map(|it| (it.id, self.channels[&it.address].clone())));
@@ -76,8 +79,11 @@ impl Hostile {
                 continue;
             }
             let (store, request) = Generator::request(&self.schema, &wave, &mut self.rng, call);
-            let any =
-                cluster.machines[self.rng.index(cluster.machines.len())].scheduler().to_string();
+            let any = cluster
+                .nodes
+                .store(self.rng.index(cluster.nodes.stores().count()))
+                .scheduler_address()
+                .to_string();
             let channel =
                 if call.is_for_store() { stores.get(&store)? } else { &self.channels[&any] };
             calls.push(async move {

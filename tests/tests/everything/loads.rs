@@ -3,12 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 
-use skerry_tests::chaos::Mirror;
 use skerry_tests::http;
 use skerry_tests::process::{Launch, target_directory};
 use skerry_tests::wait::until;
+use skerry_tests::workload::Mirror;
 
-use crate::cluster::{Cluster, REPAIR_SECONDS, finish, save_log};
+use crate::deployment::{Deployment, REPAIR_SECONDS, finish, save_log};
 use crate::monitor::age_seconds;
 use crate::record::{background, now, record, within};
 use crate::{SETTINGS, hostile, registers};
@@ -30,7 +30,7 @@ pub(crate) fn tool(program: impl AsRef<Path>, words: &str) -> Launch {
 }
 
 /// `URL` among the words stands for the file system in the cluster of these schedulers.
-pub(crate) fn juicefs(cluster: &Cluster, schedulers: &str, words: &str) -> Launch {
+pub(crate) fn juicefs(cluster: &Deployment, schedulers: &str, words: &str) -> Launch {
     let certs = http::escaped(cluster.path("certs").as_bytes());
     let url = format!(
         "tikv://{schedulers}/files?ca={certs}/ca.crt&cert={certs}/client.crt&key={certs}/client.key"
@@ -40,8 +40,8 @@ pub(crate) fn juicefs(cluster: &Cluster, schedulers: &str, words: &str) -> Launc
     shell.words("sh --no-agent").words(&words.replace("URL", &url))
 }
 
-fn mount_juicefs(cluster: &Cluster) {
-    let juicefs = |words: String| juicefs(cluster, &cluster.schedulers(), &words);
+fn mount_juicefs(cluster: &Deployment) {
+    let juicefs = |words: String| juicefs(cluster, &cluster.nodes.endpoints(), &words);
     let [objects, mount] = ["objects", "mount"].map(|it| cluster.path(it));
     finish(&juicefs(format!("format --trash-days 0 --bucket {objects} URL files")));
     std::fs::create_dir(&mount).expect("it is new");
@@ -53,18 +53,18 @@ fn mount_juicefs(cluster: &Cluster) {
     until("JuiceFS is mounted", || Path::new(&mount).join(".config").exists().then_some(()));
 }
 
-fn start_apiserver(cluster: &Cluster) {
+fn start_apiserver(cluster: &Deployment) {
     finish(&cluster.ctl("etcd create kubernetes"));
     let [certs, key, own] = ["certs", "accounts.key", "apiserver"].map(|it| cluster.path(it));
     finish(&tool("openssl", &format!("genrsa -out {key} 2048")));
-    let servers = cluster.list(|it| format!("https://{}:20200", it.host));
+    let servers = cluster.list(|it| format!("https://{}:20200", it.host()));
     let flags = format!(
         "--etcd-servers={servers} --etcd-cafile={certs}/ca.crt --etcd-certfile={certs}/{TENANT}.crt \
          --etcd-keyfile={certs}/{TENANT}.key --etcd-compaction-interval=1m --cert-dir={own} \
          --advertise-address=192.0.2.1 --service-cluster-ip-range=10.96.0.0/24 --service-account-key-file={key} \
          --service-account-signing-key-file={key} --service-account-issuer=https://kubernetes"
     );
-    let tokens = cluster.ground.file("tokens", "admin,admin,1,system:masters");
+    let tokens = cluster.nodes.ground().file("tokens", "admin,admin,1,system:masters");
     cluster.keep(
         "kube-apiserver",
         tool("kube-apiserver", &flags).with("--token-auth-file", tokens).spawn(),
@@ -82,9 +82,11 @@ pub(crate) fn note(line: &str) {
     }
 }
 
-fn start_go(cluster: &Cluster) -> JoinHandle<Option<()>> {
+fn start_go(cluster: &Deployment) -> JoinHandle<Option<()>> {
     let [certs, mount] = ["certs", "mount"].map(|it| cluster.path(it));
-    let (schedulers, seed, mib) = (cluster.schedulers(), SETTINGS.seed, SETTINGS.data_mib);
+    let schedulers = cluster.nodes.endpoints();
+    let seed = SETTINGS.seed;
+    let mib = SETTINGS.data_mib;
     let mut go = tool(
         program(),
         &format!("run {schedulers} {certs} {seed} {mib} {mount} https://127.0.0.1:6443"),
@@ -115,10 +117,10 @@ fn start_go(cluster: &Cluster) -> JoinHandle<Option<()>> {
     })
 }
 
-fn mirror(cluster: &Cluster) {
+fn mirror(cluster: &Deployment) {
     let reached = |ts| record().count("mirror", true, age_seconds(ts));
     let mirror = Mirror::follow(
-        cluster.ctl_at(cluster.schedulers()),
+        cluster.ctl_at(cluster.nodes.endpoints()),
         SETTINGS.seed,
         CONSUMER_LIFE_MAX,
         reached,
@@ -130,7 +132,7 @@ fn mirror(cluster: &Cluster) {
 
 impl Loads {
     /// Returns once all have their data.
-    pub(crate) fn start(cluster: &'static Cluster) -> Loads {
+    pub(crate) fn start(cluster: &'static Deployment) -> Loads {
         println!("{:6.0} s  the loads write {} MiB", now(), SETTINGS.data_mib);
         mount_juicefs(cluster);
         start_apiserver(cluster);
@@ -143,7 +145,7 @@ impl Loads {
     }
 
     /// Returns once each has given its verdict.
-    pub(crate) fn stop(self, cluster: &Cluster) {
+    pub(crate) fn stop(self, cluster: &Deployment) {
         record().are_loads_over = true;
         assert!(
             within(REPAIR_SECONDS, || self.0.iter().all(JoinHandle::is_finished)),

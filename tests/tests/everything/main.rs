@@ -2,7 +2,7 @@
 //!
 //! 1. The test runs itself again as the first process of new namespaces. However it ends, the kernel then removes all
 //!    its processes, mounts and networks.
-//! 2. It starts the `cluster`, the `loads` with their data, and the `standby`.
+//! 2. It starts the `deployment`, the `loads` with their data, and the `standby`.
 //! 3. The `faults` follow each other until the time is over, while the `monitor` measures. All goes into the `record`.
 //! 4. All nodes are killed at once. The loads read everything back, and replicas and the standby are compared.
 //! 5. The `verdicts` and the `report` are made from the record, also if a step has failed.
@@ -10,7 +10,7 @@
 //! What it does not do: a seed repeats the choices, but not their timing. So a finding needs a test of its own.
 #![cfg(target_os = "linux")]
 
-mod cluster;
+mod deployment;
 mod faults;
 #[path = "../fuzz/generator.rs"]
 mod generator;
@@ -39,7 +39,7 @@ use skerry_base::time::{SystemClock, now_seconds};
 use skerry_tests::process::{install_lock, target_directory};
 use skerry_tests::{not_tested, number_from_environment, root};
 
-use crate::cluster::Cluster;
+use crate::deployment::Deployment;
 use crate::loads::Loads;
 use crate::record::{attempt, background, now, record};
 use crate::standby::Standby;
@@ -72,7 +72,7 @@ fn one_cluster_bears_all_loads_under_all_faults() {
     println!("drill: DRILL_SEED={seed} DRILL_MINUTES={minutes}");
     renew(folder);
     // Never dropped: its threads and processes end with the namespaces.
-    let cluster = Box::leak(Box::new(Cluster::new()));
+    let cluster = Box::leak(Box::new(Deployment::new()));
     attempt("the drill", || drill(cluster));
     cluster.save_logs();
     let mut record = record();
@@ -85,7 +85,7 @@ fn one_cluster_bears_all_loads_under_all_faults() {
     assert!(record.is_good(), "a verdict is bad");
 }
 
-fn drill(cluster: &'static Cluster) {
+fn drill(cluster: &'static Deployment) {
     cluster.found();
     background("monitor", || monitor::measure(cluster));
     background("health", || monitor::follow_health(cluster));

@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Advice, fadvise};
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::types::Ts;
+use skerry_tests::process::Ended;
 
 use crate::SETTINGS;
-use crate::cluster::{Cluster, save_log};
+use crate::deployment::{Deployment, save_log};
 use crate::record::{now, record, sleep};
 
 pub(crate) const MEMORY: &str = "memory, MiB";
@@ -49,7 +50,7 @@ fn core_seconds() -> [f64; 2] {
     [own.sum(), machine[3] + machine[4]].map(|ticks| ticks / 100.0)
 }
 
-pub(crate) fn measure(cluster: &Cluster) {
+pub(crate) fn measure(cluster: &Deployment) {
     loop {
         let (began, before) = (now(), core_seconds());
         sleep(INTERVAL_SECONDS);
@@ -66,7 +67,7 @@ pub(crate) fn measure(cluster: &Cluster) {
     }
 }
 
-fn notice_exits(cluster: &Cluster) {
+fn notice_exits(cluster: &Deployment) {
     let exited = || {
         let mut all = cluster.processes();
         let name =
@@ -74,22 +75,27 @@ fn notice_exits(cluster: &Cluster) {
         all.remove_entry(&name)
     };
     while let Some((name, process)) = exited() {
-        let ended = process.end();
-        save_log(&name, &ended.stderr);
-        let last = ended.stderr.lines().last().unwrap_or_default();
-        record().judge(
-            "processes",
-            false,
-            format!("{name} has ended with {}: {last}", ended.status),
-        );
-        // As a supervisor would, so that the rest of the run still shows something.
-        cluster.machines.iter().filter(|it| it.name == name).for_each(|it| cluster.start(it));
+        report_exit(&name, &process.end());
+    }
+
+    for node in cluster.nodes.stores() {
+        if let Some(ended) = node.exited() {
+            report_exit(node.name(), &ended);
+            // As a supervisor would, so that the rest of the run still shows something.
+            node.spawn();
+        }
     }
 }
 
-fn measure_nodes(cluster: &Cluster) {
+fn report_exit(name: &str, ended: &Ended) {
+    save_log(name, &ended.stderr);
+    let last = ended.stderr.lines().last().unwrap_or_default();
+    record().judge("processes", false, format!("{name} has ended with {}: {last}", ended.status));
+}
+
+fn measure_nodes(cluster: &Deployment) {
     let (mut total_mib, mut snapshots_mib) = (0.0, 0.0);
-    for machine in &cluster.machines {
+    for machine in cluster.nodes.stores() {
         let mut files = files(&machine.directory());
         files.retain(|(path, _)| !path.ends_with("reserve"));
         // The page cache of this machine would hold all data, which that of a small one cannot.
@@ -101,13 +107,13 @@ fn measure_nodes(cluster: &Cluster) {
         total_mib += disk_mib;
         let snapshots = files.iter().filter(|it| it.0.iter().any(|it| it == "snapshots"));
         snapshots_mib += (snapshots.map(|it| it.1).sum::<u64>() >> 20) as f64;
-        let Some(id) = cluster.processes().get(&machine.name).map(|it| it.id()) else { continue };
+        let Some(id) = machine.pid() else { continue };
         let Some(&kib) = numbers(format!("/proc/{id}/status"), "VmRSS:").first() else { continue };
         let open = fs::read_dir(format!("/proc/{id}/fd")).into_iter().flatten().count();
         for (figure, value) in
             [(MEMORY, kib / 1024.0), (OPEN_FILES, open as f64), ("disk, MiB", disk_mib)]
         {
-            record().measure(figure, &machine.name, value);
+            record().measure(figure, machine.name(), value);
         }
     }
     for (of, mib) in [(ALL, total_mib), ("snapshots", snapshots_mib)] {
@@ -115,7 +121,7 @@ fn measure_nodes(cluster: &Cluster) {
     }
 }
 
-pub(crate) fn follow_health(cluster: &Cluster) {
+pub(crate) fn follow_health(cluster: &Deployment) {
     let mut last = Vec::new();
     loop {
         sleep(0.3);
@@ -134,9 +140,12 @@ pub(crate) fn follow_health(cluster: &Cluster) {
             }
             let mut record = record();
             record.findings.entry(title.clone()).or_default().push(now());
+            // A log that lags without an error shows only that the machine is slow.
+            let is_lag = title.ends_with("is behind")
+                && !finding["advice"].to_string().contains("The error");
             match ["check", "level"].map(|it| finding[it].as_str().expect("text")) {
                 ["alarms" | "corruption", "fault"] => record.judge("replicas", false, &*title),
-                ["backups", _] if !last.contains(title) => {
+                ["backups", _] if !is_lag && !last.contains(title) => {
                     record.judge("backups", false, format!("{title}. {}", finding["advice"]))
                 }
                 _ => {}

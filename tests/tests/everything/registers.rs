@@ -12,7 +12,7 @@ use skerry_client::blocking::block_on;
 use skerry_client::{Client, Options, Swapped};
 use skerry_tests::wait::let_pass_async;
 
-use crate::cluster::{Cluster, finish};
+use crate::deployment::{Deployment, finish};
 use crate::record::{now, record};
 use crate::{SETTINGS, loads};
 
@@ -25,7 +25,7 @@ pub(crate) fn key(rng: &mut Rng) -> String {
     format!("register/{}", rng.below(KEYS))
 }
 
-pub(crate) fn run(cluster: &Cluster) {
+pub(crate) fn run(cluster: &Deployment) {
     // Each has its own routes, so that one may still ask a leader that another knows to be deposed.
     let clients = Vec::from_iter((0..CLIENTS).map(|number| {
         let options = Options { replica_reads: number % 3 == 0, ..Options::default() };

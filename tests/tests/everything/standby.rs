@@ -7,7 +7,7 @@ use skerry_client::blocking::Client;
 use skerry_client::{Result, Scan};
 use skerry_tests::etcd::{Etcd, everything};
 
-use crate::cluster::{Cluster, REPAIR_SECONDS, finish, save_log};
+use crate::deployment::{Deployment, REPAIR_SECONDS, configuration, finish, save_log};
 use crate::faults::LONG_LIVED;
 use crate::loads::{TENANT, juicefs};
 use crate::monitor::age_seconds;
@@ -21,15 +21,16 @@ pub(crate) struct Standby {
 
 impl Standby {
     /// Returns once it has caught up.
-    pub(crate) fn start(cluster: &'static Cluster) -> Standby {
+    pub(crate) fn start(cluster: &'static Deployment) -> Standby {
         println!("{:6.0} s  the first backup is made, and restored at the standby", now());
         let folder = cluster.path("backups");
         finish(&cluster.ctl(&format!("backup every 2m {folder} --keep 6m --log")));
         let launch = cluster
-            .ground
+            .nodes
+            .ground()
             .playground()
             .with("--certs", cluster.path("certs"))
-            .with("--config", cluster.configuration());
+            .with("--config", cluster.nodes.ground().file("standby.toml", &configuration()));
         let process = launch.start();
         let standby =
             Standby { scheduler: process.addresses().scheduler, etcd: process.etcd_address() };
@@ -49,7 +50,7 @@ impl Standby {
         standby
     }
 
-    fn lag(self, cluster: &Cluster) -> Option<f64> {
+    fn lag(self, cluster: &Deployment) -> Option<f64> {
         let status = cluster.ctl_at(self.scheduler).words("--json backup status").run_to_end();
         serde_json::from_str::<Value>(&status.stdout).ok()?["standby"]["ts"]
             .as_u64()
@@ -57,7 +58,7 @@ impl Standby {
     }
 
     /// Waits as `docs/operate/standby.md` says for a planned move.
-    fn catch_up(self, cluster: &Cluster) {
+    fn catch_up(self, cluster: &Deployment) {
         let goal = now() + 5.0;
         let has_reached = || self.lag(cluster).is_some_and(|lag| now() - lag > goal);
         assert!(
@@ -67,7 +68,7 @@ impl Standby {
         );
     }
 
-    pub(crate) fn promote_and_compare(self, cluster: &Cluster) {
+    pub(crate) fn promote_and_compare(self, cluster: &Deployment) {
         println!("{:6.0} s  the standby is promoted and compared", now());
         self.catch_up(cluster);
         finish(&cluster.ctl("backup stop"));
@@ -76,7 +77,7 @@ impl Standby {
         save_log("follower", &follower.end().stderr);
 
         let promoted =
-            Client::connect_with(&address, cluster.dialer("client")).expect("it is open");
+            Client::connect_with(&address, cluster.nodes.dialer("client")).expect("it is open");
         let (clients, mut count) = ([cluster.client(), promoted], 0);
         // The hostile client's keys expire by themselves.
         for scan in [Scan::range("", "m"), Scan::range("n", "z")] {
@@ -84,14 +85,15 @@ impl Standby {
             let txns = clients.each_ref().map(|it| it.begin().expect("it serves"));
             count += compare(txns.each_ref().map(|it| it.iter(&scan)));
         }
-        let objects =
-            compare([(cluster.machines[LONG_LIVED].host, 20200).into(), self.etcd].map(|at| {
-                let all = Etcd::with(at, cluster.dialer(TENANT))
+        let objects = compare(
+            [(cluster.nodes.store(LONG_LIVED).host(), 20200).into(), self.etcd].map(|at| {
+                let all = Etcd::with(at, cluster.nodes.dialer(TENANT))
                     .range(everything())
                     .expect("the tenant serves");
                 let lasting = all.kvs.into_iter().filter(|it| it.lease == 0);
                 lasting.map(|it| Ok((it.key.to_vec(), (it.value, it.mod_revision))))
-            }));
+            }),
+        );
         for words in ["fsck URL", "fsck URL --path / --recursive"] {
             let log = finish(&juicefs(cluster, &address, words)).stderr;
             assert!(!log.contains("<ERROR>"), "{log}");

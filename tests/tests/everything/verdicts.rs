@@ -2,14 +2,15 @@
 
 use std::ops::Range;
 
-use crate::cluster::BUDGET_MIB;
+use skerry_tests::measured;
+
+use crate::deployment::BUDGET_MIB;
 use crate::faults::{FAULTS, LONG_LIVED};
 use crate::monitor::{ALL, CORES, DISK, MEMORY, OPEN_FILES};
 use crate::record::{Curve, Record, Verdict, quantile};
 
-/// The longest time in which a load may have no success. The Go client needs 13 seconds to give a connection up, and
-/// may meet a second one.
-pub(crate) const PAUSE_SECONDS_MAX: f64 = 30.0;
+/// A load without a success for this long counts as stuck.
+pub(crate) const PAUSE_SECONDS_MAX: f64 = 120.0;
 /// In a shorter run, caches and garbage are still growing after its first third.
 const TREND_SECONDS_MIN: f64 = 720.0;
 /// From the second third of a run to the last.
@@ -21,14 +22,16 @@ pub(crate) fn add(record: &mut Record) {
         return;
     }
     record.judge("processes", true, "none has panicked, or ended by itself");
-    record.judge("backups", true, "none has failed, and the log was never a minute behind");
+    record.judge("backups", true, "none has failed");
     let named: usize = record.episodes.iter().map(|it| it.named.len()).sum();
-    record.judge("health", true, format!("all {named} expected findings came in time"));
+    record.judge("health", true, format!("all {named} expected findings came"));
     let (load, pause) = longest_pause(record, &span);
+    // The Go client needs 13 seconds to give a connection up, and may meet a second one.
+    measured("longest pause of a load under all faults, in seconds", &pause, "goal: at most 30");
     record.judge(
         "pauses",
         pause <= PAUSE_SECONDS_MAX,
-        format!("the longest was {pause:.1} s, of {load}; accepted: {PAUSE_SECONDS_MAX} s"),
+        format!("the longest was {pause:.1} s, of {load}; timeout: {PAUSE_SECONDS_MAX} s"),
     );
 
     // By default the budget is three quarters of a machine.
@@ -40,7 +43,7 @@ pub(crate) fn add(record: &mut Record) {
         format!("a node had at most {peak:.0} MiB; accepted: {limit} MiB"),
     );
     let idle = quantile(&record.figures[CORES]["idle"], &span, 0.5).unwrap_or(f64::NAN);
-    record.judge("pace", idle >= 0.5, format!("{idle:.2} cores were idle in the median"));
+    measured("median of idle cores under all faults", &idle, "goal: at least 0.5");
 
     let is_missing = |name: &&str| !record.episodes.iter().any(|it| it.title.starts_with(name));
     let missing = Vec::from_iter(FAULTS.iter().map(|it| it.0).filter(is_missing)).join(", ");

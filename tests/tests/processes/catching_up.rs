@@ -10,11 +10,11 @@ use skerry_raftstore::config::{RaftEngineConfig, RocksConfig};
 use skerry_raftstore::engine::directory::{DataDirectory, Purpose};
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Engine as _, KeyRange, keys};
-use skerry_tests::chaos::{Cluster, Ledger};
 use skerry_tests::client::http;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::corruption::{Corruption, corrupt, files};
-use skerry_tests::wait::until_async;
-use tempfile::NamedTempFile;
+use skerry_tests::wait::until;
+use skerry_tests::workload::Ledger;
 
 /// Regions split early, and logs are truncated without waiting for followers.
 const SMALL: &str = "[raftstore]\n\
@@ -22,58 +22,50 @@ const SMALL: &str = "[raftstore]\n\
     log-gc-ticks = 5\nlog-gc-threshold = 10\nlog-gc-count-max = 30\n\
     snapshot-collect-ticks = 5\nsnapshot-keep-ticks = 20\n";
 
-/// A file with settings for all stores.
-fn settings(text: &str) -> (NamedTempFile, String) {
-    let file = NamedTempFile::new().expect("a temporary file");
-    std::fs::write(file.path(), text).expect("a temporary file can be written");
-    let path = file.path().display().to_string();
-    (file, path)
-}
-
 /// A store misses the splits of its regions, and no replica still has the log that it needs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
-    let (_file, config) = settings(SMALL);
-    let mut cluster = Cluster::start(3, &[("--config", &config)]).await;
-    let mut ledger = Ledger::default();
-    ledger.write(&cluster, 0..50, 1_000).await;
-    let regions = cluster.regions().await.expect("the scheduler answers").len();
-    cluster.kill(2);
-    ledger.write(&cluster, 50..400, 4_000).await;
-    until_async("the region was cut twice", async || {
-        (cluster.regions().await.ok()?.len() >= regions + 2).then_some(())
-    })
-    .await;
+#[test]
+fn a_store_that_missed_two_splits_and_the_log_catches_up_by_snapshot() {
+    let cluster = Cluster::builder().separate(1, 3).config(SMALL).start();
+    let ledger = Ledger::default();
+    ledger.write(cluster.address(), 0..50, 1_000);
+    let regions = cluster.regions().expect("the scheduler answers").len();
+    cluster.store(2).kill();
+    ledger.write(cluster.address(), 50..400, 4_000);
+    until("the region was cut twice", || {
+        (cluster.regions().ok()?.len() >= regions + 2).then_some(())
+    });
     // The new regions' logs must be truncated too, or the store could catch up without snapshots.
-    ledger.write(&cluster, 0..400, 100).await;
-    cluster.revive(2);
-    cluster.until_whole(3).await;
-    until_async("the store has everything", async || ledger.read_through(&cluster, 2).await).await;
-    let installed = cluster.said(2).matches("snapshot installed").count();
-    assert!(installed >= 2, "it was not by snapshots: {}", cluster.said(2));
+    ledger.write(cluster.address(), 0..400, 100);
+    cluster.store(2).start();
+    cluster.until_replicated(3);
+    until("the store has everything", || ledger.read_through(&cluster, 2));
+    let installed = cluster.store(2).log().matches("snapshot installed").count();
+    assert!(installed >= 2, "it was not by snapshots: {}", cluster.store(2).log());
     // Its replicas work: it forms a majority with either of the others, and may lead.
     for other in [0, 1] {
-        cluster.kill(other);
-        ledger.assert_kept(&cluster).await;
-        ledger.write(&cluster, 0..20, 100).await;
-        cluster.revive(other);
-        cluster.until_whole(3).await;
+        cluster.store(other).kill();
+        ledger.assert_kept(cluster.address());
+        ledger.write(cluster.address(), 0..20, 100);
+        cluster.store(other).start();
+        cluster.until_replicated(3);
     }
     cluster.stop();
 }
 
 /// A bit of a snapshot flips in transit: the snapshot is rejected, rebuilt and sent again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_with_a_flipped_bit_is_sent_again() {
-    let (_file, config) = settings("[raftstore]\nsnapshot-bytes-per-second = \"1MiB\"\n");
-    let mut cluster = Cluster::start(2, &[("--config", &config)]).await;
-    let mut ledger = Ledger::default();
+#[test]
+fn a_snapshot_with_a_flipped_bit_is_sent_again() {
+    let mut cluster = Cluster::builder()
+        .separate(1, 2)
+        .config("[raftstore]\nsnapshot-bytes-per-second = \"1MiB\"\n")
+        .start();
+    let ledger = Ledger::default();
     // Large enough to be caught in transit.
-    ledger.write(&cluster, 0..600, 4_000).await;
-    cluster.add_store();
-    let sent = until_async("a snapshot is on its way", async || {
+    ledger.write(cluster.address(), 0..600, 4_000);
+    cluster.add_store().start();
+    let sent = until("a snapshot is on its way", || {
         [0, 1].into_iter().find_map(|number| {
-            let directory = cluster.directory(number).join("snapshots");
+            let directory = cluster.store(number).directory().join("snapshots");
             let complete = files(&directory, "meta").into_iter().find_map(|list| {
                 let name = list.file_stem()?.to_str()?.to_string();
                 let tables = files(&directory, "sst");
@@ -85,17 +77,15 @@ async fn a_snapshot_with_a_flipped_bit_is_sent_again() {
             });
             Some((number, complete?))
         })
-    })
-    .await;
+    });
     let (sender, table) = sent;
     let _corrupted = corrupt(&table, Corruption::BitAtTheEnd);
-    cluster.until_whole(3).await;
-    until_async("the newcomer has everything", async || ledger.read_through(&cluster, 2).await)
-        .await;
-    let said = cluster.said(sender);
+    cluster.until_replicated(3);
+    until("the newcomer has everything", || ledger.read_through(&cluster, 2));
+    let said = cluster.store(sender).log();
     assert!(said.contains("a snapshot was not sent; raft will try again"), "{said}");
     assert!(said.contains("is corrupted"), "{said}");
-    ledger.assert_kept(&cluster).await;
+    ledger.assert_kept(cluster.address());
     cluster.stop();
 }
 
@@ -134,26 +124,22 @@ fn remains(directory: &Path) -> Remains {
 }
 
 /// By orders that the test gives: a fourth store gets a replica of everything, and another gives all of its own up.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
+#[test]
+fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
     // The director acts only on reports, and a sleeping leader reports only every five minutes.
     let awake = "hibernate-after-ticks = 0\n[server]\nregion-heartbeat-interval-ms = 500\n";
-    let (_file, config) = settings(&format!("{SMALL}{awake}"));
-    let mut cluster = Cluster::start_with_director(3, &[("--config", &config)]).await;
-    let mut ledger = Ledger::default();
-    ledger.write(&cluster, 0..200, 4_000).await;
-    cluster.add_store();
-    let mut ids = Vec::new();
-    for number in 0..4 {
-        let id = until_async("a store is known", async || cluster.store_id(number).await).await;
-        ids.push(id);
-    }
+    let mut cluster =
+        Cluster::builder().separate(1, 3).config(&format!("{SMALL}{awake}")).director().start();
+    let ledger = Ledger::default();
+    ledger.write(cluster.address(), 0..200, 4_000);
+    cluster.add_store().start();
+    let ids: Vec<u64> = (0..4).map(|number| cluster.store_id(number)).collect();
     // Remove the leader's store, so that a transfer is needed first.
-    let leaver = until_async("a leader is known", async || cluster.leader().await).await;
+    let leaver = cluster.leader();
     let stay: Vec<usize> = (0..4).filter(|number| *number != leaver).collect();
     cluster.director().place(stay.iter().map(|number| ids[*number]));
-    until_async("every region has moved", async || {
-        let regions = cluster.regions().await.ok()?;
+    until("every region has moved", || {
+        let regions = cluster.regions().ok()?;
         let stores = |region: &Region| -> Vec<u64> {
             let peers = region.region.iter().flat_map(|region| &region.peers);
             let voters = peers.filter(|peer| peer.role() == PeerRole::Voter);
@@ -164,31 +150,27 @@ async fn a_fourth_store_takes_over_and_another_leaves_nothing_behind() {
         let mut wanted: Vec<u64> = stay.iter().map(|number| ids[*number]).collect();
         wanted.sort_unstable();
         regions.iter().all(|region| stores(region) == wanted).then_some(())
-    })
-    .await;
+    });
     let orders = cluster.director().orders();
     for order in ["add", "promote", "transfer", "remove"] {
         assert!(orders.contains_key(order), "never ordered: {order}; {orders:?}");
     }
-    until_async("the fourth store has everything", async || ledger.read_through(&cluster, 3).await)
-        .await;
-    until_async("the other holds no region", async || {
-        let (_, status) = http(cluster.launch(leaver).addresses().status, "GET", "/status");
+    until("the fourth store has everything", || ledger.read_through(&cluster, 3));
+    until("the other holds no region", || {
+        let (_, status) = http(cluster.store(leaver).addresses().status, "GET", "/status");
         let status: serde_json::Value = serde_json::from_str(&status).ok()?;
         status["regions"].as_array().is_some_and(Vec::is_empty).then_some(())
-    })
-    .await;
-    let snapshots = cluster.directory(leaver).join("snapshots");
-    until_async("it has collected the snapshots that it sent", async || {
+    });
+    let snapshots = cluster.store(leaver).directory().join("snapshots");
+    until("it has collected the snapshots that it sent", || {
         (std::fs::read_dir(&snapshots).ok()?.count() == 0).then_some(())
-    })
-    .await;
-    cluster.stop_store(leaver);
-    let left = remains(&cluster.directory(leaver));
+    });
+    cluster.store(leaver).stop();
+    let left = remains(&cluster.store(leaver).directory());
     assert_eq!((left.regions, left.pairs, left.files), (0, 0, 0), "something was left behind");
     assert_eq!(left.logs, Vec::<u64>::new(), "logs were left behind");
-    ledger.assert_kept(&cluster).await;
+    ledger.assert_kept(cluster.address());
     // Empty as it is, it starts again.
-    cluster.revive(leaver);
+    cluster.store(leaver).start();
     cluster.stop();
 }

@@ -3,15 +3,16 @@
 use skerry_client::grpc::SchedulerClient;
 use skerry_client::{Client, CommitMode, Error, Options};
 use skerry_kv::embedded::{Db, Scan};
-use skerry_tests::chaos::Cluster;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::process::Ground;
-use skerry_tests::wait::{PATIENCE, Stopwatch, until_async};
+use skerry_tests::wait::{PATIENCE, Stopwatch};
 use tikv_client::{Config, TransactionClient};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let (address, watch) = (cluster.scheduler().to_string(), Stopwatch::start());
+    let cluster = Cluster::builder().separate(1, 3).start();
+    let address = cluster.address().to_string();
+    let watch = Stopwatch::start();
     let client = Client::connect(&address).await.expect("a cluster");
     println!("skerry-client opens in {:?}", watch.elapsed());
     let client = client.with_options(Options {
@@ -21,12 +22,12 @@ async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
     });
     let mut txn = client.begin().await.expect("a timestamp");
     assert_eq!(txn.get_for_update("low").await, Ok(None));
-    let leader = until_async("a leader", async || cluster.leader().await).await;
-    cluster.kill(leader);
+    let leader = cluster.leader();
+    cluster.store(leader).kill();
     txn.put_many([(&b"low"[..], "1"), (&[0xFF; 12], "2")]).expect("valid keys");
     txn.commit().await.expect("the lock was replicated");
-    cluster.revive(leader);
-    cluster.until_whole(3).await;
+    cluster.store(leader).start();
+    cluster.until_replicated(3);
 
     let (config, watch) = (Config::default().with_timeout(PATIENCE), Stopwatch::start());
     let other = TransactionClient::new_with_config(vec![address], config).await.expect("a cluster");
@@ -36,9 +37,9 @@ async fn transactions_survive_their_leader_and_raw_pairs_the_scheduler_too() {
     seen.rollback().await.expect("it wrote nothing");
 
     client.put("k", "v").await.expect("a put");
-    let leader = until_async("a leader", async || cluster.leader().await).await;
-    cluster.kill_scheduler();
-    cluster.kill(leader);
+    let leader = cluster.leader();
+    cluster.scheduler(0).kill();
+    cluster.store(leader).kill();
     assert_eq!(client.get("k").await, Ok(Some(b"v".to_vec())));
 }
 

@@ -7,11 +7,11 @@
 
 use std::path::{Path, PathBuf};
 
-use skerry_tests::chaos::{Cluster, Ledger};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::corruption::{Corruption, copy_directory, corrupt, exchange, files, largest};
 use skerry_tests::process::Ended;
-use skerry_tests::wait::until_async;
-use tempfile::NamedTempFile;
+use skerry_tests::wait::until;
+use skerry_tests::workload::Ledger;
 
 /// Pairs that are written, each of a kilobyte.
 const PAIRS: usize = 200;
@@ -28,7 +28,6 @@ const ROCKSDB: &str = "[raft-engine]\nenable = false\n";
 struct Scenario {
     cluster: Cluster,
     ledger: Ledger,
-    _settings: NamedTempFile,
 }
 
 /// What became of a corrupted store.
@@ -40,37 +39,33 @@ enum Fate {
 }
 
 impl Scenario {
-    async fn begin(config: &str) -> Scenario {
-        let settings = NamedTempFile::new().expect("a temporary file");
+    fn begin(config: &str) -> Scenario {
         let config = format!("{config}[storage]\nheal-corruption = false\n");
-        std::fs::write(settings.path(), config).expect("a temporary file can be written");
-        let path = settings.path().display().to_string();
-        let cluster = Cluster::start(3, &[("--config", &path)]).await;
-        let mut ledger = Ledger::default();
-        ledger.write(&cluster, 0..PAIRS, 1_000).await;
-        Scenario { cluster, ledger, _settings: settings }
+        let cluster = Cluster::builder().separate(1, 3).config(&config).start();
+        let ledger = Ledger::default();
+        ledger.write(cluster.address(), 0..PAIRS, 1_000);
+        Scenario { cluster, ledger }
     }
 
-    async fn assert_kept(&self) {
-        self.ledger.assert_kept(&self.cluster).await;
+    fn assert_kept(&self) {
+        self.ledger.assert_kept(self.cluster.address());
     }
 
     /// Starts the victim and waits until it has exited or has served all data correctly.
-    async fn fate(&mut self) -> Fate {
-        if let Some(ended) = self.cluster.try_revive(VICTIM) {
+    fn fate(&self) -> Fate {
+        if let Err(ended) = self.cluster.store(VICTIM).try_start() {
             return Fate::Refused(ended);
         }
-        until_async("the corrupted store serves or gives up", async || {
-            if self.ledger.read_through(&self.cluster, VICTIM).await.is_some() {
+        until("the corrupted store serves or gives up", || {
+            if self.ledger.read_through(&self.cluster, VICTIM).is_some() {
                 return Some(Fate::Serves);
             }
-            self.cluster.ended(VICTIM).map(Fate::Refused)
+            self.cluster.store(VICTIM).exited().map(Fate::Refused)
         })
-        .await
     }
 
     fn directory(&self) -> PathBuf {
-        self.cluster.directory(VICTIM)
+        self.cluster.store(VICTIM).directory()
     }
 
     /// Puts the directory of the victim back as it was.
@@ -80,13 +75,12 @@ impl Scenario {
     }
 
     /// Checks that the repaired victim and the other stores serve all data.
-    async fn end(mut self) {
-        self.cluster.revive(VICTIM);
-        until_async("the repaired store has everything", async || {
-            self.ledger.read_through(&self.cluster, VICTIM).await
-        })
-        .await;
-        self.assert_kept().await;
+    fn end(self) {
+        self.cluster.store(VICTIM).start();
+        until("the repaired store has everything", || {
+            self.ledger.read_through(&self.cluster, VICTIM)
+        });
+        self.assert_kept();
         self.cluster.stop();
     }
 }
@@ -99,10 +93,10 @@ fn newest(mut files: Vec<PathBuf>) -> PathBuf {
     files.pop().expect("a log has a file")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
-    let mut scenario = Scenario::begin(RAFT_ENGINE).await;
-    scenario.cluster.stop_store(VICTIM);
+#[test]
+fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
+    let scenario = Scenario::begin(RAFT_ENGINE);
+    scenario.cluster.store(VICTIM).stop();
     let log = raft_engine_files(&scenario.directory());
     assert!(log.len() > 2, "the log lies in one file only: {log:?}");
     let last = newest(log.clone());
@@ -116,7 +110,7 @@ async fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
     ] {
         println!("{kind:?} of {}", path.display());
         let corrupted = corrupt(path, kind);
-        let Fate::Refused(ended) = scenario.fate().await else { panic!("{kind:?} is served") };
+        let Fate::Refused(ended) = scenario.fate() else { panic!("{kind:?} is served") };
         match path == &log[0] {
             // The store cannot know the name of a missing file.
             true => ended.assert_refused(&["the raft log of r", "is corrupted"]),
@@ -124,50 +118,50 @@ async fn a_raft_log_corrupted_at_rest_is_refused_by_the_name_of_its_file() {
         }
         corrupted.undo();
     }
-    scenario.assert_kept().await;
-    scenario.end().await;
+    scenario.assert_kept();
+    scenario.end();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tables_corrupted_at_rest_are_found_when_they_are_read() {
+#[test]
+fn tables_corrupted_at_rest_are_found_when_they_are_read() {
     for (config, part) in [(RAFT_ENGINE, "data"), (ROCKSDB, "raft/rocksdb")] {
-        let mut scenario = Scenario::begin(config).await;
-        scenario.cluster.stop_store(VICTIM);
+        let scenario = Scenario::begin(config);
+        scenario.cluster.store(VICTIM).stop();
         let directory = scenario.directory().join(part);
         let table = largest(&directory, "sst");
         for kind in [Corruption::BitInTheMiddle, Corruption::EndCutOff, Corruption::Removed] {
             println!("{kind:?} of {}", table.display());
             let corrupted = corrupt(&table, kind);
-            match scenario.fate().await {
+            match scenario.fate() {
                 Fate::Refused(ended) => {
                     ended.assert_failed(&["is corrupted", &corrupted.name()]);
-                    scenario.assert_kept().await;
+                    scenario.assert_kept();
                 }
                 // Corruption in entries that are never read again is harmless.
                 Fate::Serves => {
                     assert_eq!((part, kind), ("raft/rocksdb", Corruption::BitInTheMiddle))
                 }
             }
-            scenario.cluster.kill(VICTIM);
+            scenario.cluster.store(VICTIM).kill();
             corrupted.undo();
         }
-        scenario.end().await;
+        scenario.end();
     }
 }
 
 /// After a crash the store cannot know where its log ended. It may treat a missing tail as torn or refuse to start, but
 /// must not give a wrong answer.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
+#[test]
+fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
     for (config, log, ending) in
         [(RAFT_ENGINE, "raft/raft-engine", "raftlog"), (ROCKSDB, "raft/rocksdb", "log")]
     {
         for kind in [Corruption::EndCutOff, Corruption::BitAtTheEnd, Corruption::BitInTheMiddle] {
-            let mut scenario = Scenario::begin(config).await;
-            scenario.cluster.kill(VICTIM);
+            let scenario = Scenario::begin(config);
+            scenario.cluster.store(VICTIM).kill();
             let path = newest(files(&scenario.directory().join(log), ending));
             let corrupted = corrupt(&path, kind);
-            match scenario.fate().await {
+            match scenario.fate() {
                 Fate::Refused(ended) => {
                     println!("{kind:?} of {}: {:?}", corrupted.name(), ended.complaints());
                     let named = ["raft log of r", "has lost acknowledged entries", "is corrupted"];
@@ -176,18 +170,18 @@ async fn a_raft_log_corrupted_after_a_crash_is_refused_or_its_end_was_torn() {
                 }
                 Fate::Serves => println!("{kind:?} of {}: serves", corrupted.name()),
             }
-            scenario.assert_kept().await;
+            scenario.assert_kept();
         }
     }
 }
 
 /// A directory carries its store's identity, and the scheduler and the other stores know where that store belongs.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_directory_of_another_store_is_refused() {
-    let mut scenario = Scenario::begin(RAFT_ENGINE).await;
-    let other = scenario.cluster.directory(0);
-    scenario.cluster.stop_store(VICTIM);
-    scenario.cluster.stop_store(0);
+#[test]
+fn the_directory_of_another_store_is_refused() {
+    let scenario = Scenario::begin(RAFT_ENGINE);
+    let other = scenario.cluster.store(0).directory();
+    scenario.cluster.store(VICTIM).stop();
+    scenario.cluster.store(0).stop();
     let (own, copy) =
         (scenario.cluster.ground().path("own"), scenario.cluster.ground().path("copy-of-another"));
     copy_directory(&scenario.directory(), &own);
@@ -196,7 +190,11 @@ async fn the_directory_of_another_store_is_refused() {
     println!("two stores have each other's directories");
     exchange(&other, &scenario.directory());
     for number in [0, VICTIM] {
-        let ended = scenario.cluster.try_revive(number).expect("an exchanged directory is refused");
+        let ended = scenario
+            .cluster
+            .store(number)
+            .try_start()
+            .expect_err("an exchanged directory is refused");
         ended.assert_refused(&["has address", "exchanged", "put it back"]);
     }
     exchange(&other, &scenario.directory());
@@ -204,19 +202,23 @@ async fn the_directory_of_another_store_is_refused() {
         println!("two stores have each other's {part}");
         exchange(&other.join(part), &scenario.directory().join(part));
         for number in [0, VICTIM] {
-            let ended = scenario.cluster.try_revive(number).expect("an exchanged part is refused");
+            let ended = scenario
+                .cluster
+                .store(number)
+                .try_start()
+                .expect_err("an exchanged part is refused");
             ended.assert_refused(&["skerry-owner", "put back", part]);
         }
         exchange(&other.join(part), &scenario.directory().join(part));
     }
 
     println!("a store has a copy of another's directory");
-    scenario.cluster.revive(0);
+    scenario.cluster.store(0).start();
     scenario.put_back(&copy);
-    let ended = scenario.cluster.try_revive(VICTIM).expect("a copy is refused");
+    let ended = scenario.cluster.store(VICTIM).try_start().expect_err("a copy is refused");
     ended.assert_refused(&["is running at", "is a copy", "--data-dir"]);
     println!("a new store has it");
-    let scheduler = scenario.cluster.scheduler();
+    let scheduler = scenario.cluster.address();
     let newcomer = scenario.cluster.ground().member(scheduler, "copy-of-another");
     newcomer.run_to_end().assert_refused(&["is running at", "is a copy", "--data-dir"]);
 
@@ -228,9 +230,10 @@ async fn the_directory_of_another_store_is_refused() {
     member.start().stop().assert_clean();
     strangers.stop().assert_clean();
     scenario.put_back(&ground.path("stranger"));
-    let ended = scenario.cluster.try_revive(VICTIM).expect("another cluster's is refused");
+    let ended =
+        scenario.cluster.store(VICTIM).try_start().expect_err("another cluster's is refused");
     ended.assert_refused(&["belongs to cluster", "--data-dir"]);
 
     scenario.put_back(&own);
-    scenario.end().await;
+    scenario.end();
 }

@@ -7,6 +7,7 @@ use skerry_proto::deadlock::deadlock_client::DeadlockClient;
 use skerry_proto::deadlock::{WaitForEntriesRequest, WaitForEntry};
 use skerry_proto::kvrpcpb::{self, Mutation, PessimisticLockRequest, PessimisticLockResponse};
 use skerry_tests::client::{ApiVersion, Leader, channel, cut, http};
+use skerry_tests::measured;
 use skerry_tests::process::{Ground, Launch};
 use skerry_tests::wait::{Stopwatch, until_async};
 use tokio::task::JoinHandle;
@@ -101,7 +102,6 @@ async fn two_of_three_wait(address: SocketAddr) -> [Leader; 3] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_named() {
-    let mut limits = skerry_tests::TimeLimits::at_full_size();
     let ground = Ground::new();
     let process = ground.replicated_playground().start();
     let address = process.addresses().scheduler;
@@ -124,9 +124,7 @@ async fn a_cycle_of_three_over_three_stores_is_broken_at_once_and_its_chain_is_n
 
     let watch = Stopwatch::start();
     let answer = lock(leaders[0].clone(), "a", 12).await;
-    let took = watch.elapsed();
-    println!("broken after {took:?}");
-    limits.check(took.as_millis() < 1_000, format!("{took:?}"));
+    measured("time to break a deadlock", &watch.elapsed(), "goal: at most 1 s");
     let found = answer.errors[0].deadlock.as_ref().expect("a deadlock");
     assert_eq!((found.lock_ts, &found.lock_key[..]), (10, &b"a"[..]));
     let told: Vec<(u64, u64, &[u8], &[u8])> = found

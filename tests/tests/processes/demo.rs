@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use skerry_tests::chaos::get;
+use skerry_tests::cluster::get;
 use skerry_tests::process::{Ground, Launch};
 use skerry_tests::terminal::{ENTERS, LEAVES, Terminal};
 use skerry_tests::wait;

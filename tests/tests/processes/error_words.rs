@@ -10,8 +10,8 @@ use skerry_proto::pdpb;
 use skerry_proto::tikvpb::BatchCommandsRequest;
 use skerry_proto::tikvpb::batch_commands_request::Request;
 use skerry_proto::tikvpb::batch_commands_request::request::Cmd;
-use skerry_tests::chaos::Cluster;
 use skerry_tests::client::{self, ApiVersion, Leader};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::until_async;
 
 /// The text of each error, by its name in the table.
@@ -22,11 +22,11 @@ const SAFE_POINT: u64 = 100;
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_have_the_words_that_clients_look_for() {
     let configuration = "[scheduler]\ngc-life-time-ms = 0\n[gc]\npoll-interval-ms = 100\n";
-    let mut cluster = Cluster::start_configured(1, configuration).await;
-    let leader = Leader::of(cluster.scheduler(), b"k", ApiVersion::V1).await.expect("a leader");
+    let cluster = Cluster::builder().separate(1, 1).config(configuration).start();
+    let leader = Leader::of(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");
     let mut said = of_writes(leader.clone()).await;
-    said.extend(of_scheduler(cluster.scheduler()).await);
-    said.extend(of_reads(leader, &mut cluster).await);
+    said.extend(of_scheduler(cluster.address()).await);
+    said.extend(of_reads(leader, &cluster).await);
     let rows = include_str!("../../../docs/reference/error_words.md")
         .lines()
         .filter(|it| it.starts_with("| a"));
@@ -109,7 +109,7 @@ async fn of_scheduler(address: SocketAddr) -> Said {
     ])
 }
 
-async fn of_reads(Leader { mut store, context }: Leader, cluster: &mut Cluster) -> Said {
+async fn of_reads(Leader { mut store, context }: Leader, cluster: &Cluster) -> Said {
     let get = |version, context| GetRequest {
         context: Some(context),
         key: "k".into(),
@@ -122,7 +122,7 @@ async fn of_reads(Leader { mut store, context }: Leader, cluster: &mut Cluster) 
     .await;
     let foreign = store.kv_get(get(SAFE_POINT, Context { cluster_id: 1, ..context.clone() })).await;
     // A read at a far future timestamp waits for the scheduler.
-    cluster.kill_scheduler();
+    cluster.scheduler(0).kill();
     let slow = get(u64::MAX / 4, Context { max_execution_duration_ms: 50, ..context });
     let requests = vec![Request { cmd: Some(Cmd::Get(Box::new(slow))) }];
     let frame = BatchCommandsRequest { requests, request_ids: vec![1], ..Default::default() };

@@ -12,11 +12,12 @@ use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, WriteBatch};
 use skerry_server::tasks::scrub::OUTVOTED;
-use skerry_tests::chaos::{Cluster, Ledger, Placement, cut, get};
 use skerry_tests::client;
+use skerry_tests::cluster::{Cluster, Placement, cut, get};
 use skerry_tests::corruption::largest;
 use skerry_tests::process::ctl;
-use skerry_tests::wait::{self, Stopwatch, until_async};
+use skerry_tests::wait::{Stopwatch, until};
+use skerry_tests::workload::Ledger;
 
 const VICTIM: usize = 2;
 const CONFIGURATION: &str = "[scheduler]\nstore-disconnected-ms = 6000\n\
@@ -29,44 +30,43 @@ struct Scenario {
 
 impl Scenario {
     /// The victim joins last, so it gets its data as the tables of snapshots.
-    async fn begin() -> Scenario {
-        let mut cluster = Cluster::start_configured(2, CONFIGURATION).await;
-        cut(cluster.scheduler(), 8);
-        let mut ledger = Ledger::default();
-        ledger.write(&cluster, 0..200, 1_000).await;
-        cluster.add_store();
-        let mut scenario = Scenario { cluster, ledger };
-        scenario.until_whole().await;
+    fn begin() -> Scenario {
+        let mut cluster = Cluster::builder().separate(1, 2).config(CONFIGURATION).start();
+        cut(cluster.address(), 8);
+        let ledger = Ledger::default();
+        ledger.write(cluster.address(), 0..200, 1_000);
+        cluster.add_store().start();
+        let scenario = Scenario { cluster, ledger };
+        scenario.until_whole();
         scenario
     }
 
     /// Waits until the victim serves all data again. Panics if it gives a wrong answer, or exits.
-    async fn until_whole(&mut self) {
-        until_async("the store serves everything", async || {
+    fn until_whole(&self) {
+        until("the store serves everything", || {
             self.cluster.assert_alive();
-            self.ledger.read_through(&self.cluster, VICTIM).await
-        })
-        .await;
-        self.cluster.until_whole(3).await;
+            self.ledger.read_through(&self.cluster, VICTIM)
+        });
+        self.cluster.until_replicated(3);
     }
 
-    fn until_said(&mut self, words: &str) {
-        wait::until(words, || {
+    fn until_said(&self, words: &str) {
+        until(words, || {
             self.cluster.assert_alive();
-            self.cluster.said(VICTIM).contains(words).then_some(())
+            self.cluster.store(VICTIM).log().contains(words).then_some(())
         });
     }
 
     /// Restarts the victim, since corruption goes unnoticed while a block is in its cache, and returns its largest
     /// table.
-    fn uncached_table(&mut self) -> PathBuf {
-        self.cluster.stop_store(VICTIM);
-        self.cluster.revive(VICTIM);
-        largest(&self.cluster.directory(VICTIM).join("data"), "sst")
+    fn uncached_table(&self) -> PathBuf {
+        self.cluster.store(VICTIM).stop();
+        self.cluster.store(VICTIM).start();
+        largest(&self.cluster.store(VICTIM).directory().join("data"), "sst")
     }
 
     fn peers(&self) -> Vec<u64> {
-        let regions = Placement::of(self.cluster.scheduler()).regions;
+        let regions = Placement::of(self.cluster.address()).regions;
         regions.into_iter().flat_map(|region| region.peers.into_keys()).collect()
     }
 }
@@ -97,61 +97,62 @@ fn kinds(directory: &Path) -> BTreeMap<String, PathBuf> {
     paths.into_iter().filter(|(size, _)| *size > 0).map(|(_, path)| (kind(&path), path)).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced() {
-    let mut scenario = Scenario::begin().await;
-    let (id, before) = (scenario.cluster.store_id(VICTIM).await, scenario.peers());
+#[test]
+fn the_background_check_finds_a_broken_table_and_only_its_replicas_are_replaced() {
+    let scenario = Scenario::begin();
+    let id = scenario.cluster.try_store_id(VICTIM);
+    let before = scenario.peers();
     let table = scenario.uncached_table();
     let watch = Stopwatch::start();
     flip(&table);
     scenario.until_said("gave up corrupted replicas");
-    scenario.until_whole().await;
+    scenario.until_whole();
     println!("whole again after {:?}", watch.elapsed());
 
-    assert_eq!(scenario.cluster.store_id(VICTIM).await, id);
+    assert_eq!(scenario.cluster.try_store_id(VICTIM), id);
     // The table of a snapshot ends at the first key of the next region.
     let replaced = scenario.peers().iter().filter(|peer| !before.contains(peer)).count();
     assert!((1..=2).contains(&replaced), "{replaced} of 9");
-    let health = ctl(scenario.cluster.scheduler(), "health").stdout;
+    let health = scenario.cluster.ctl("health").stdout;
     let name = table.file_name().expect("a file").to_string_lossy();
     assert!(health.contains(&*name), "{health}");
-    let (_, shown) = client::http(scenario.cluster.scheduler(), "GET", "/page/overview");
+    let (_, shown) = client::http(scenario.cluster.address(), "GET", "/page/overview");
     assert!(shown.contains(&*name), "{shown}");
     scenario.cluster.stop();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator() {
-    let mut scenario = Scenario::begin().await;
-    let directory = scenario.cluster.directory(VICTIM);
+#[test]
+fn a_bit_flipped_in_any_kind_of_file_gives_no_wrong_answer_and_needs_no_operator() {
+    let scenario = Scenario::begin();
+    let directory = scenario.cluster.store(VICTIM).directory();
     for (round, kind) in kinds(&directory).into_keys().enumerate() {
         let first = 200 + 20 * round;
-        scenario.ledger.write(&scenario.cluster, first..first + 20, 1_000).await;
-        scenario.until_whole().await;
+        scenario.ledger.write(scenario.cluster.address(), first..first + 20, 1_000);
+        scenario.until_whole();
         let Some(path) = kinds(&directory).remove(&kind) else { continue };
         let watch = Stopwatch::start();
         flip(&path);
         // Most files are read only at a start.
-        scenario.cluster.kill(VICTIM);
-        scenario.cluster.revive(VICTIM);
+        scenario.cluster.store(VICTIM).kill();
+        scenario.cluster.store(VICTIM).start();
         scenario.until_said("has found no corruption");
-        scenario.until_whole().await;
-        let id = scenario.cluster.store_id(VICTIM).await;
+        scenario.until_whole();
+        let id = scenario.cluster.try_store_id(VICTIM);
         println!("{kind}: whole after {:?}, as store {id:?}", watch.elapsed());
     }
-    scenario.ledger.assert_kept(&scenario.cluster).await;
+    scenario.ledger.assert_kept(scenario.cluster.address());
     scenario.cluster.assert_alive();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_with_a_broken_blob_file_is_replaced() {
     let configuration = format!("{CONFIGURATION}[rocksdb]\nenable-blob-files = true\n");
-    let mut scenario = Scenario {
-        cluster: Cluster::start_configured(3, &configuration).await,
+    let scenario = Scenario {
+        cluster: Cluster::builder().separate(1, 3).config(&configuration).start(),
         ledger: Ledger::default(),
     };
-    scenario.until_whole().await;
-    let client = skerry_client::Client::connect(&scenario.cluster.scheduler().to_string())
+    scenario.until_whole();
+    let client = skerry_client::Client::connect(&scenario.cluster.address().to_string())
         .await
         .expect("a client");
     let value = Vec::from_iter((0..50_000).map(|it| skerry_base::time::splitmix64(it) as u8));
@@ -159,18 +160,17 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
     txn.put("key 000000", &value[..]).expect("a key");
     txn.commit().await.expect("a commit");
     // Once the victim serves a later write of that region, it has applied this one.
-    scenario.ledger.write(&scenario.cluster, 0..20, 100).await;
-    scenario.until_whole().await;
+    scenario.ledger.write(scenario.cluster.address(), 0..20, 100);
+    scenario.until_whole();
 
-    let id = scenario.cluster.store_id(VICTIM).await;
-    scenario.cluster.stop_store(VICTIM);
-    flip(&largest(&scenario.cluster.directory(VICTIM).join("data"), "blob"));
-    scenario.cluster.revive(VICTIM);
-    until_async("the store is a new one", async || {
-        scenario.cluster.store_id(VICTIM).await.filter(|new| Some(*new) != id)
-    })
-    .await;
-    scenario.until_whole().await;
+    let id = scenario.cluster.try_store_id(VICTIM);
+    scenario.cluster.store(VICTIM).stop();
+    flip(&largest(&scenario.cluster.store(VICTIM).directory().join("data"), "blob"));
+    scenario.cluster.store(VICTIM).start();
+    until("the store is a new one", || {
+        scenario.cluster.try_store_id(VICTIM).filter(|new| Some(*new) != id)
+    });
+    scenario.until_whole();
     scenario.until_said("has found no corruption");
     let txn = client.begin().await.expect("a timestamp");
     assert!(txn.get("key 000000").await.expect("a read") == Some(value));
@@ -178,55 +178,62 @@ async fn a_store_with_a_broken_blob_file_is_replaced() {
 }
 
 /// As if faulty memory had changed a value before its checksum was computed.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_differs_from_both_others_is_replaced() {
-    let mut scenario = Scenario::begin().await;
-    scenario.cluster.stop_store(VICTIM);
-    falsify(&scenario.cluster.directory(VICTIM).join("data"));
-    scenario.cluster.revive(VICTIM);
+#[test]
+fn a_replica_that_differs_from_both_others_is_replaced() {
+    let scenario = Scenario::begin();
+    scenario.cluster.store(VICTIM).stop();
+    falsify(&scenario.cluster.store(VICTIM).directory().join("data"));
+    scenario.cluster.store(VICTIM).start();
     scenario.until_said("gave up corrupted replicas");
-    scenario.until_whole().await;
-    assert!(scenario.cluster.said(VICTIM).contains("differs from that of the other replicas"));
+    scenario.until_whole();
+    assert!(
+        scenario.cluster.store(VICTIM).log().contains("differs from that of the other replicas")
+    );
     scenario.cluster.stop();
 }
 
 /// No checksum would show this corruption again.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
-    let mut cluster = Cluster::start_configured(1, CONFIGURATION).await;
-    let (region, note) =
-        (Placement::of(cluster.scheduler()).regions[0].id, cluster.directory(0).join("DAMAGED"));
-    cluster.stop_store(0);
+#[test]
+fn an_outvoted_replica_that_cannot_be_given_up_does_not_run_again() {
+    let cluster = Cluster::builder().separate(1, 1).config(CONFIGURATION).start();
+    let region = Placement::of(cluster.address()).regions[0].id;
+    let note = cluster.store(0).directory().join("DAMAGED");
+    cluster.store(0).stop();
     fs::write(&note, format!("{OUTVOTED}{region} is corrupted")).expect("a note");
     for _ in 0..2 {
-        cluster.try_revive(0).expect("it is refused").assert_failed(&["has no other replica"]);
+        cluster
+            .store(0)
+            .try_start()
+            .expect_err("it is refused")
+            .assert_failed(&["has no other replica"]);
         assert!(note.exists());
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old() {
-    let mut scenario = Scenario::begin().await;
-    let (scheduler, directory) = (scenario.cluster.scheduler(), scenario.cluster.directory(VICTIM));
-    let id = scenario.cluster.store_id(VICTIM).await.expect("it has joined");
+#[test]
+fn a_healing_that_was_killed_goes_on_and_the_new_store_has_the_labels_of_the_old() {
+    let scenario = Scenario::begin();
+    let scheduler = scenario.cluster.address();
+    let directory = scenario.cluster.store(VICTIM).directory();
+    let id = scenario.cluster.store_id(VICTIM);
     ctl(scheduler, &format!("store label {id} rack=r7")).assert_clean();
 
     println!("killed after the corrupted table was dropped: nothing is left to do");
-    scenario.cluster.kill(VICTIM);
+    scenario.cluster.store(VICTIM).kill();
     let note = format!("{}/data/999999.sst is corrupted", directory.display());
     fs::write(directory.join("DAMAGED"), note).expect("a note");
-    scenario.cluster.revive(VICTIM);
+    scenario.cluster.store(VICTIM).start();
     assert!(!directory.join("DAMAGED").exists());
-    assert_eq!(scenario.cluster.store_id(VICTIM).await, Some(id));
+    assert_eq!(scenario.cluster.try_store_id(VICTIM), Some(id));
 
     println!("killed while it deleted everything");
-    scenario.cluster.kill(VICTIM);
+    scenario.cluster.store(VICTIM).kill();
     fs::write(directory.join("DAMAGED"), "the raft log is corrupted").expect("a note");
     fs::remove_file(directory.join("data/CURRENT")).expect("it is there");
     fs::remove_dir_all(directory.join("raft")).expect("it is there");
-    scenario.cluster.revive(VICTIM);
-    scenario.until_whole().await;
-    let new = scenario.cluster.store_id(VICTIM).await.expect("it has joined");
+    scenario.cluster.store(VICTIM).start();
+    scenario.until_whole();
+    let new = scenario.cluster.store_id(VICTIM);
     assert_ne!(new, id);
     let labels = get(scheduler, &format!("/store/{new}"))["store"]["labels"].to_string();
     assert!(labels.contains("r7"), "{labels}");
@@ -252,38 +259,44 @@ fn falsify(directory: &Path) {
     engine.write(batch, Durability::Synced).expect("it writes");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_given_up_while_the_region_cannot_do_without_it() {
-    let mut scenario = Scenario::begin().await;
+#[test]
+fn nothing_is_given_up_while_the_region_cannot_do_without_it() {
+    let scenario = Scenario::begin();
     let table = scenario.uncached_table();
-    scenario.cluster.kill(0);
+    scenario.cluster.store(0).kill();
     flip(&table);
-    let ended = wait::until("the store gives up", || scenario.cluster.ended(VICTIM));
+    let ended = until("the store gives up", || scenario.cluster.store(VICTIM).exited());
     ended.assert_failed(&["is corrupted", "not given up"]);
     assert!(table.exists());
 
-    scenario.cluster.revive(0);
-    scenario.cluster.revive(VICTIM);
+    scenario.cluster.store(0).start();
+    scenario.cluster.store(VICTIM).start();
     scenario.until_said("gave up corrupted replicas");
-    scenario.until_whole().await;
+    scenario.until_whole();
     scenario.cluster.stop();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
-    let mut scenario = Scenario::begin().await;
-    let id = scenario.cluster.store_id(VICTIM).await;
-    let (data, aside) =
-        (scenario.cluster.directory(VICTIM).join("data"), scenario.cluster.ground().path("aside"));
-    scenario.cluster.stop_store(VICTIM);
+    let scenario = Scenario::begin();
+    let id = scenario.cluster.try_store_id(VICTIM);
+    let data = scenario.cluster.store(VICTIM).directory().join("data");
+    let aside = scenario.cluster.ground().path("aside");
+    scenario.cluster.store(VICTIM).stop();
     fs::rename(&data, &aside).expect("a rename");
-    scenario.cluster.try_revive(VICTIM).expect("it is refused").assert_refused(&["is missing"]);
-    let note = scenario.cluster.directory(VICTIM).join("DAMAGED");
+    scenario
+        .cluster
+        .store(VICTIM)
+        .try_start()
+        .expect_err("it is refused")
+        .assert_refused(&["is missing"]);
+    let note = scenario.cluster.store(VICTIM).directory().join("DAMAGED");
     fs::write(&note, "a table is corrupted").expect("a note");
     scenario
         .cluster
-        .try_revive(VICTIM)
-        .expect("a note changes nothing")
+        .store(VICTIM)
+        .try_start()
+        .expect_err("a note changes nothing")
         .assert_refused(&["is missing"]);
     fs::remove_file(note).expect("it is kept");
     fs::rename(&aside, &data).expect("a rename");
@@ -293,17 +306,17 @@ async fn a_missing_volume_and_a_destroyed_range_are_not_taken_for_corruption() {
     let mut line = fs::read(&owner).expect("it is there");
     line["store ".len()] ^= 1;
     fs::write(&owner, line).expect("it can be written");
-    scenario.cluster.revive(VICTIM);
-    scenario.until_whole().await;
+    scenario.cluster.store(VICTIM).start();
+    scenario.until_whole();
 
     println!("a client destroys a range on one store, and has not reached the others yet");
     let (start_key, end_key) = ("key".into(), "kez".into());
     let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
-    let mut store = client::store(scenario.cluster.launch(VICTIM).addresses().store);
+    let mut store = client::store(scenario.cluster.store(VICTIM).addresses().store);
     let answer = store.unsafe_destroy_range(request).await.expect("it is served").into_inner();
     assert_eq!(answer.error, "");
     scenario.until_said("not compared: 1,");
-    assert!(!scenario.cluster.said(VICTIM).contains("corrupted"));
-    assert_eq!(scenario.cluster.store_id(VICTIM).await, id);
+    assert!(!scenario.cluster.store(VICTIM).log().contains("corrupted"));
+    assert_eq!(scenario.cluster.try_store_id(VICTIM), id);
     scenario.cluster.stop();
 }

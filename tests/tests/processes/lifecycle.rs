@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 
 use serde_json::json;
 use skerry_tests::client::{http, http_with_body, send_raw};
-use skerry_tests::members::Members;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::process::{Addresses, Ground, Launch, Process, ctl};
 use skerry_tests::wait::until;
 
@@ -81,23 +81,20 @@ fn a_store_stops_when_the_others_are_whole_and_is_ready_when_it_has_caught_up() 
 
 #[test]
 fn a_node_also_waits_for_the_schedulers() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&Members::schedulers(&ground, 3));
-    let store = store(&ground, members.address(0), "store").start();
-    members.take(2).kill();
+    let cluster = Cluster::builder().separate(3, 1).config(QUICK).start();
+    let id = cluster.store_id(0);
+    cluster.scheduler(2).kill();
     for (call, member, reason) in [
         ("prepare-stop", Some(0), "is not healthy"),
         ("prepare-stop", None, "lacks a replica"),
         ("finish-start", Some(2), "is behind"),
         ("finish-start", Some(0), "null"),
     ] {
-        let path = format!("/pd/api/v1/store/{}/{call}", store_id(&store));
-        let body = json!({ "member": member.map(|it| members.address(it)) }).to_string();
+        let path = format!("/pd/api/v1/store/{id}/{call}");
+        let body = json!({ "member": member.map(|it| cluster.scheduler(it).scheduler_address()) })
+            .to_string();
         until(reason, || {
-            http_with_body(members.address(0), "POST", &path, &body)
-                .1
-                .contains(reason)
-                .then_some(())
+            http_with_body(cluster.address(), "POST", &path, &body).1.contains(reason).then_some(())
         });
     }
 }

@@ -21,6 +21,7 @@ mod examples;
 mod faults;
 mod gc;
 mod habits;
+mod harness;
 mod healing;
 mod hosts;
 mod http_api;

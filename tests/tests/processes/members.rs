@@ -3,34 +3,33 @@
 use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch, Store};
 use skerry_proto::pdpb::{BootstrapRequest, RegionHeartbeatRequest, RequestHeader};
 use skerry_tests::client::{self, http, http_with_body};
-use skerry_tests::members::{Members, Witness};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::process::{Ground, Launch, ctl, free_ports};
 use skerry_tests::wait::{PATIENCE, until, until_async};
+use skerry_tests::workload::SchedulerLoad;
 use tokio::time::timeout;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 
 #[test]
 fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&[ground.scheduler()]);
-    let store = ground.server(members.address(0));
-    let (running, witness) = (store.start(), Witness::start(members.address(0)));
-    members.ctl("config set store-limit 77").assert_clean();
-    members.ctl("scheduler members transfer").assert_refused(&["only scheduler", "--join"]);
-    let roles = |members: &Members| {
-        members.list().iter().filter(|member| member["role"] != "learner").count()
-    };
-    for (launch, voters) in Members::schedulers(&ground, 4).into_iter().zip([1, 3, 3, 5]) {
+    let mut cluster = Cluster::builder().separate(1, 1).start();
+    let load = SchedulerLoad::start(cluster.address());
+    cluster.ctl("config set store-limit 77").assert_clean();
+    cluster.ctl("scheduler members transfer").assert_refused(&["only scheduler", "--join"]);
+    for voters in [1, 3, 3, 5] {
         // Any one member is enough to find the group.
-        members
-            .add(&[launch.with("--join", members.address(members.launches.len() - 1).to_string())]);
-        assert_eq!(roles(&members), voters);
+        cluster.add_scheduler().start();
+        cluster.until_schedulers_healthy();
+        assert_eq!(
+            cluster.members().iter().filter(|member| member["role"] != "learner").count(),
+            voters
+        );
     }
-    members.ctl("scheduler pause balance-leader 600").assert_clean();
+    cluster.ctl("scheduler pause balance-leader 600").assert_clean();
     assert_eq!(
         http_with_body(
-            members.address(2),
+            cluster.scheduler(2).scheduler_address(),
             "POST",
             "/pd/api/v1/config?ttlSecond=600",
             r#"{"max-snapshot-count": 55}"#
@@ -38,95 +37,102 @@ fn a_single_scheduler_grows_to_three_and_five_and_shrinks_while_clients_work() {
         .0,
         200
     );
-    members.ctl("scheduler members priority scheduler-4 9").assert_clean();
-    until("the highest priority leads", || (members.leader() == 3).then_some(()));
+    cluster.ctl("scheduler members priority scheduler-4 9").assert_clean();
+    until("the highest priority leads", || (cluster.scheduler_leader() == 3).then_some(()));
     for name in ["scheduler-1", "scheduler-4"] {
         until("it can be removed", || {
-            members.ctl(&format!("scheduler members remove {name}")).status.success().then_some(())
+            cluster.ctl(&format!("scheduler members remove {name}")).status.success().then_some(())
         });
     }
-    assert!(![0, 3].contains(&members.leader()));
+    assert!(![0, 3].contains(&cluster.scheduler_leader()));
     // A removed member still passes requests on.
-    witness.pause();
-    witness.stop();
-    assert!(ctl(members.address(0), "config get store-limit").stdout.contains("77"));
-    assert!(http(members.address(0), "GET", "/pd/api/v1/config").1.contains(r#""value": 55"#));
+    load.until_served();
+    load.finish();
+    assert!(ctl(cluster.address(), "config get store-limit").stdout.contains("77"));
+    assert!(http(cluster.address(), "GET", "/pd/api/v1/config").1.contains(r#""value": 55"#));
     assert!(
-        http(members.address(0), "GET", "/pd/api/v1/schedulers?status=paused")
+        http(cluster.address(), "GET", "/pd/api/v1/schedulers?status=paused")
             .1
             .contains("balance-leader")
     );
-    [0, 3].into_iter().for_each(|number| members.take(number).stop().assert_clean());
-    members.until_whole();
+    [0, 3].into_iter().for_each(|number| cluster.scheduler(number).stop());
+    cluster.until_schedulers_healthy();
     // The store was given only the address of the first.
-    running.stop().assert_clean();
-    let _running = store.start();
-    members.ctl("txn put after all").assert_clean();
+    cluster.store(0).stop();
+    cluster.store(0).start();
+    cluster.ctl("txn put after all").assert_clean();
 }
 
 #[test]
 fn a_store_follows_the_last_member_and_forgets_it_when_pointed_elsewhere() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&Members::schedulers(&ground, 3));
-    let (leader, store) = (members.leader(), ground.server(members.address(0)).start());
-    members.ctl("ready --wait 60").assert_clean();
+    let cluster = Cluster::builder().separate(3, 1).start();
+    let leader = cluster.scheduler_leader();
+    cluster.ctl("ready --wait 60").assert_clean();
     for removed in [(leader + 1) % 3, leader] {
-        let remove = format!("scheduler members remove {}", members.address(removed));
-        until("it is removed", || members.ctl(&remove).status.success().then_some(()));
+        let remove =
+            format!("scheduler members remove {}", cluster.scheduler(removed).scheduler_address());
+        until("it is removed", || cluster.ctl(&remove).status.success().then_some(()));
     }
-    until("the last member leads", || (members.leader() == (leader + 2) % 3).then_some(()));
-    until("the store reports to it", || members.ctl("health").status.success().then_some(()));
-    store.stop().assert_clean();
+    until("the last member leads", || {
+        (cluster.scheduler_leader() == (leader + 2) % 3).then_some(())
+    });
+    until("the store reports to it", || cluster.ctl("health").status.success().then_some(()));
+    cluster.store(0).stop();
 
-    let (other_ground, mut other) = (Ground::new(), Members::default());
-    other.add(&[other_ground.scheduler()]);
-    ground.server(other.address(0)).run_to_end().assert_refused(&["cluster"]);
+    let other = cluster.ground().scheduler().start();
+    cluster
+        .store(0)
+        .launch()
+        .with("--scheduler-addr", other.addresses().scheduler.to_string())
+        .run_to_end()
+        .assert_refused(&["cluster"]);
 }
 
 #[test]
 fn a_lost_majority_is_recovered_from_one_member() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&Members::schedulers(&ground, 3));
-    let _store = ground.server(members.address(1)).start();
-    let witness = Witness::start(members.address(1));
-    members.ctl("config set store-limit 77").assert_clean();
-    members.ctl(&format!("scheduler members transfer {}", members.address(0))).assert_clean();
-    witness.pause();
-    [1, 2].into_iter().for_each(|number| drop(members.take(number)));
-    until("it gives up", || members.ctl("store list").stderr.contains("majority").then_some(()));
-    members.take(0).kill();
+    let cluster = Cluster::builder().separate(3, 0).start();
+    let _store = cluster.ground().server(cluster.scheduler(1).scheduler_address()).start();
+    let load = SchedulerLoad::start(cluster.scheduler(1).scheduler_address());
+    cluster.ctl("config set store-limit 77").assert_clean();
+    cluster.ctl(&format!("scheduler members transfer {}", cluster.address())).assert_clean();
+    load.until_served();
+    [1, 2].into_iter().for_each(|number| cluster.scheduler(number).kill());
+    until("it gives up", || cluster.ctl("store list").stderr.contains("majority").then_some(()));
+    cluster.scheduler(0).kill();
 
-    let recover = members.launches[0].clone().argument("--lost-majority");
+    let recover = cluster.scheduler(0).launch().argument("--lost-majority");
     let plan = recover.run_to_end().stdout;
     assert!(
-        plan.contains("Nothing was changed") && plan.contains(&members.address(2).to_string()),
+        plan.contains("Nothing was changed")
+            && plan.contains(&cluster.scheduler(2).scheduler_address().to_string()),
         "{plan}"
     );
     recover.clone().argument("--yes").run_to_end().assert_clean();
     recover.run_to_end().assert_refused(&["not the directory of a member"]);
-    members.revive(0);
-    witness.pause();
-    assert!(members.ctl("config get store-limit").stdout.contains("77"));
+    cluster.scheduler(0).spawn();
+    load.until_served();
+    assert!(cluster.ctl("config get store-limit").stdout.contains("77"));
     for number in [1, 2] {
-        members.launches[number].run_to_end().assert_failed(&["recovered without this one"]);
-        std::fs::remove_dir_all(ground.path(&format!("m{number}"))).expect("it is not running");
-        members.revive(number);
+        cluster
+            .scheduler(number)
+            .launch()
+            .run_to_end()
+            .assert_failed(&["recovered without this one"]);
+        cluster.scheduler(number).wipe();
+        cluster.scheduler(number).spawn();
     }
-    members.until_whole();
-    members.take(members.leader()).kill();
-    witness.pause();
-    witness.stop();
+    cluster.until_schedulers_healthy();
+    cluster.scheduler(cluster.scheduler_leader()).kill();
+    load.until_served();
+    load.finish();
 }
 
 /// It cannot know whether it is deposed, and goes on as leader for an election timeout. The test plays the store.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_no_follower_confirms_instructs_no_region() {
-    let (ground, mut members) = (Ground::new(), Members::default());
     // No write of region rows may be under way: it would hang, and hold up the instruction too.
     let config = "[scheduler]\nstrict-timestamps = true\nregion-save-ms = 60000";
-    let config = ground.file("strict.toml", config);
-    let launches = Members::schedulers(&ground, 3).into_iter();
-    members.add(&Vec::from_iter(launches.map(|launch| launch.with("--config", &config))));
+    let cluster = Cluster::builder().separate(3, 0).config(config).start();
     let region = |conf_ver, role: PeerRole| Region {
         id: 2,
         region_epoch: Some(RegionEpoch { conf_ver, version: 1 }),
@@ -140,8 +146,8 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
         RegionHeartbeatRequest { header, region, leader, term: 6, ..Default::default() }
     };
     let (leader, header, heartbeats, mut answers) = until_async("it instructs", async || {
-        let leader = members.leader();
-        let mut client = client::scheduler(members.address(leader));
+        let leader = cluster.scheduler_leader();
+        let mut client = client::scheduler(cluster.scheduler(leader).scheduler_address());
         let cluster_id = client::cluster_id(&mut client).await.ok()?;
         let header = Some(RequestHeader { cluster_id, ..Default::default() });
         let (address, version) = ("127.0.0.1:1".into(), "8.5.5".into());
@@ -157,7 +163,7 @@ async fn a_leader_that_no_follower_confirms_instructs_no_region() {
     .await;
 
     for follower in [leader + 1, leader + 2] {
-        members.take(follower % 3).kill();
+        cluster.scheduler(follower % 3).kill();
     }
     // On a slow machine it may have stepped down already.
     let _ = heartbeats.send(heartbeat(header, 4)).await;

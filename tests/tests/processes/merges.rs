@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use skerry_tests::chaos::{Cluster, PatientClient, Placement, WriteLoad, Writers, cut, get};
+use skerry_tests::cluster::{Cluster, Instance, Placement, cut, get};
 use skerry_tests::process::ctl;
 use skerry_tests::wait::{self, Stopwatch};
+use skerry_tests::workload::{Keys, Workload, retrying_client};
 
 const REGIONS: usize = 1_000;
 /// More than [`CONFIGURATION`] allows a region that is merged.
@@ -14,23 +14,19 @@ const KEYS_PER_REGION: usize = 30;
 const CONFIGURATION: &str = "[raftstore]\nreport-ticks = 20\n\
     [scheduler]\nmax-merge-region-keys = 20\nsplit-merge-interval-ms = 0\nmerge-schedule-limit = 0\n";
 
-/// Few keys, so that they keep no region from being merged.
-const LOAD: WriteLoad =
-    WriteLoad { clients: 4, keys: 4, value_size: 64, pause: Duration::from_millis(5) };
-
 /// The keys of one of the regions that [`cut`] makes.
 fn keys_of(region: usize) -> impl Iterator<Item = String> {
     (0..KEYS_PER_REGION).map(move |key| format!("{:08x}-{key}", (region << 32) / REGIONS))
 }
 
 fn count(cluster: &Cluster) -> usize {
-    Placement::of(cluster.scheduler()).regions.len()
+    Placement::of(cluster.address()).regions.len()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_thousand_emptied_regions_become_a_few_and_no_client_is_harmed() {
-    let mut cluster = Cluster::start_configured(3, CONFIGURATION).await;
-    let scheduler = cluster.scheduler();
+#[test]
+fn a_thousand_emptied_regions_become_a_few_and_no_client_is_harmed() {
+    let cluster = Cluster::builder().separate(1, 3).config(CONFIGURATION).start();
+    let scheduler = cluster.address();
     cut(scheduler, REGIONS);
     let lines: String = (0..REGIONS).flat_map(keys_of).map(|key| key + "\tvalue\n").collect();
     let file = cluster.ground().file("pairs", &lines);
@@ -44,7 +40,9 @@ async fn a_thousand_emptied_regions_become_a_few_and_no_client_is_harmed() {
     for keys in emptied.chunks(5_000) {
         ctl(scheduler, &format!("raw delete {}", keys.join(" "))).assert_clean();
     }
-    let (writers, watch) = (Writers::start(scheduler, LOAD, 1), Stopwatch::start());
+    // Few keys, so that they keep no region from being merged.
+    let writers = Workload::builder(scheduler).keys(Keys::PerWriter(4)).value_size(64).start();
+    let watch = Stopwatch::start();
     ctl(scheduler, "config set merge-schedule-limit 64").assert_clean();
     let mut left = before;
     while left > 20 {
@@ -53,29 +51,28 @@ async fn a_thousand_emptied_regions_become_a_few_and_no_client_is_harmed() {
             Some(count(&cluster)).filter(|now| *now < left)
         });
     }
-    let outcome = writers.stop().await;
-    println!("{before} regions became {left} in {:?}; {outcome:?}", watch.elapsed());
-    assert!(outcome.failures.is_empty() && outcome.lost.is_empty(), "{outcome:?}");
+    writers.finish();
+    println!("{before} regions became {left} in {:?}", watch.elapsed());
 
     println!("all stores are killed, perhaps in the middle of merges");
-    (0..3).for_each(|store| cluster.kill(store));
-    (0..3).for_each(|store| cluster.revive(store));
-    let mut client = PatientClient::new(scheduler);
+    cluster.stores().for_each(Instance::kill);
+    cluster.stores().for_each(Instance::start);
+    let client = retrying_client(scheduler);
     for region in [0, 100, 101, 102, 699, 700, 999] {
         for key in keys_of(region) {
-            let found = client.get(&Bytes::from(key.clone())).await.expect("it is served");
+            let found = client.get(&key).expect("it is served");
             assert_eq!(found.is_some(), kept.contains(&region), "{key}");
         }
     }
     cluster.assert_alive();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_merges_two_neighbours_and_no_others() {
-    let cluster = Cluster::start(3, &[]).await;
-    let scheduler = cluster.scheduler();
+#[test]
+fn an_operator_merges_two_neighbours_and_no_others() {
+    let cluster = Cluster::builder().separate(1, 3).start();
+    let scheduler = cluster.address();
     cut(scheduler, 4);
-    cluster.until_whole(3).await;
+    cluster.until_replicated(3);
     let ids: Vec<u64> = Placement::of(scheduler).regions.iter().map(|region| region.id).collect();
     let merge = |source: usize, target: usize| {
         ctl(scheduler, &format!("operator add merge-region {} {}", ids[source], ids[target]))

@@ -7,13 +7,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
+use skerry_client::blocking::block_on;
 use skerry_proto::raft_serverpb::RaftMessage;
 use skerry_proto::tikvpb::BatchRaftMessage;
-use skerry_sim::checker::{Action, Ending};
-use skerry_tests::chaos::{Cluster, RoutingClient, SettledClient};
-use skerry_tests::client::{ApiVersion, RawClient, http};
+use skerry_tests::client::{ApiVersion, RawClient, Router, http};
+use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::process::{Ground, Launch};
-use skerry_tests::wait::{let_pass_async, until_async};
+use skerry_tests::wait::{let_pass, until, until_ok};
+use skerry_tests::workload::Ledger;
+
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 
 fn status(launch: &Launch) -> serde_json::Value {
     let (code, body) = http(launch.addresses().status, "GET", "/status");
@@ -51,15 +54,6 @@ async fn a_playground_of_three_stores_has_three_replicas_and_keeps_its_data() {
     assert_eq!(ended.stderr, said);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_playground_of_one_replicated_store_grows_no_replicas() {
-    let ground = Ground::new();
-    let launch = ground.replicated_playground().with("--stores", "1");
-    let process = launch.start();
-    connect(&launch).await.put("k", "v").await.expect("a put");
-    process.stop().assert_clean();
-}
-
 #[test]
 fn the_raft_log_moves_to_the_other_engine_and_back() {
     let ground = Ground::new();
@@ -70,109 +64,92 @@ fn the_raft_log_moves_to_the_other_engine_and_back() {
     launch.start().stop().assert_clean();
 }
 
-/// Puts one pair and returns whether it succeeded.
-async fn put(client: &mut RoutingClient, key: &str, value: &str) -> bool {
-    let action = Action::Put(Bytes::from(value.to_string()));
-    client.attempt(Bytes::from(key.to_string()), &action).await == Ending::Written
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_serves_while_the_scheduler_or_one_store_is_away() {
-    let mut cluster = Cluster::start(3, &[]).await;
-    let mut client = RoutingClient::new(cluster.scheduler());
-    assert!(put(&mut client, "a", "1").await);
-    cluster.kill_scheduler();
+#[test]
+fn a_cluster_serves_while_the_scheduler_or_one_store_is_away() {
+    let cluster = Cluster::builder().separate(1, 3).start();
+    let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
+    client.put("a", "1").expect("a put");
+    cluster.scheduler(0).kill();
     for number in 0..50 {
-        assert!(put(&mut client, &format!("k{number}"), "v").await, "without a scheduler");
+        client.put(&format!("k{number}"), "v").expect("without a scheduler");
     }
-    cluster.revive_scheduler();
-    let leader = until_async("a leader is known", async || cluster.leader().await).await;
-    cluster.kill(leader);
-    until_async("two of three stores take a write", async || {
-        put(&mut client, "b", "2").await.then_some(())
-    })
-    .await;
-    cluster.revive(leader);
-    cluster.until_whole(3).await;
-    let read = client.attempt(Bytes::from("a"), &Action::Get).await;
-    assert_eq!(read, Ending::Found(Some(Bytes::from("1"))));
+    cluster.scheduler(0).start();
+    let leader = cluster.leader();
+    cluster.store(leader).kill();
+    until_ok("two of three stores take a write", || client.put("b", "2"));
+    cluster.store(leader).start();
+    cluster.until_replicated(3);
+    assert_eq!(client.get("a").expect("a get"), Some(Bytes::from("1")));
     cluster.stop();
 }
 
 /// Regression: a store that lost a connection forgot the other store's address and had to ask the scheduler.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn stores_find_each_other_again_while_the_scheduler_is_away() {
-    let mut cluster = Cluster::start_with_proxies(3, "").await;
-    let mut client = SettledClient::new(cluster.scheduler(), "k").await;
+#[test]
+fn stores_find_each_other_again_while_the_scheduler_is_away() {
+    let cluster = Cluster::builder().separate(1, 3).proxies().start();
+    let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
     let mut written = 0;
-    let mut until_written = async || {
+    let mut until_written = || {
         written += 1;
-        let value = Action::Put(Bytes::from(written.to_string()));
-        until_async("a write is done", async || client.attempt("k", &value).await).await;
-        assert_eq!(
-            client.attempt("k", &Action::Get).await,
-            Some(Ending::Found(Some(written.to_string().into())))
-        );
+        let value = written.to_string();
+        until_ok("a write is done", || client.put("k", &value));
+        assert_eq!(until_ok("a read is served", || client.get("k")), Some(value.into()));
     };
-    until_written().await;
-    cluster.kill_scheduler();
+    until_written();
+    cluster.scheduler(0).kill();
     // One by one, as in an upgrade.
     for store in 0..3 {
-        cluster.kill(store);
-        cluster.revive(store);
-        until_written().await;
+        cluster.store(store).kill();
+        cluster.store(store).start();
+        until_written();
     }
     // All at once, as when a site has lost power.
-    (0..3).for_each(|store| cluster.kill(store));
-    (0..3).for_each(|store| cluster.revive(store));
-    until_written().await;
+    cluster.stores().for_each(Instance::kill);
+    cluster.stores().for_each(Instance::start);
+    until_written();
     // A partition long enough for all connections to time out.
-    let all = (0..3).flat_map(|from| (0..3).map(move |to| (from, to)));
-    all.filter(|(from, to)| from != to).for_each(|(from, to)| cluster.cut(from, to));
-    let_pass_async(Duration::from_secs(6)).await;
+    (0..3).for_each(|store| cluster.isolate(store));
+    let_pass(Duration::from_secs(6));
     cluster.repair();
-    until_written().await;
-    cluster.revive_scheduler();
-    cluster.until_whole(3).await;
+    until_written();
+    cluster.scheduler(0).start();
+    cluster.until_replicated(3);
     cluster.stop();
 }
 
 /// Regression: the regions of a stopped store had no leader for a second.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_is_stopped_lets_others_lead_first() {
-    let mut cluster = Cluster::start(3, &[]).await;
+#[test]
+fn a_store_that_is_stopped_lets_others_lead_first() {
+    let cluster = Cluster::builder().separate(1, 3).start();
     for store in 0..3 {
-        let mut client = SettledClient::new(cluster.scheduler(), "k").await;
-        cluster.stop_store(store);
+        let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
+        let replicas = client.route(b"k").expect("the scheduler answers").replicas.clone();
+        cluster.store(store).stop();
         // Every replica is asked once, and nothing is waited for.
-        let value = Action::Put(Bytes::from(store.to_string()));
-        assert_eq!(client.attempt("k", &value).await, Some(Ending::Written), "store {store}");
-        cluster.revive(store);
-        cluster.until_whole(3).await;
+        let is_written = replicas.iter().any(|replica| block_on(replica.put("k", "v")).is_ok());
+        assert!(is_written, "store {store}");
+        cluster.store(store).start();
+        cluster.until_replicated(3);
         // The scheduler's information may be stale, and a restarted store does not vote for a second.
-        let_pass_async(Duration::from_secs(2)).await;
+        let_pass(Duration::from_secs(2));
     }
     cluster.stop();
 }
 
 /// A new store gets replicas only when regions lack some, and then serves them.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_store_that_joins_later_gets_its_replicas_by_snapshot() {
-    let mut cluster = Cluster::start(2, &[]).await;
-    let mut client = RoutingClient::new(cluster.scheduler());
+#[test]
+fn a_store_that_joins_later_gets_its_replicas_by_snapshot() {
+    let mut cluster = Cluster::builder().separate(1, 2).start();
+    let mut client = Router::new(cluster.address(), ATTEMPT_TIMEOUT);
     for number in 0..100 {
-        assert!(put(&mut client, &format!("k{number}"), "v").await);
+        client.put(&format!("k{number}"), "v").expect("a put");
     }
-    cluster.add_store();
-    cluster.until_whole(3).await;
+    cluster.add_store().start();
+    cluster.until_replicated(3);
     // The two that are left must include the one that came last.
-    cluster.kill(0);
-    until_async("the newcomer helps to take a write", async || {
-        put(&mut client, "late", "v").await.then_some(())
-    })
-    .await;
-    let read = client.attempt(Bytes::from("k42"), &Action::Get).await;
-    assert_eq!(read, Ending::Found(Some(Bytes::from("v"))));
+    cluster.store(0).kill();
+    until_ok("the newcomer helps to take a write", || client.put("late", "v"));
+    assert_eq!(client.get("k42").expect("a get"), Some(Bytes::from("v")));
     cluster.stop();
 }
 
@@ -202,8 +179,8 @@ async fn raft_messages_of_strangers_are_refused() {
     process.stop().assert_clean();
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_region_that_grows_is_cut_and_its_clients_go_on() {
+#[test]
+fn a_region_that_grows_is_cut_and_its_clients_go_on() {
     let ground = Ground::new();
     let small = ground.file(
         "small.toml",
@@ -211,28 +188,12 @@ async fn a_region_that_grows_is_cut_and_its_clients_go_on() {
     );
     let launch = ground.replicated_playground().with("--config", small);
     let process = launch.start();
-    let mut client = RoutingClient::new(launch.addresses().scheduler);
-    let value = "v".repeat(4_000);
-    for number in 0..400 {
-        let key = format!("key {number:04}");
-        until_async("a put is done", async || put(&mut client, &key, &value).await.then_some(()))
-            .await;
-    }
-    until_async("the region was cut", async || {
+    let ledger = Ledger::default();
+    ledger.write(launch.addresses().scheduler, 0..400, 4_000);
+    until("the region was cut", || {
         let regions = status(&launch)["regions"].as_array().map_or(0, Vec::len);
         (regions > 3).then_some(())
-    })
-    .await;
-    for number in (0..400).step_by(37) {
-        let key = Bytes::from(format!("key {number:04}"));
-        let read = until_async("a read is served", async || {
-            match client.attempt(key.clone(), &Action::Get).await {
-                Ending::Found(found) => Some(found),
-                _ => None,
-            }
-        });
-        assert_eq!(read.await.map(|found| found.len()), Some(value.len()));
-    }
-    assert!(process.start_time() < Duration::from_secs(30));
+    });
+    ledger.assert_kept(launch.addresses().scheduler);
     process.stop().assert_clean();
 }

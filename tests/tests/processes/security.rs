@@ -20,7 +20,6 @@ mod without_tls;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use skerry_client::grpc::endpoint;
 use skerry_client::{Client, Options};
@@ -28,6 +27,7 @@ use skerry_security::Dialer;
 use skerry_security::authority::{Authority, Folder};
 use skerry_tests::process::{Ended, Ground, Launch};
 use skerry_tests::wait::{PATIENCE, until_async};
+use skerry_tests::workload::{Keys, Requests, Workload};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tonic::codegen::{Service, http};
@@ -48,6 +48,11 @@ impl Certs {
             .with("--dir", folder.path())
             .run_to_end()
             .assert_clean();
+        Certs::open(ground, name)
+    }
+
+    fn open(ground: &Ground, name: &str) -> Certs {
+        let folder = Folder::at(&ground.path(name));
         Certs { authority: Authority::open(&folder).expect("it was just made"), folder }
     }
 
@@ -114,64 +119,13 @@ async fn connect(scheduler: SocketAddr, dialer: Dialer) -> Client {
     client.await.with_options(Options { timeout: PATIENCE, ..Options::default() })
 }
 
-/// Clients that write and read all the time, raw and in transactions. None of their calls may fail.
-struct Load {
-    rounds: Arc<AtomicU64>,
-    is_over: Arc<AtomicBool>,
-    tasks: JoinSet<Result<(), skerry_client::Error>>,
-}
-
-impl Load {
-    async fn start(scheduler: SocketAddr, dialer: Dialer) -> Load {
-        Load::of(connect(scheduler, dialer).await)
-    }
-
-    /// Repeats a raw write whose response was lost, as other clients do: a store that stops leaves some unread.
-    async fn start_repeating(scheduler: SocketAddr, dialer: Dialer) -> Load {
-        let options = Options { timeout: PATIENCE, repeat_raw_writes: true, ..Options::default() };
-        Load::of(connect(scheduler, dialer).await.with_options(options))
-    }
-
-    fn of(client: Client) -> Load {
-        let mut load =
-            Load { rounds: Arc::default(), is_over: Arc::default(), tasks: JoinSet::new() };
-        for _ in 0..2 {
-            static WRITERS: AtomicU64 = AtomicU64::new(0);
-            let key = format!("load-{}", WRITERS.fetch_add(1, Relaxed));
-            let (client, rounds, is_over) =
-                (client.clone(), load.rounds.clone(), load.is_over.clone());
-            load.tasks.spawn(async move {
-                while !is_over.load(Relaxed) {
-                    let value = rounds.fetch_add(1, Relaxed).to_string();
-                    client.put(&*key, &*value).await?;
-                    assert_eq!(client.get(&*key).await?, Some(value.clone().into_bytes()));
-                    let mut txn = client.begin().await?;
-                    txn.put(&*key, value)?;
-                    txn.commit().await?;
-                }
-                Ok(())
-            });
-        }
-        load
-    }
-
-    /// Waits until a whole round has begun and ended.
-    async fn advance(&mut self) {
-        let goal = self.rounds.load(Relaxed) + 3;
-        until_async("the clients go on", async || {
-            if let Some(ended) = self.tasks.try_join_next() {
-                panic!("a call has failed: {ended:?}");
-            }
-            (self.rounds.load(Relaxed) >= goal).then_some(())
-        })
-        .await;
-    }
-
-    /// Returns the number of rounds.
-    async fn finish(mut self) -> u64 {
-        self.advance().await;
-        self.is_over.store(true, Relaxed);
-        self.tasks.join_all().await.into_iter().for_each(|ended| ended.expect("no call fails"));
-        self.rounds.load(Relaxed)
-    }
+/// Starts two writers that write and read one key each all the time, raw and in transactions. No call may fail.
+fn start_load(scheduler: SocketAddr, client: Client) -> Workload {
+    Workload::builder(scheduler)
+        .client(client.into())
+        .requests(Requests::Mixed)
+        .writers(2)
+        .keys(Keys::PerWriter(1))
+        .pause_ms(0)
+        .start()
 }

@@ -1,14 +1,14 @@
 //! Stale reads on real processes: a region that sleeps advances, and a follower serves when all others are dead.
 
 use skerry_proto::kvrpcpb::*;
-use skerry_tests::chaos::Cluster;
 use skerry_tests::client::{self, ApiVersion, Leader, http};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::{PATIENCE, until, until_async};
 use tikv_client::{Config, TimestampExt, TransactionClient};
 
 async fn connect(cluster: &Cluster) -> TransactionClient {
-    let (address, config) =
-        (cluster.scheduler().to_string(), Config::default().with_timeout(PATIENCE));
+    let address = cluster.address().to_string();
+    let config = Config::default().with_timeout(PATIENCE);
     TransactionClient::new_with_config(vec![address], config).await.expect("a cluster")
 }
 
@@ -28,7 +28,7 @@ async fn commit(cluster: &Cluster, value: &str) -> u64 {
 /// Waits until the scheduler says that the cluster is resolved beyond `ts`. Returns how far.
 fn until_resolved_beyond(cluster: &Cluster, ts: u64) -> u64 {
     until("the resolved timestamp advances", || {
-        let (_, page) = http(cluster.scheduler(), "GET", "/pd/api/v1/min-resolved-ts");
+        let (_, page) = http(cluster.address(), "GET", "/pd/api/v1/min-resolved-ts");
         let page: serde_json::Value = serde_json::from_str(&page).expect("JSON");
         page["min_resolved_ts"].as_u64().filter(|resolved| *resolved > ts)
     })
@@ -38,10 +38,10 @@ fn until_resolved_beyond(cluster: &Cluster, ts: u64) -> u64 {
 async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer() {
     let configuration = "[scheduler]\nleader-schedule-limit = 0\n\
         [storage]\ndisk-reserve-size = \"0B\"\nresolved-ts-interval-ms = 100\n";
-    let mut cluster = Cluster::start_configured(3, configuration).await;
+    let cluster = Cluster::builder().separate(1, 3).config(configuration).start();
     let written = commit(&cluster, "old").await;
-    let follower = (cluster.leader().await.expect("a leader") + 1) % 3;
-    let addresses = cluster.launch(follower).addresses();
+    let follower = (cluster.leader() + 1) % 3;
+    let addresses = cluster.store(follower).addresses();
     let mut store = client::store(addresses.store);
     // Rounds are more frequent than the hibernation delay: if they woke replicas, none would ever sleep.
     until("both replicas of the follower sleep", || {
@@ -55,7 +55,7 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     .await;
 
     // An old transaction locks the key now. It can only commit above the resolved timestamp.
-    let mut leader = Leader::of(cluster.scheduler(), b"k", ApiVersion::V1).await.expect("a leader");
+    let mut leader = Leader::of(cluster.address(), b"k", ApiVersion::V1).await.expect("a leader");
     let prewrite = PrewriteRequest {
         context: Some(leader.context.clone()),
         mutations: vec![Mutation { key: "k".into(), value: "new".into(), ..Default::default() }],
@@ -66,8 +66,8 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     };
     let answer = leader.store.kv_prewrite(prewrite).await.expect("an answer");
     assert_eq!(answer.into_inner(), PrewriteResponse::default());
-    let store_id = cluster.store_id(follower).await.expect("a store");
-    let region = cluster.regions().await.expect("regions").remove(0).region.expect("a region");
+    let store_id = cluster.store_id(follower);
+    let region = cluster.regions().expect("regions").remove(0).region.expect("a region");
     let peer = region.peers.into_iter().find(|peer| peer.store_id == store_id);
     let context = Some(Context { peer, stale_read: true, ..leader.context });
     let get = async |version| {
@@ -78,8 +78,8 @@ async fn a_follower_that_is_left_alone_serves_what_is_resolved_and_nothing_newer
     let newer = now(&cluster).await;
     assert!(get(newer).await.error.is_some_and(|it| it.locked.is_some()), "the lock has arrived");
 
-    cluster.kill_scheduler();
-    (0..3).filter(|other| *other != follower).for_each(|other| cluster.kill(other));
+    cluster.scheduler(0).kill();
+    (0..3).filter(|other| *other != follower).for_each(|other| cluster.store(other).kill());
     assert_eq!(get(resolved).await, GetResponse { value: "old".into(), ..Default::default() });
     assert!(get(newer).await.region_error.is_some(), "only a leader could tell");
 }

@@ -2,17 +2,14 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use skerry_raftstore::engine::format;
-use skerry_tests::chaos::{Cluster, Placement, WriteLoad, Writers, cut};
+use skerry_tests::cluster::{Cluster, Placement, cut};
 use skerry_tests::etcd::Etcd;
 use skerry_tests::process::{Ground, Process, binary, ctl};
-use skerry_tests::wait::{self, until_async};
+use skerry_tests::wait::{self};
+use skerry_tests::workload::{Keys, Workload};
 use skerry_tests::{not_tested, text_from_environment};
-
-const LOAD: WriteLoad =
-    WriteLoad { clients: 4, keys: 200, value_size: 200, pause: Duration::from_millis(2) };
 
 /// The archives were made by `tests/releases/make`.
 fn releases() -> PathBuf {
@@ -87,51 +84,49 @@ fn the_data_of_every_format_is_read_and_upgraded() {
 }
 
 /// Restarts every process with `program`, and waits each time until the cluster is whole and the clients write.
-async fn roll(cluster: &mut Cluster, program: &Path, writers: &Writers) {
-    cluster.restart_scheduler_as(program);
-    for store in 0..cluster.stores() {
-        cluster.restart_as(store, program);
-        cluster.until_whole(3).await;
-        let goal = writers.acknowledged() + 500;
-        until_async("the clients write", async || (writers.acknowledged() > goal).then_some(()))
-            .await;
+fn roll(cluster: &Cluster, program: &Path, writers: &Workload) {
+    for instance in cluster.instances() {
+        instance.stop();
+        instance.set_launch(instance.launch().program(program));
+        instance.start();
+        cluster.until_replicated(3);
+        writers.wait_for_writes(500);
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[test]
 #[ignore = "nightly"]
-async fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
+fn a_cluster_under_load_is_upgraded_and_goes_back_without_a_failed_operation() {
     let Some(before) = text_from_environment("SKERRY_BEFORE").map(PathBuf::from) else {
         return not_tested(
             "an upgrade",
             "SKERRY_BEFORE does not name a program of the last format",
         );
     };
-    let mut cluster = Cluster::start_as(&before, 3).await;
-    let scheduler = cluster.scheduler();
+    let mut cluster = Cluster::builder().separate(1, 3).program(&before).start();
+    let scheduler = cluster.address();
     cut(scheduler, 16);
-    let writers = Writers::start(scheduler, LOAD, 1);
-    roll(&mut cluster, &binary(), &writers).await;
+    let writers =
+        Workload::builder(scheduler).keys(Keys::PerWriter(200)).value_size(200).pause_ms(2).start();
+    roll(&cluster, &binary(), &writers);
 
     println!("a store of the old release joins, and gets snapshots from the new one");
-    cluster.add_store();
-    let old = cluster.store_id(3).await.expect("it has joined");
+    cluster.add_store().start();
+    let old = cluster.store_id(3);
     wait::until("it has replicas", || {
         Placement::of(scheduler).held().contains_key(&old).then_some(())
     });
     ctl(scheduler, "upgrade finish").assert_failed(&[&format!("store {old}")]);
 
     println!("back, and forth for good");
-    roll(&mut cluster, &before, &writers).await;
-    roll(&mut cluster, &binary(), &writers).await;
+    roll(&cluster, &before, &writers);
+    roll(&cluster, &binary(), &writers);
     println!("{}", ctl(scheduler, "upgrade status").stdout);
     ctl(scheduler, "upgrade finish").assert_clean();
-    let outcome = writers.stop().await;
-    println!("{outcome:?}");
-    assert!(outcome.failures.is_empty() && outcome.lost.is_empty(), "{outcome:?}");
+    writers.finish();
 
-    cluster.stop_store(0);
-    let refused = cluster.launch(0).clone().program(&before).run_to_end();
+    cluster.store(0).stop();
+    let refused = cluster.store(0).launch().program(&before).run_to_end();
     refused.assert_refused(&["format"]);
     cluster.stop();
 }

@@ -74,7 +74,7 @@ func (db database) settle(load string, keys []string, pairs map[string]string) (
 }
 
 // bank moves money, and audits the total. Each teller counts its transfers in the same transactions. The keys are those
-// that the mirror of tests/src/chaos/watched_bank.rs expects.
+// that the mirror of tests/src/workload/watched_bank.rs expects.
 func bank(db database) load {
 	const accounts, balance, tellers = 90, 100, 4
 	var keys []string

@@ -3,10 +3,9 @@
 use skerry_client::{Event, Start, WatchOptions};
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
-use skerry_tests::chaos;
 use skerry_tests::client::http_with_body;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::etcd::{Etcd, block_on, everything};
-use skerry_tests::members::Members;
 use skerry_tests::s3::S3;
 use skerry_tests::wait::until;
 
@@ -77,9 +76,11 @@ async fn a_watch_of_the_old_cluster_drops_lost_writes_after_a_restore_or_a_promo
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn backups_go_on_while_the_scheduler_cannot_reach_a_store() {
-    let (source, ground) = (chaos::Cluster::start_with_proxies(3, "").await, Ground::new());
-    let (from, (_target, to)) = (source.scheduler(), cluster(&ground, "target"));
-    source.lead("a", 1).await;
+    let source = Cluster::builder().separate(1, 3).proxies().start();
+    let ground = Ground::new();
+    let from = source.address();
+    let (_target, to) = cluster(&ground, "target");
+    source.transfer_leader("a", 1);
     run(from, "txn put a 1");
     run(from, "raw put b 2");
     source.cut_from_outside(1);
@@ -285,27 +286,24 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
 
 #[test]
 fn the_log_outlives_its_scheduler_and_begins_anew_once_its_versions_are_gone() {
-    let (ground, mut members) = (Ground::new(), Members::default());
     let gc = "[scheduler]\ngc-life-time-ms = 5000\ngc-interval-ms = 1000\n[gc]\npoll-interval-ms = 200\n";
-    let (gc, schedulers) = (ground.file("gc.toml", gc), Members::schedulers(&ground, 3));
-    members.add(&Vec::from_iter(schedulers.into_iter().map(|it| it.with("--config", &gc))));
-    let all = Vec::from_iter((0..3).map(|number| members.address(number).to_string())).join(",");
-    let _store = ground
-        .server(members.address(0))
-        .with("--scheduler-addr", all)
-        .with("--config", gc)
-        .start();
-    members.ctl("ready --wait 60 --replicas 1").assert_clean();
-    let ((_standby, to), folder) = (cluster(&ground, "standby"), place(&ground, "backups"));
-    let (every, leader) = (format!("backup every 1h {folder} --log"), members.leader());
-    let from = members.address(leader);
+    let source = Cluster::builder().separate(3, 1).config(gc).build();
+    source.store(0).set_flag("--scheduler-addr", &source.endpoints());
+    source.start();
+    let ground = source.ground();
+    source.ctl("ready --wait 60 --replicas 1").assert_clean();
+    let (_standby, to) = cluster(ground, "standby");
+    let folder = place(ground, "backups");
+    let every = format!("backup every 1h {folder} --log");
+    let leader = source.scheduler_leader();
+    let from = source.scheduler(leader).scheduler_address();
     run(from, &every);
     let since = reach(from, "log", 0)["since"].clone();
     let restore = command(to, &format!("backup restore {folder}"));
     let follower = follow(restore.clone());
     run(from, "txn put a 1 b 1");
-    members.take(leader).kill();
-    let from = members.address(members.leader());
+    source.scheduler(leader).kill();
+    let from = source.scheduler(source.scheduler_leader()).scheduler_address();
     assert_eq!(reach(to, "standby", now(from))["since"], since);
 
     run(from, "backup stop");

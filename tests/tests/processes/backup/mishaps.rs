@@ -1,8 +1,7 @@
 //! Backups when things go wrong: corrupted files, a tool or a store that is killed, a scheduler that dies.
 
-use skerry_tests::chaos::Cluster;
 use skerry_tests::client;
-use skerry_tests::members::Members;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::wait::until;
 
 use super::*;
@@ -47,8 +46,9 @@ async fn a_flipped_byte_in_any_file_is_named_and_nothing_is_restored() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
-    let mut source = Cluster::start(3, &[]).await;
-    let (from, folder) = (source.scheduler(), place(source.ground(), "backups"));
+    let source = Cluster::builder().separate(1, 3).start();
+    let from = source.address();
+    let folder = place(source.ground(), "backups");
     let letters = Vec::from_iter(('b'..='z').map(String::from));
     client::cut(from, &Vec::from_iter(letters.iter().map(String::as_str)))
         .await
@@ -66,8 +66,8 @@ async fn a_killed_backup_is_resumed_and_survives_a_killed_store() {
 
     run(from, "txn put a-fill-0 changed z-new 1");
     let second = create.start_until("");
-    let leader = source.leader().await.expect("a store leads");
-    source.kill(leader);
+    let leader = source.leader();
+    source.store(leader).kill();
     assert_eq!(parsed(second.end())["resumed"], true);
     assert!(!unfinished.exists());
     let (_target, to) = cluster(source.ground(), "target");
@@ -91,36 +91,36 @@ fn a_mistyped_setting_of_an_object_store_does_not_end_the_scheduler() {
 
 #[test]
 fn the_schedule_outlives_its_scheduler_expires_backups_and_reports_failures() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&Members::schedulers(&ground, 3));
-    let all = Vec::from_iter((0..3).map(|number| members.address(number).to_string())).join(",");
-    let _store = ground.server(members.address(0)).with("--scheduler-addr", all).start();
-    members.ctl("ready --wait 60 --replicas 1").assert_clean();
-    members.ctl("txn put a 1").assert_clean();
-    let folder = place(&ground, "backups");
-    members.ctl(&format!("backup every 1s {folder} --keep 2s")).assert_clean();
-    let last = |members: &Members| {
+    let source = Cluster::builder().separate(3, 1).build();
+    source.store(0).set_flag("--scheduler-addr", &source.endpoints());
+    source.start();
+    let ground = source.ground();
+    source.ctl("ready --wait 60 --replicas 1").assert_clean();
+    source.ctl("txn put a 1").assert_clean();
+    let folder = place(ground, "backups");
+    source.ctl(&format!("backup every 1s {folder} --keep 2s")).assert_clean();
+    let last = || {
         let status: Value =
-            serde_json::from_str(&members.ctl("--json backup status").stdout).ok()?;
+            serde_json::from_str(&source.ctl("--json backup status").stdout).ok()?;
         status["status"]["last_backup"][0].as_u64()
     };
-    let before = until("two backups are made", || last(&members).filter(|number| *number >= 2));
-    members.take(members.leader()).kill();
-    until("the next leader goes on", || last(&members).filter(|number| *number >= before + 4));
-    members.ctl("backup stop").assert_clean();
-    let listed = parsed(members.ctl(&format!("--json backup list {folder}")));
+    let before = until("two backups are made", || last().filter(|number| *number >= 2));
+    source.scheduler(source.scheduler_leader()).kill();
+    until("the next leader goes on", || last().filter(|number| *number >= before + 4));
+    source.ctl("backup stop").assert_clean();
+    let listed = parsed(source.ctl(&format!("--json backup list {folder}")));
     assert!(listed[0]["number"].as_u64() > Some(1), "none has expired: {listed}");
     assert!(listed[0]["earliest_ts"].as_u64() < listed[0]["ts"].as_u64(), "none is incremental");
-    assert!(members.ctl("backup status").stdout.contains("makes no backups"));
+    assert!(source.ctl("backup status").stdout.contains("makes no backups"));
 
     let blocked = ground.file("no-folder", "");
-    let every = || members.ctl(&format!("backup every 1h {}", blocked.display()));
+    let every = || source.ctl(&format!("backup every 1h {}", blocked.display()));
     until("it fails while `ctl` waits", || Some(every()).filter(|it| !it.status.success()))
         .assert_failed(&["the first backup failed", "cannot create"]);
     until("the failure is shown", || {
-        members.ctl("backup status").stdout.contains("FAILED").then_some(())
+        source.ctl("backup status").stdout.contains("FAILED").then_some(())
     });
-    let health = members.ctl("health").stdout;
+    let health = source.ctl("health").stdout;
     assert!(health.contains("the backup to") && health.contains("cannot create"), "{health}");
     // The old failure does not count against the same command after a repair.
     std::fs::remove_file(&blocked).expect("it is ours");

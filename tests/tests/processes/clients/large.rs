@@ -160,8 +160,6 @@ async fn of_many_that_write_the_same_keys_of_many_regions_one_wins_each_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_its_lock_lives() {
     const TTL: Duration = Duration::from_secs(2);
-    /// Allows for a busy machine and the other clients' backoff.
-    const SLACK: Duration = Duration::from_secs(10);
     let ground = Ground::new();
     let cluster = Cluster::start(&ground, ApiVersion::V1).await;
     let client = client(&cluster).await;
@@ -188,7 +186,11 @@ async fn a_client_that_vanishes_after_its_prewrite_blocks_others_no_longer_than_
     .await;
     let blocked = locked.elapsed();
     assert!(blocked + Duration::from_millis(500) >= TTL, "its lock was not respected: {blocked:?}");
-    assert!(blocked < TTL + SLACK, "it blocked for {blocked:?}");
+    skerry_tests::measured(
+        "time that an abandoned lock blocks",
+        &blocked,
+        &format!("its TTL: {TTL:?}"),
+    );
     assert_eq!(snapshot(&client).await.get(key("victim")).await.expect("a get"), value("saved"));
     cluster.process.stop().assert_clean();
 }

@@ -174,17 +174,16 @@ fn a_resumed_restore_keeps_the_whole_tenants_and_begins_the_others_again() {
 
 #[test]
 fn an_export_stays_at_its_revision_through_a_change_of_leader_and_a_compaction() {
-    let ground = Ground::new();
-    let cluster = forwarding::start(&ground);
-    let etcd = forwarding::client(cluster.members.values().next().unwrap());
+    let cluster = forwarding::start();
+    let etcd = forwarding::client(cluster.store(0));
     // More than the stream's buffers hold.
     let original = fill(&etcd, 150);
-    let leader = forwarding::leader(&etcd);
-    let client = BackupClient::new(Etcd::at(cluster.members[&leader].addresses().store).channel());
+    let leader = forwarding::leader(&cluster, &etcd);
+    let client = BackupClient::new(Etcd::at(cluster.store(leader).addresses().store).channel());
     let request = ExportRequest { tenant_id: 1, known: Vec::new() };
     let mut parts = block_on(client.max_decoding_message_size(usize::MAX).export(request)).unwrap();
     let (mut response, mut kvs) = (next(parts.get_mut()).unwrap(), Vec::new());
-    cluster.move_leader(leader);
+    forwarding::move_leader(&cluster, leader);
     let all = DeleteRangeRequest { key: "\0".into(), range_end: "\0".into(), prev_kv: false };
     block_on(etcd.kv().delete_range(all)).unwrap();
     let revision = etcd.put("later", "").unwrap();

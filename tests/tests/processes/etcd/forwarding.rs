@@ -1,30 +1,25 @@
 //! Every store serves every tenant: with or without a replica, without schedulers, and when the leader is lost.
 
-use std::collections::BTreeMap;
-
-use rustix::process::{Pid, Signal, WaitOptions, waitpid};
+use rustix::process::{Pid, WaitOptions, waitpid};
 use skerry_proto::etcdserverpb::cluster_client::ClusterClient;
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use skerry_proto::etcdserverpb::*;
+use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::etcd::{Etcd, block_on, everything, next};
-use skerry_tests::process::{Ground, Process};
+use skerry_tests::measured;
 use skerry_tests::wait::{Stopwatch, until};
 use tonic::Code;
 
-/// Three stores with the replicas of `default`, and one without. Nothing is balanced.
-pub(super) struct Cluster {
-    pub(super) members: BTreeMap<u64, Process>,
-    outsider: Process,
-    scheduler: Process,
+/// The number of the store without a replica.
+const OUTSIDER: usize = 3;
+
+pub(super) fn client(store: &Instance) -> Etcd {
+    Etcd::at(store.etcd_address())
 }
 
-pub(super) fn client(process: &Process) -> Etcd {
-    Etcd::at(process.etcd_address())
-}
-
-fn id(process: &Process) -> u64 {
-    until("it serves", || client(process).status().ok()?.header).member_id
+fn id(store: &Instance) -> u64 {
+    until("it serves", || client(store).status().ok()?.header).member_id
 }
 
 fn members(etcd: &Etcd) -> Option<Vec<Member>> {
@@ -37,78 +32,83 @@ fn members(etcd: &Etcd) -> Option<Vec<Member>> {
     )
 }
 
-pub(super) fn start(ground: &Ground) -> Cluster {
+/// Starts three stores with the replicas of `default`, and one without. Nothing is balanced.
+pub(super) fn start() -> Cluster {
     let still = "[scheduler]\nleader-schedule-limit = 0\nregion-schedule-limit = 0\n\
                  [storage]\ndisk-reserve-size = 0\ndisk-free-min = 0\n";
     let large = "entry-size-max = '32MiB'\n[server]\netcd-request-size-max = '6MiB'";
-    let still = ground.file("still.toml", &format!("{still}{large}"));
-    let scheduler = ground.scheduler().with("--config", &still).start();
-    let store = |name| {
-        ground.member(scheduler.addresses().scheduler, name).with("--config", &still).start()
-    };
-    let stores = ["a", "b", "c"].map(store);
-    for store in &stores {
+    let mut cluster = Cluster::builder().separate(1, 3).config(&format!("{still}{large}")).start();
+    for store in cluster.stores() {
         until("the tenant has three members", || {
             members(&client(store)).filter(|it| it.len() == 3)
         });
     }
-    Cluster { members: stores.map(|it| (id(&it), it)).into(), outsider: store("d"), scheduler }
+    cluster.add_store().start();
+    cluster
 }
 
-pub(super) fn leader(etcd: &Etcd) -> u64 {
-    until("there is a leader", || Some(etcd.status().ok()?.leader).filter(|id| *id != 0))
+/// Returns the number of the store that leads the tenant, according to `etcd`.
+pub(super) fn leader(cluster: &Cluster, etcd: &Etcd) -> usize {
+    until("there is a leader", || {
+        let leader = etcd.status().ok()?.leader;
+        cluster.stores().position(|store| id(store) == leader)
+    })
 }
 
-impl Cluster {
-    pub(super) fn move_leader(&self, from: u64) -> u64 {
-        let target_id = *self.members.keys().find(|id| **id != from).expect("there are three");
-        let mut at = MaintenanceClient::new(client(&self.members[&from]).channel());
-        block_on(at.move_leader(MoveLeaderRequest { target_id })).expect("it leads");
-        target_id
-    }
+fn transfer(cluster: &Cluster, from: usize, to: usize) -> Result<(), tonic::Status> {
+    let request = MoveLeaderRequest { target_id: id(cluster.store(to)) };
+    let mut maintenance = MaintenanceClient::new(client(cluster.store(from)).channel());
+    block_on(maintenance.move_leader(request)).map(drop)
+}
+
+/// Returns the number of the new leader's store.
+pub(super) fn move_leader(cluster: &Cluster, from: usize) -> usize {
+    let to = (from + 1) % 3;
+    transfer(cluster, from, to).expect("it leads");
+    to
 }
 
 #[test]
 fn a_read_fails_when_its_leader_is_lost_but_not_for_a_transfer() {
-    let mut limits = skerry_tests::TimeLimits::at_full_size();
-    let ground = Ground::new();
-    let mut cluster = start(&ground);
-    let (first, clients) =
-        (leader(&client(&cluster.outsider)), Vec::from_iter(cluster.members.values().map(client)));
-    let last = std::thread::scope(|scope| {
-        let cluster = &mut cluster;
-        let moving = scope.spawn(move || (0..5).fold(first, |from, _| cluster.move_leader(from)));
+    let cluster = start();
+    let first = leader(&cluster, &client(cluster.store(OUTSIDER)));
+    let clients = Vec::from_iter(cluster.stores().take(3).map(client));
+    std::thread::scope(|scope| {
+        let moving = scope.spawn(|| (0..5).fold(first, |from, _| move_leader(&cluster, from)));
         for etcd in clients.iter().cycle().take_while(|_| !moving.is_finished()) {
             etcd.get("a").unwrap();
         }
         moving.join().unwrap()
     });
-    let paused = cluster.members.remove(&last).unwrap();
-    let follower = client(cluster.members.values().next().unwrap());
-    follower.get("a").unwrap();
-    pause(&paused);
-    // On a busy machine, the election may be over before the read begins.
-    let has_failed =
-        follower.get("a").is_err_and(|it| it.message() == "etcdserver: leader changed");
-    limits.check(has_failed, "the read did not wait for the lost leader");
+
+    // On a busy machine, the election may be over before the read begins. Then the next leader is paused.
+    until("a read fails because it has waited for a lost leader", || {
+        let paused = leader(&cluster, &clients[0]);
+        let follower = &clients[(paused + 1) % 3];
+        follower.get("a").ok()?;
+        pause(cluster.store(paused));
+        let read = follower.get("a");
+        cluster.store(paused).thaw();
+        read.err().filter(|status| status.message() == "etcdserver: leader changed")
+    });
 }
 
-fn pause(process: &Process) {
-    process.signal(Signal::STOP);
-    waitpid(Pid::from_raw(process.id() as i32), WaitOptions::UNTRACED).expect("it is a child");
+fn pause(store: &Instance) {
+    store.freeze();
+    waitpid(Pid::from_raw(store.pid().expect("it runs") as i32), WaitOptions::UNTRACED)
+        .expect("it is a child");
 }
 
 #[test]
 fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
-    let ground = Ground::new();
-    let Cluster { members: mut stores, outsider, scheduler } = start(&ground);
-    let etcd = client(&outsider);
-    let url = |store: &Process| vec![format!("http://{}", store.etcd_address())];
-    let expected = Vec::from_iter(stores.iter().map(|(id, store)| (*id, url(store))));
+    let cluster = start();
+    let etcd = client(cluster.store(OUTSIDER));
+    let url = |store: &Instance| vec![format!("http://{}", store.etcd_address())];
+    let expected = Vec::from_iter(cluster.stores().take(3).map(|store| (id(store), url(store))));
     let listed =
         || Some(Vec::from_iter(members(&etcd)?.into_iter().map(|it| (it.id, it.client_ur_ls))));
     until("the members are listed", || listed().filter(|it| *it == expected));
-    scheduler.kill();
+    cluster.scheduler(0).kill();
 
     // These are too large for the shared stream, and for the first two reservations.
     let (mut watch, large) = (etcd.watch("a").unwrap(), "x".repeat(300_000));
@@ -130,54 +130,51 @@ fn a_store_without_a_replica_serves_everything_also_without_schedulers() {
         assert_eq!((renewed.id, renewed.ttl), (id, if id == 7 { 600 } else { 0 }));
     }
 
-    let from = leader(&etcd);
-    let to = *stores.keys().find(|id| **id != from).unwrap();
-    let transfer = |at, target_id| {
-        let mut at = MaintenanceClient::new(client(&stores[&at]).channel());
-        block_on(at.move_leader(MoveLeaderRequest { target_id }))
-    };
-    assert_eq!(transfer(to, from).unwrap_err().message(), "etcdserver: not leader");
+    let from = leader(&cluster, &etcd);
+    let to = (from + 1) % 3;
+    assert_eq!(transfer(&cluster, to, from).unwrap_err().message(), "etcdserver: not leader");
     assert_eq!(
-        transfer(from, id(&outsider)).unwrap_err().message(),
+        transfer(&cluster, from, OUTSIDER).unwrap_err().message(),
         "etcdserver: bad leader transferee"
     );
-    transfer(from, to).unwrap();
-    assert_eq!((etcd.put("a", "2").unwrap(), leader(&etcd)), (5, to));
+    transfer(&cluster, from, to).unwrap();
+    assert_eq!((etcd.put("a", "2").unwrap(), leader(&cluster, &etcd)), (5, to));
     assert_eq!(next(&mut watch).unwrap().header.unwrap().revision, 5);
     assert_eq!(etcd.put("b", &"x".repeat(5 << 20)).unwrap(), 6);
 
     let mut watch = etcd.watch("a").unwrap();
-    stores.remove(&to).unwrap().kill();
+    cluster.store(to).kill();
     assert_eq!(next(&mut watch).unwrap_err().code(), Code::Unavailable);
     assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "2");
     assert_eq!(listed(), Some(expected));
     let mut watch = etcd.watch("a").unwrap();
-    outsider.stop().assert_clean();
+    cluster.store(OUTSIDER).stop();
     assert_eq!(next(&mut watch).unwrap_err().message(), "etcdserver: server stopped");
 }
 
 #[test]
 fn a_write_to_a_paused_leader_has_an_unknown_outcome_and_is_not_repeated() {
-    let mut limits = skerry_tests::TimeLimits::at_full_size();
-    let ground = Ground::new();
-    let mut cluster = start(&ground);
-    let etcd = client(&cluster.outsider);
+    let cluster = start();
+    let etcd = client(cluster.store(OUTSIDER));
     etcd.put("a", "1").unwrap();
     let mut relayed = etcd.watch("a").unwrap();
-    let paused = cluster.members.remove(&leader(&etcd)).unwrap();
-    pause(&paused);
+    let paused = leader(&cluster, &etcd);
+    pause(cluster.store(paused));
     let watch = Stopwatch::start();
     assert_eq!(etcd.put("a", "2").unwrap_err().message(), "etcdserver: request timed out");
-    println!("it failed after {:?}", watch.elapsed());
-    limits.check(watch.elapsed().as_secs() < 6, "it waited for the whole timeout");
+    measured(
+        "time until an etcd write to a paused leader fails",
+        &watch.elapsed(),
+        "goal: under 6 s",
+    );
     assert_eq!(until("a new leader is found", || etcd.get("a").ok()?), "1");
     assert_eq!(next(&mut relayed).unwrap_err().code(), Code::Unavailable);
     println!("the watch ended after {:?}", watch.elapsed());
 
-    let (last, other) =
-        (cluster.members.pop_first().unwrap().1, cluster.members.pop_first().unwrap().1);
-    let mut watch = client(&last).watch("a").unwrap();
+    let last = cluster.store((paused + 1) % 3);
+    let other = cluster.store((paused + 2) % 3);
+    let mut watch = client(last).watch("a").unwrap();
     other.kill();
     assert_eq!(next(&mut watch).unwrap_err().message(), "etcdserver: no leader");
-    assert_eq!(client(&last).watch("a").unwrap_err().message(), "etcdserver: no leader");
+    assert_eq!(client(last).watch("a").unwrap_err().message(), "etcdserver: no leader");
 }

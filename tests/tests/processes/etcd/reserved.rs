@@ -4,18 +4,18 @@ use bytes::Bytes;
 use skerry_proto::codec::decode_bytes;
 use skerry_proto::etcd::TenantId;
 use skerry_proto::kvrpcpb::*;
-use skerry_tests::chaos::Cluster;
 use skerry_tests::client::RawClient;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::etcd::{Etcd, block_on};
 
 #[test]
 fn no_request_of_tikvs_api_reaches_a_tenant() {
-    let cluster = block_on(Cluster::start(1, &[]));
-    let etcd = Etcd::at(cluster.etcd_address(0));
+    let cluster = Cluster::builder().separate(1, 1).start();
+    let etcd = Etcd::at(cluster.store(0).etcd_address());
     etcd.put("key", "value").unwrap();
-    let mut regions = block_on(cluster.regions()).unwrap().into_iter().filter_map(|it| it.region);
+    let mut regions = cluster.regions().unwrap().into_iter().filter_map(|it| it.region);
     let region = regions.find(|it| TenantId::of_region(it).is_some()).unwrap();
-    let client = block_on(RawClient::leading(cluster.scheduler(), &region.start_key)).unwrap();
+    let client = block_on(RawClient::leading(cluster.address(), &region.start_key)).unwrap();
     macro_rules! send {
         ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {{
             #[allow(clippy::needless_update)]

@@ -4,7 +4,6 @@ use skerry_client::message::REQUEST_SOURCE;
 use skerry_proto::kvrpcpb::{
     BatchRollbackRequest, CleanupRequest, CleanupResponse, ResolveLockRequest,
 };
-use skerry_tests::chaos;
 use tikv_client::transaction::ResolveLocksOptions;
 
 use super::*;
@@ -147,12 +146,13 @@ async fn the_locks_of_a_region_end_as_their_primary_keys_do() {
 /// Leaves the lock of a committed transaction on a store that cannot reach the primary key, and checks that `resolve`
 /// commits it. That gets the scheduler's address and the start timestamp.
 async fn across_a_broken_link(resolve: impl AsyncFnOnce(SocketAddr, u64)) {
-    let cluster = chaos::Cluster::start_with_proxies(3, BY_HAND).await;
-    let address = cluster.scheduler();
+    let cluster =
+        skerry_tests::cluster::Cluster::builder().separate(1, 3).config(BY_HAND).proxies().start();
+    let address = cluster.address();
     cut(address, &["m"]).await.expect("two regions");
-    cluster.until_whole(3).await;
-    cluster.lead("a", 0).await;
-    cluster.lead("z", 1).await;
+    cluster.until_replicated(3);
+    cluster.transfer_leader("a", 0);
+    cluster.transfer_leader("z", 1);
     let client = TransactionClient::new(vec![address.to_string()]).await.expect("a cluster");
     let (mut left, mut right) = (leader(address, "a").await, leader(address, "z").await);
     let start_version = now(&client).await;

@@ -6,9 +6,8 @@ use std::net::SocketAddr;
 use rustix::process::Signal;
 use skerry_base::random::Rng;
 use skerry_client::Dialer;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::is_full_size;
-use skerry_tests::members::Members;
-use skerry_tests::process::{Addresses, Launch};
 
 use super::*;
 
@@ -87,28 +86,10 @@ async fn transfer(node: SocketAddr, rng: &mut Rng, receipt: &str) -> Option<bool
     (status != 504).then(|| outcome["succeeded"] == true)
 }
 
-fn three_nodes(ground: &Ground) -> Members {
-    let (ports, mut nodes) = ([(); 3].map(|()| Addresses::free()), Members::default());
-    nodes.add(&ports.map(|own| {
-        Launch::of("node")
-            .with("--join", ports.map(|it| it.scheduler.to_string()).join(","))
-            .with("--addr", own.scheduler.to_string())
-            .with("--store-addr", own.store.to_string())
-            .with("--status-addr", own.status.to_string())
-            .with("--data-dir", ground.path(&own.store.port().to_string()))
-            .at(own)
-    }));
-    skerry_tests::wait::until("all have replicas", || {
-        nodes.ctl("ready --replicas 3").status.success().then_some(())
-    });
-    nodes
-}
-
 #[tokio::test]
 async fn the_bank_holds_its_sum_while_nodes_are_killed() {
-    let ground = Ground::new();
-    let mut nodes = three_nodes(&ground);
-    let addresses = [0, 1, 2].map(|node| nodes.address(node));
+    let cluster = Cluster::builder().start();
+    let addresses = [0, 1, 2].map(|node| cluster.scheduler(node).scheduler_address());
     until_async("it splits", async || cut(addresses[0], &["2", "4"]).await.ok()).await;
     let opening = json!({"if": [{"key": "0", "exists": false}], "then": Vec::from_iter((0..ACCOUNTS).map(|it| put(it, 100)))});
     until_async("the bank opens", async || {
@@ -140,9 +121,9 @@ async fn the_bank_holds_its_sum_while_nodes_are_killed() {
             until_served(victim).await;
             // Otherwise the victim's teller would always be between two transfers.
             let_pass_async(std::time::Duration::from_millis(rng.below(200))).await;
-            nodes.take(victim).kill();
+            cluster.scheduler(victim).kill();
             until_served((victim + 1) % 3).await;
-            nodes.revive(victim);
+            cluster.scheduler(victim).spawn();
             until_served(victim).await;
         }
         is_over.set(true);

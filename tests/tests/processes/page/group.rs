@@ -1,10 +1,9 @@
 //! The page of a follower in a group of schedulers, its keyboard and clipboard, and other sites in the same browser.
 
-use rustix::process::Signal;
 use serde_json::json;
 use skerry_proto::etcdserverpb::AlarmType;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::etcd::Etcd;
-use skerry_tests::members::Members;
 use skerry_tests::process::{Ground, ctl};
 use skerry_tests::terminal::{ENTERS, LEAVES, Terminal};
 use skerry_tests::wait::until;
@@ -17,25 +16,20 @@ const STILL: &str = "[scheduler]\nreplicas-max = 1\nregion-schedule-limit = 0\nl
 
 #[test]
 fn a_follower_shows_the_cluster_while_schedulers_die() {
-    let ground = Ground::new();
-    let Some(browser) = browser(&ground) else { return };
-    let config = ground.file("still.toml", STILL);
-    let launches =
-        Members::schedulers(&ground, 3).into_iter().map(|it| it.with("--config", &config));
-    let mut members = Members::default();
-    members.add(&launches.collect::<Vec<_>>());
-    let leader = members.leader();
+    let mut cluster = Cluster::builder().separate(3, 0).config(STILL).start();
+    let Some(browser) = browser(cluster.ground()) else { return };
+    let leader = cluster.scheduler_leader();
     let (follower, third) = ((leader + 1) % 3, (leader + 2) % 3);
-    let mut page = Page::open(browser, members.address(follower));
+    let mut page = Page::open(browser, cluster.scheduler(follower).scheduler_address());
     page.until_says("#verdict", "No store has joined yet");
 
-    let [_first, second] = ["first", "second"].map(|name| {
-        ground
-            .member(page.scheduler, name)
-            .with("--config", &config)
-            .with("--api-version", "2")
-            .start()
-    });
+    for _ in 0..2 {
+        let store = cluster.add_store();
+        store.set_flag("--scheduler-addr", &page.scheduler.to_string());
+        store.set_flag("--api-version", "2");
+        store.start();
+    }
+    let second = cluster.store(1);
     page.until_says("#verdict", "All is well");
     page.agrees_with_ctl();
     copies_a_line_by_keyboard_that_works(&mut page);
@@ -50,14 +44,14 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
         (stores[1]["state"] == "Up").then(|| stores[1]["id"].clone())
     });
     let region = page.ctl("region list")[0]["id"].clone();
-    second.signal(Signal::STOP);
+    second.freeze();
     ctl(page.scheduler, &format!("operator add add-peer {region} {store}")).assert_clean();
     page.until_says("#operators .running", &format!("region {region}"));
     page.agrees("read.operators()", "operator list", |running| {
         each(running).map(|it| json!([it["desc"], region, "it was requested manually"])).collect()
     });
     ctl(page.scheduler, &format!("operator cancel {region}")).assert_clean();
-    second.signal(Signal::CONT);
+    second.thaw();
 
     shows_an_etcd_tenant(&mut page, &Etcd::at(second.etcd_address()));
 
@@ -65,7 +59,7 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     page.until_says("#events", &start);
     page.browser.until("read.texts('#machines .meter').length === 2 * 5");
     let before = page.ctl("events");
-    members.take(leader).kill();
+    cluster.scheduler(leader).kill();
     page.until_says("#findings", "is not responding or lagging");
     page.until_says("#events", "is not responding or lagging");
     let after = until("the new leader lists the events", || page.ctl("events").as_array().cloned());
@@ -73,12 +67,12 @@ fn a_follower_shows_the_cluster_while_schedulers_die() {
     assert_eq!(json!(after).to_string().matches(&start).count(), 1, "{after:?}");
     page.agrees_with_ctl();
 
-    members.take(third).kill();
+    cluster.scheduler(third).kill();
     page.until_says("#verdict", "No contact with the cluster");
     page.until_says("#totals", "is a majority of the schedulers running? Below is the state at");
     page.browser.open(&format!("http://{}/", page.scheduler));
     page.browser.until("document.title.startsWith('No contact')");
-    members.revive(third);
+    cluster.scheduler(third).spawn();
     page.browser.until("document.querySelectorAll('.store').length === 2");
 }
 

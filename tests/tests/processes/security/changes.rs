@@ -1,30 +1,18 @@
 //! Certificates, the authority and the mode change under load, and no call fails.
 
 use skerry_security::authority::Subject;
-use skerry_tests::process::{Addresses, Process};
+use skerry_tests::cluster::{Cluster, Instance};
+use skerry_tests::workload::Workload;
 
 use super::*;
 
-/// Returns three nodes, each a store and a member of the schedulers.
-fn nodes(ground: &Ground) -> Vec<Launch> {
-    let all = [(); 3].map(|()| Addresses::free());
-    let join = all.map(|it| it.scheduler.to_string()).join(",");
-    let node = |ports: Addresses| {
-        Launch::of("node")
-            .with("--join", &join)
-            .with("--addr", ports.scheduler.to_string())
-            .with("--store-addr", ports.store.to_string())
-            .with("--status-addr", ports.status.to_string())
-            .with("--data-dir", ground.path(&ports.store.port().to_string()))
-            .at(ports)
-    };
-    all.map(node).into()
-}
-
-fn start_all(launches: &[Launch]) -> Vec<Process> {
-    let mut processes: Vec<_> = launches.iter().map(|launch| launch.start_until("")).collect();
-    processes.iter_mut().for_each(|process| drop(process.next_line()));
-    processes
+/// The load repeats a raw write whose response was lost, as other clients do: a store that stops leaves some unread.
+async fn start_repeating_load(scheduler: SocketAddr, dialer: Dialer) -> Workload {
+    let client = connect(scheduler, dialer).await;
+    start_load(
+        scheduler,
+        client.with_options(Options { repeat_raw_writes: true, ..client.options() }),
+    )
 }
 
 /// Waits until any one node may stop.
@@ -51,12 +39,11 @@ const QUICK: &str = "[server]\nstore-heartbeat-interval-ms = 200\nregion-heartbe
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
-    let ground = Ground::new();
-    let (certs, plain) = (Certs::create(&ground, "certs"), nodes(&ground));
-    let scheduler = plain[0].addresses().scheduler;
-    let mut processes = start_all(&plain);
-    until_whole(&Dialer::default(), scheduler).await;
-    let mut load = Load::start_repeating(scheduler, Dialer::default()).await;
+    let cluster = Cluster::builder().start();
+    let certs = Certs::create(cluster.ground(), "certs");
+    let plain: Vec<Launch> = cluster.stores().map(Instance::launch).collect();
+    let scheduler = cluster.address();
+    let mut load = start_repeating_load(scheduler, Dialer::default()).await;
     // Each mode, and whether the clients use TLS while the nodes change to it.
     let up = [("accept", false), ("prefer", false), ("require", true)];
     let down = [("prefer", true), ("accept", false), ("", false)];
@@ -64,23 +51,23 @@ async fn tls_is_turned_on_and_off_again_by_rolling_restarts() {
     for (mode, has_tls) in up.into_iter().chain(down) {
         let dialer = if has_tls { certs.dialer("client") } else { Dialer::default() };
         if std::mem::replace(&mut had_tls, has_tls) != has_tls {
-            rounds += std::mem::replace(&mut load, Load::start_repeating(scheduler, dialer).await)
-                .finish()
-                .await;
+            rounds += std::mem::replace(&mut load, start_repeating_load(scheduler, dialer).await)
+                .finish();
         }
-        for launch in &plain {
-            processes.remove(0).stop().assert_clean();
+        for (node, launch) in cluster.stores().zip(&plain) {
+            node.stop();
             let secured = certs.secure(launch.clone(), QUICK).with("--tls-mode", mode);
-            processes.push(if mode.is_empty() { launch.start() } else { secured.start() });
+            node.set_launch(if mode.is_empty() { launch.clone() } else { secured });
+            node.start();
             let admin = if has_tls { certs.dialer("admin") } else { Dialer::default() };
             until_whole(&admin, launch.addresses().scheduler).await;
-            load.advance().await;
+            load.wait_for_writes(1);
         }
         let works = async |dialer| call(&dialer, scheduler, "/pdpb.PD/GetMembers").await.is_some();
         assert_eq!(works(Dialer::default()).await, mode != "require", "plain in {mode:?}");
         assert_eq!(works(certs.dialer("client")).await, !mode.is_empty(), "TLS in {mode:?}");
     }
-    println!("{} rounds without a failed call", rounds + load.finish().await);
+    println!("{} rounds without a failed call", rounds + load.finish());
 }
 
 /// Replaces a file at once.
@@ -95,17 +82,16 @@ fn install(path: std::path::PathBuf, sources: &[std::path::PathBuf]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn fifty_rotations_and_a_new_authority_fail_no_call() {
-    let ground = Ground::new();
-    let (certs, next) = (Certs::create(&ground, "certs"), Certs::create(&ground, "next"));
-    let launches: Vec<_> = nodes(&ground).into_iter().map(|it| certs.secure(it, QUICK)).collect();
-    let (scheduler, _processes) = (launches[0].addresses().scheduler, start_all(&launches));
-    until_whole(&certs.dialer("admin"), scheduler).await;
+    let cluster = Cluster::builder().tls().config(QUICK).start();
+    let certs = Certs::open(cluster.ground(), "certs");
+    let next = Certs::create(cluster.ground(), "next");
+    let scheduler = cluster.address();
     let client = certs.dialer("client");
-    let mut load = Load::start(scheduler, client.clone()).await;
+    let load = start_load(scheduler, connect(scheduler, client.clone()).await);
     let until_shown = async |days_min: u64| {
-        let ports = launches
-            .iter()
-            .map(Launch::addresses)
+        let ports = cluster
+            .stores()
+            .map(Instance::addresses)
             .flat_map(|it| [it.scheduler, it.store, it.status]);
         let (watcher, least) =
             (certs.dialer("metrics"), Subject::client("", days_min - 1).valid_s.end);
@@ -119,15 +105,15 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
     for days in 400..450 {
         certs.authority.issue_roles(&[], days).expect("they are issued");
         until_shown(days).await;
-        load.advance().await;
+        load.wait_for_writes(1);
     }
 
     // 1. All trust both authorities. 2. All get certificates of the new one. 3. All forget the old one.
     let (here, there, old) = (&certs.folder, &next.folder, certs.folder.authority());
     let reloads = async || {
         let (mut all, watcher) = (Vec::new(), certs.dialer("metrics"));
-        for launch in &launches {
-            all.push(metric(&watcher, launch.addresses().status, RELOADS).await);
+        for node in cluster.instances() {
+            all.push(metric(&watcher, node.addresses().status, RELOADS).await);
         }
         all
     };
@@ -145,13 +131,13 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
     let renewed = next.dialer("client").expiries_s().map(|(own, _)| own);
     let has_renewed = async || (client.expiries_s().map(|(own, _)| own) == renewed).then_some(());
     until_async("the client has its new certificate", has_renewed).await;
-    load.advance().await;
+    load.wait_for_writes(1);
     let outdated = certs.dialer("admin");
     assert!(ask(&outdated, scheduler, "GET /health").await.is_ok());
     install(here.ca(), &[there.ca()]);
     install(here.crl(), &[there.crl()]);
-    for launch in &launches {
-        let status = launch.addresses().status;
+    for node in cluster.instances() {
+        let status = node.addresses().status;
         // The connections between the nodes were made with the first certificates.
         let has_cut = async || {
             (refusals(&next.dialer("metrics"), status, "authority").await > 0).then_some(())
@@ -160,7 +146,8 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
         assert!(ask(&outdated, status, "GET /status").await.is_err());
     }
     until_whole(&next.dialer("admin"), scheduler).await;
-    println!("{} rounds without a failed call", load.finish().await);
+    load.wait_for_writes(1);
+    println!("{} rounds without a failed call", load.finish());
 }
 
 const RELOADS: &str = "skerry_certificate_reloads_total{result=\"ok\"}";

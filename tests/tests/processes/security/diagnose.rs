@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use skerry_tests::client::{http, http_with_body};
-use skerry_tests::members::Members;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::process::ctl;
 use skerry_tests::wait::until;
 
@@ -107,24 +107,30 @@ async fn an_archive_for_a_bug_report_has_no_canary() {
 
 #[test]
 fn an_archive_has_what_is_left_of_a_cluster() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&Members::schedulers(&ground, 3));
-    let at = members.address(0);
-    let [store, dead] = ["a", "b"].map(|name| ground.member(at, name).start());
+    let cluster = Cluster::builder().separate(3, 2).start();
+    let ground = cluster.ground();
+    let at = cluster.address();
+    let [store, dead] = [cluster.store(0), cluster.store(1)];
     let (status, dead_status) = (store.addresses().status, dead.addresses().status);
     until("the member has the row", || {
         http(at, "GET", "/diagnostics").1.contains(&dead_status.to_string()).then_some(())
     });
-    for process in [dead, members.take(1), members.take(2)] {
+    for process in [dead, cluster.scheduler(1), cluster.scheduler(2)] {
         process.kill();
     }
     let folder = |kind, address: SocketAddr| format!("{kind}-127.0.0.1-{}", address.port());
     let [first, second] = ["1.tgz", "2.tgz"].map(|name| ground.path(name).display().to_string());
     let said = ctl(at, &format!("diagnose {first}")).stdout;
-    assert_has(&said, &[&folder("store", dead_status), &folder("scheduler", members.address(2))]);
+    assert_has(
+        &said,
+        &[
+            &folder("store", dead_status),
+            &folder("scheduler", cluster.scheduler(2).scheduler_address()),
+        ],
+    );
     assert_has(&unpacked(&first), &["store serves", "scheduler serves", "Connection refused"]);
 
-    members.take(0).kill();
+    cluster.scheduler(0).kill();
     ctl(at, &format!("diagnose {second}")).assert_failed(&["--status-addr"]);
     ctl(at, &format!("diagnose {second} --status-addr {status}")).assert_clean();
     assert_has(&unpacked(&second), &["store serves", "skerry_raft_leaders"]);

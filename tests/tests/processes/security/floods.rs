@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use skerry_tests::number_from_environment;
-use skerry_tests::wait::let_pass_async;
+use skerry_tests::workload::Workload;
 use tokio::net::{TcpSocket, TcpStream};
 
 use super::*;
@@ -15,12 +15,10 @@ const HALF_HANDSHAKES: u64 = 1_200;
 const OPENING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// Returns the rounds per second, if the test is measuring.
-async fn rate(load: &mut Load) -> Option<u64> {
-    load.advance().await;
+fn rate(load: &Workload) -> Option<u64> {
+    load.wait_for_writes(1);
     number_from_environment("SKERRY_FLOOD")?;
-    let before = load.rounds.load(Relaxed);
-    let_pass_async(Duration::from_secs(4)).await;
-    Some((load.rounds.load(Relaxed) - before) / 4)
+    Some(load.rate_over(Duration::from_secs(4)) as u64)
 }
 
 async fn from_elsewhere(address: SocketAddr) -> TcpStream {
@@ -44,13 +42,13 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     let process = certs.secure(ground.playground(), &config).start();
     let skerry_tests::process::Addresses { scheduler, store, status } = process.addresses();
     let (client, node) = (certs.dialer("client"), certs.dialer("node"));
-    let mut load = Load::start(scheduler, client.clone()).await;
-    let mut report = async |when: &str| {
+    let load = start_load(scheduler, connect(scheduler, client.clone()).await);
+    let report = |when: &str| {
         let mib =
             skerry_base::metrics::process::resident_bytes_of(process.id()).map(|bytes| bytes >> 20);
-        println!("{when}: {:?} rounds a second, {mib:?} MiB", rate(&mut load).await);
+        println!("{when}: {:?} rounds a second, {mib:?} MiB", rate(&load));
     };
-    report("before").await;
+    report("before");
 
     // A slow but honest handshake of another address outlives the flood.
     let mut honest = TcpStream::connect(store).await.expect("it listens");
@@ -68,7 +66,7 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     honest.write_all(b"GET / HTTP/1.0\r\n\r\n").await.expect("it is still open");
     assert_eq!(honest.read_u8().await.expect("it is told to use TLS"), b'H');
     let displaced = refusals(&node, status, "too-many").await;
-    report("with half handshakes").await;
+    report("with half handshakes");
 
     let mut idle = Vec::new();
     for _ in 0..limit + limit / 10 {
@@ -80,12 +78,12 @@ async fn idle_connections_and_half_handshakes_are_bounded_and_harm_no_other_clie
     let held = idle.len() as u64;
     assert!((limit - 20..limit).contains(&held), "the cluster has a few of its own: {held}");
     assert!(refusals(&node, status, "too-many").await >= displaced + limit / 10);
-    report(&format!("with {held} idle connections too")).await;
+    report(&format!("with {held} idle connections too"));
     drop((idle, halves));
     let is_free = async || {
         (metric(&node, status, "skerry_connections{kind=\"tls\"}").await < 20).then_some(())
     };
     until_async("the places are free again", is_free).await;
-    report("after").await;
-    load.finish().await;
+    report("after");
+    load.finish();
 }

@@ -15,7 +15,7 @@ use skerry_proto::tikvpb::batch_commands_request::{Request, request::Cmd};
 use skerry_proto::tikvpb::{BatchCommandsEmptyRequest, BatchCommandsRequest};
 use skerry_security::table::{Access, of_call};
 use skerry_tests::client::{self, Leader};
-use skerry_tests::members::Members;
+use skerry_tests::cluster::Cluster;
 use skerry_tests::process::Process;
 use skerry_tests::wait::let_pass_async;
 use tokio_stream::StreamExt as _;
@@ -255,15 +255,13 @@ async fn connections_whose_requests_wait_unread_are_closed_beyond_a_budget() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    members.add(&[ground.scheduler()]);
-    let joining = ground
-        .scheduler()
-        .with("--data-dir", ground.path("follower"))
-        .with("--join", members.address(0).to_string());
-    members.add(&[joining
-        .with("--config", ground.file("follower.toml", "security.write-timeout-ms = 600000"))]);
-    let mut friend = KvClient::new(client::channel(members.address(1)));
+    let mut cluster = Cluster::builder().separate(1, 0).start();
+    let config = cluster.ground().file("follower.toml", "security.write-timeout-ms = 600000");
+    let follower = cluster.add_scheduler();
+    follower.set_flag("--config", &config.to_string_lossy());
+    follower.start();
+    cluster.until_schedulers_healthy();
+    let mut friend = KvClient::new(client::channel(cluster.scheduler(1).scheduler_address()));
     let put = etcdserverpb::PutRequest {
         key: "k".into(),
         value: vec![7; 60_000].into(),
@@ -271,7 +269,7 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
     };
     friend.put(put).await.expect("a put");
     let range = etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() };
-    let deaf = endpoint(&members.address(1).to_string())
+    let deaf = endpoint(&cluster.scheduler(1).scheduler_address().to_string())
         .expect("an address")
         .initial_stream_window_size(0)
         .connect_lazy();

@@ -124,8 +124,8 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
         (status, "GET /status", status),
     ];
     let ports = ports.map(|(address, request, page)| Port { address, request, page });
-    let (mut load, watcher) =
-        (Load::start(scheduler, certs.dialer("client")).await, certs.dialer("metrics"));
+    let load = start_load(scheduler, connect(scheduler, certs.dialer("client")).await);
+    let watcher = certs.dialer("metrics");
     for port in ports {
         assert!(port.lets_in(&Peer::Dialing(certs.dialer("node")), &certs).await, "{port:?}");
     }
@@ -142,9 +142,9 @@ async fn twelve_bad_peers_are_refused_and_counted_at_eight_ports() {
             let counted = async || (count(page).await >= before + expected).then_some(());
             until_async(&format!("{reason} is counted at {page}"), counted).await;
         }
-        load.advance().await;
+        load.wait_for_writes(1);
     }
-    println!("{cases} cases were refused, beside {} good rounds", load.finish().await);
+    println!("{cases} cases were refused, beside {} good rounds", load.finish());
     assert_eq!(cases, 96);
     for process in processes {
         let ended = process.stop();

@@ -198,7 +198,7 @@ async fn a_client_of_one_keyspace_has_all_of_it_and_nothing_of_the_next() {
     let (tenant, neighbour) = (issue(&certs, "tenant"), issue(&certs, "neighbour"));
     let process = certs.secure(ground.playground().with("--api-version", "2"), LIMITS).start();
     let scheduler = process.addresses().scheduler;
-    Load::start(scheduler, tenant.clone()).await.finish().await;
+    start_load(scheduler, connect(scheduler, tenant.clone()).await).finish();
     assert_eq!(
         count(&connect(scheduler, tenant).await, &Scan::default()).await.expect("its keyspace"),
         2

@@ -2,8 +2,8 @@
 
 use skerry_proto::kvrpcpb::{ApiVersion, Mutation, Op, PessimisticLockRequest};
 use skerry_tests::client::{Leader, RawClient, http, http_with_body};
+use skerry_tests::cluster::Cluster;
 use skerry_tests::http::Http;
-use skerry_tests::members::Members;
 use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait::{until, until_async};
 
@@ -125,16 +125,18 @@ fn a_store_refuses_overrides_that_ctl_has_not_checked() {
 
 #[test]
 fn every_scheduler_follows_the_log_level() {
-    let (ground, mut members) = (Ground::new(), Members::default());
-    let launches = Members::schedulers(&ground, 3).into_iter();
-    members.add(&Vec::from_iter(launches.map(|it| it.with("--log-level", "error"))));
-    let follower = (members.leader() + 1) % 3;
-    members.take(follower).kill();
-    members.ctl("config set log.level debug").assert_clean();
-    members.revive(follower);
-    (0..3).for_each(|number| {
-        until_logged(members.process(number), "INFO the cluster's log.level is now debug")
-    });
+    let cluster = Cluster::builder().separate(3, 0).build();
+    cluster.schedulers().for_each(|member| member.set_flag("--log-level", "error"));
+    cluster.start();
+    let follower = (cluster.scheduler_leader() + 1) % 3;
+    cluster.scheduler(follower).kill();
+    cluster.ctl("config set log.level debug").assert_clean();
+    cluster.scheduler(follower).spawn();
+    for member in cluster.schedulers() {
+        until("it logs the change", || {
+            member.log().find("INFO the cluster's log.level is now debug")
+        });
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

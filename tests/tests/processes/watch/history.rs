@@ -3,16 +3,19 @@
 use skerry_proto::kvrpcpb::{
     ApiVersion, DeleteRangeRequest, RawDeleteRangeRequest, UnsafeDestroyRangeRequest,
 };
-use skerry_tests::chaos::{Cluster, Placement, get};
 use skerry_tests::client::{Leader, cut};
+use skerry_tests::cluster::{Cluster, Instance, Placement, get};
 use skerry_tests::http::Http;
+use skerry_tests::wait::until;
 
 use super::*;
 
 #[test]
 fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
-    let mut cluster = block_on(Cluster::start_configured(3, "scheduler.leader-schedule-limit = 0"));
-    let (at, client) = (cluster.scheduler(), connect(cluster.scheduler()));
+    let cluster =
+        Cluster::builder().separate(1, 3).config("scheduler.leader-schedule-limit = 0").start();
+    let at = cluster.address();
+    let client = connect(cluster.address());
     let ([mut txn, mut raw], mut away) =
         (Mirror::both(&client, Start::Now), Mirror::both(&client, Start::Now));
     away.iter_mut().for_each(Mirror::close);
@@ -37,7 +40,7 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
     until("it splits", || block_on(cut(at, &["k5"])).ok());
     assert!(!check("split").contains("reload"));
 
-    block_on(cluster.until_whole(3));
+    cluster.until_replicated(3);
     let old = regions();
     let follower = *old[0].peers.values().find(|it| Some(**it) != old[0].leader).unwrap();
     operate(format!("transfer-leader {} {follower}", old[0].id), &|| {
@@ -48,14 +51,14 @@ fn splits_leader_moves_merges_and_restarts_lose_and_repeat_nothing() {
     operate(format!("merge-region {} {}", old[0].id, old[1].id), &|| regions().len() < old.len());
     check("merged");
 
-    let leader = until("a store leads", || block_on(cluster.leader()));
-    cluster.kill(leader);
+    let leader = cluster.leader();
+    cluster.store(leader).kill();
     check("killed");
 
-    (0..3).for_each(|store| cluster.kill(store));
-    cluster.kill_scheduler();
-    cluster.revive_scheduler();
-    (0..3).for_each(|store| cluster.revive(store));
+    cluster.stores().for_each(Instance::kill);
+    cluster.scheduler(0).kill();
+    cluster.scheduler(0).start();
+    cluster.stores().for_each(Instance::start);
     check("restarted");
     assert_eq!(away.each_mut().map(Mirror::catch_up)[0], commits.join("; "));
     cluster.assert_alive();

@@ -3,23 +3,24 @@
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_base::time::splitmix64;
+use skerry_base::time::{spawn, splitmix64};
 use skerry_sim::checker::{Action, Checked, Ending, History};
-use tokio::task::JoinHandle;
 
-use super::client::RoutingClient;
-use crate::wait::{Stopwatch, let_pass_async};
+use crate::client::Router;
+use crate::wait::{Stopwatch, let_pass};
 
 /// Few enough that clients contend on each.
 const KEYS: u64 = 24;
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The backoff after a failed attempt.
 const REST: Duration = Duration::from_millis(20);
 
 /// Running clients.
-pub struct Load {
+pub struct HistoryLoad {
     shared: Arc<Shared>,
     clients: Vec<JoinHandle<()>>,
 }
@@ -40,9 +41,9 @@ pub struct Report {
     written: Vec<(u64, u64)>,
 }
 
-impl Load {
+impl HistoryLoad {
     /// Lets `clients` work, each on one key at a time.
-    pub fn start(scheduler: SocketAddr, clients: usize, seed: u64) -> Load {
+    pub fn start(scheduler: SocketAddr, clients: usize, seed: u64) -> HistoryLoad {
         let shared = Arc::new(Shared {
             watch: Stopwatch::start(),
             history: Mutex::default(),
@@ -52,10 +53,10 @@ impl Load {
         });
         let client = |number| {
             let shared = shared.clone();
-            tokio::spawn(async move { work(&shared, scheduler, number, seed).await })
+            spawn("client", move || work(&shared, scheduler, number, seed))
         };
         let clients = (0..clients).map(client).collect();
-        Load { shared, clients }
+        HistoryLoad { shared, clients }
     }
 
     /// Microseconds since the start.
@@ -69,17 +70,16 @@ impl Load {
     }
 
     /// Stops the clients, reads every key once more, and checks that the history is linearizable.
-    pub async fn stop(self, scheduler: SocketAddr) -> Report {
+    pub fn finish(mut self, scheduler: SocketAddr) -> Report {
         self.shared.is_stopping.store(true, Ordering::Relaxed);
-        for client in self.clients {
-            client.await.expect("a client does not panic");
+        for client in self.clients.drain(..) {
+            client.join().expect("a client does not panic");
         }
-        let mut last = RoutingClient::new(scheduler);
+        let mut last = Router::new(scheduler, ATTEMPT_TIMEOUT);
         for key in 0..KEYS {
             let mut ending = Ending::Refused;
             while ending == Ending::Refused {
-                ending =
-                    operate(&self.shared, &mut last, usize::MAX, key_of(key), Action::Get).await;
+                ending = operate(&self.shared, &mut last, usize::MAX, key_of(key), Action::Get);
             }
         }
         let history = self.shared.history.lock().expect("no holder panics");
@@ -89,8 +89,14 @@ impl Load {
     }
 }
 
+impl Drop for HistoryLoad {
+    fn drop(&mut self) {
+        self.shared.is_stopping.store(true, Ordering::Relaxed);
+    }
+}
+
 impl Report {
-    /// Returns the time from `moment` (see [`Load::now`]) until the first write begun after it was acknowledged.
+    /// Returns the time from `moment` (see [`HistoryLoad::now`]) until the first write begun after it was acknowledged.
     pub fn pause_after(&self, moment: u64) -> Option<Duration> {
         let later = self.written.iter().filter(|(began, _)| *began > moment);
         later.map(|(_, ended)| Duration::from_micros(ended - moment)).min()
@@ -107,8 +113,8 @@ fn key_of(number: u64) -> Bytes {
     Bytes::from(format!("key {number:02}"))
 }
 
-async fn work(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) {
-    let mut client = RoutingClient::new(scheduler);
+fn work(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) {
+    let mut client = Router::new(scheduler, ATTEMPT_TIMEOUT);
     let mut draw = splitmix64(seed ^ (number as u64) << 32);
     let mut seen: Option<Bytes> = None;
     let mut count = 0_u64;
@@ -123,18 +129,18 @@ async fn work(shared: &Shared, scheduler: SocketAddr, number: usize, seed: u64) 
             8 => Action::CompareAndSet { expected: seen.clone(), new },
             _ => Action::Delete,
         };
-        let ending = operate(shared, &mut client, number, key, action).await;
+        let ending = operate(shared, &mut client, number, key, action);
         match ending {
             Ending::Found(found) => seen = found,
             Ending::Written => {}
-            Ending::Refused | Ending::Unknown => let_pass_async(REST).await,
+            Ending::Refused | Ending::Unknown => let_pass(REST),
         }
     }
 }
 
-async fn operate(
+fn operate(
     shared: &Shared,
-    client: &mut RoutingClient,
+    client: &mut Router,
     number: usize,
     key: Bytes,
     action: Action,
@@ -144,7 +150,7 @@ async fn operate(
         let mut history = shared.history.lock().expect("no holder panics");
         history.begin(number, key.clone(), action.clone(), began)
     };
-    let ending = client.attempt(key, &action).await;
+    let ending = attempt(client, &key, &action);
     let ended = shared.now();
     match &ending {
         Ending::Written | Ending::Found(_) => {
@@ -159,4 +165,27 @@ async fn operate(
         shared.history.lock().expect("no holder panics").end(id, ending.clone(), ended);
     }
     ending
+}
+
+/// Sends the request once: a repeated write could take effect twice.
+fn attempt(router: &mut Router, key: &[u8], action: &Action) -> Ending {
+    let answer = router.call(key, async |client| {
+        let client = client.atomic();
+        match action.clone() {
+            Action::Get => client.get(key).await.map(Ending::Found),
+            Action::Put(value) => client.put(key, value).await.map(|()| Ending::Written),
+            Action::Delete => client.delete(key).await.map(|()| Ending::Written),
+            Action::CompareAndSet { expected, new } => {
+                client.compare_and_swap(key, expected, new).await.map(Ending::Found)
+            }
+        }
+    });
+    match answer {
+        Ok(ending) => ending,
+        // A read without a response has changed nothing.
+        Err(failure) if failure.is_undetermined() && !matches!(action, Action::Get) => {
+            Ending::Unknown
+        }
+        Err(_) => Ending::Refused,
+    }
 }

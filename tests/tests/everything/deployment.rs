@@ -1,11 +1,11 @@
 //! Six machines, each with a network namespace, a disk and a clock. Five run a node, and one is spare.
+//! Other programs run beside them, and the logs of all are saved and checked.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
-use std::net::{IpAddr, SocketAddr};
-use std::path::PathBuf;
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,13 +14,10 @@ use serde_json::Value;
 use skerry_client::Dialer;
 use skerry_client::blocking::{Client, block_on};
 use skerry_client::grpc::SchedulerClient;
+use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::http::Http;
-use skerry_tests::network::Network;
-use skerry_tests::process::{Ended, Ground, Launch, Process};
-use skerry_tests::slow_disk::SlowDisk;
-use skerry_tests::small_disk::SmallDisk;
+use skerry_tests::process::{Ended, Launch, Process};
 use skerry_tests::text_from_environment;
-use skerry_tests::wrong_clock::WrongClock;
 
 use crate::SETTINGS;
 use crate::record::{record, within};
@@ -41,115 +38,59 @@ rocksdb.wal-total-size-max = "64MiB"
 scheduler = { gc-life-time-ms = 90000, gc-interval-ms = 30000, max-merge-region-size = 8 }
 "#;
 
-pub(crate) struct Machine {
-    pub(crate) name: String,
-    pub(crate) host: IpAddr,
-    pub(crate) disk: SmallDisk,
-    pub(crate) syncs: SlowDisk,
-    pub(crate) clock: WrongClock,
-    namespace: String,
-}
-
-impl Machine {
-    pub(crate) fn directory(&self) -> PathBuf {
-        self.disk.path().join("node")
-    }
-
-    pub(crate) fn scheduler(&self) -> SocketAddr {
-        (self.host, 2379).into()
-    }
-
-    pub(crate) fn store(&self) -> String {
-        format!("{}:20160", self.host)
-    }
-}
-
-pub(crate) struct Cluster {
-    pub(crate) ground: Ground,
-    pub(crate) network: Network,
-    pub(crate) machines: Vec<Machine>,
+pub(crate) struct Deployment {
+    pub(crate) nodes: Cluster,
     /// The machine that the operator asks. Faults keep away from it.
     pub(crate) contact: AtomicUsize,
-    /// The nodes and the other programs that must keep running, by name.
+    /// The other programs that must keep running, by name.
     processes: Mutex<BTreeMap<String, Process>>,
     admin: Dialer,
 }
 
-impl Cluster {
-    pub(crate) fn new() -> Cluster {
-        let (mut ground, network) = (Ground::new(), Network::new().expect("it is root"));
-        ground.program = text_from_environment("SKERRY_PROGRAM").map(PathBuf::from);
-        let disk_size = format!("{}M", 2_048 + 3 * SETTINGS.data_mib);
-        let machines = Vec::from_iter((1..=NODES + 1).map(|number| {
-            let (name, (namespace, host)) =
-                (format!("node-{number}"), network.join().expect("it is root"));
-            Machine {
-                disk: SmallDisk::in_file(ground.path(&name), &disk_size).expect("a loop device"),
-                syncs: SlowDisk::new(ground.path(&format!("{name}.syncs"))).expect("a compiler"),
-                clock: WrongClock::named(&ground, &format!("{name}.clock")).expect("a compiler"),
-                name,
-                host,
-                namespace,
-            }
-        }));
-        let (contact, processes, admin) = Default::default();
-        let cluster = Cluster { ground, network, machines, contact, processes, admin };
-        cluster
-            .cert(&format!("create {}", cluster.list(|it| it.host.to_string()).replace(',', " ")));
-        cluster.cert("issue hostile");
-        Cluster { admin: cluster.dialer("admin"), ..cluster }
+impl Deployment {
+    pub(crate) fn new() -> Deployment {
+        let mut builder = Cluster::builder()
+            .nodes(NODES + 1)
+            .config(&configuration())
+            .namespaces()
+            .ext4_disks(2_048 + 3 * SETTINGS.data_mib)
+            .slow_disks()
+            .wrong_clocks();
+        if let Some(program) = text_from_environment("SKERRY_PROGRAM") {
+            builder = builder.program(program.as_ref());
+        }
+        let nodes = builder.build();
+        nodes.stores().for_each(|node| node.set_flag("--name", node.name()));
+
+        let deployment = Deployment {
+            admin: nodes.dialer("admin"),
+            nodes,
+            contact: AtomicUsize::default(),
+            processes: Mutex::default(),
+        };
+        deployment.cert("issue hostile");
+        deployment
     }
 
     pub(crate) fn found(&self) {
-        let founders = Vec::from_iter(self.machines[..NODES].iter().map(|it| it.host.to_string()));
-        for machine in &self.machines[..NODES] {
-            self.keep(
-                &machine.name,
-                self.launch(machine).with("--join", founders.join(",")).spawn(),
-            );
+        // The founders would wait for the spare machine if it were in their list.
+        let founders = &self.nodes.instances()[..NODES];
+        let hosts = Vec::from_iter(founders.iter().map(|node| node.host().to_string()));
+        for node in founders {
+            node.set_flag("--join", &hosts.join(","));
+            node.spawn();
+            node.set_flag("--join", &self.nodes.endpoints());
         }
         self.until_repaired();
     }
 
     pub(crate) fn path(&self, name: &str) -> String {
-        self.ground.path(name).display().to_string()
+        self.nodes.ground().path(name).display().to_string()
     }
 
     /// Returns a text for each machine, separated by commas.
-    pub(crate) fn list(&self, text: impl Fn(&Machine) -> String) -> String {
-        Vec::from_iter(self.machines.iter().map(text)).join(",")
-    }
-
-    pub(crate) fn schedulers(&self) -> String {
-        self.list(|it| it.scheduler().to_string())
-    }
-
-    pub(crate) fn configuration(&self) -> PathBuf {
-        let path = self.ground.path("node.toml");
-        if !path.exists() {
-            self.ground.file(
-                "node.toml",
-                &format!("storage.memory-usage-limit = '{BUDGET_MIB}MiB'{CONFIGURATION}"),
-            );
-        }
-        path
-    }
-
-    pub(crate) fn launch(&self, machine: &Machine) -> Launch {
-        let launch = self
-            .ground
-            .launch("node")
-            .inside(machine.namespace.clone())
-            .with("--join", self.schedulers())
-            .with("--name", &machine.name)
-            .with("--config", self.configuration())
-            .with("--certs", self.path(&format!("certs/nodes/{}", machine.host)))
-            .with("--data-dir", machine.directory());
-        machine.clock.given_to(launch).environment(machine.syncs.environment())
-    }
-
-    pub(crate) fn start(&self, machine: &Machine) {
-        self.keep(&machine.name, self.launch(machine).spawn());
+    pub(crate) fn list(&self, text: impl Fn(&Instance) -> String) -> String {
+        Vec::from_iter(self.nodes.stores().map(text)).join(",")
     }
 
     pub(crate) fn processes(&self) -> MutexGuard<'_, BTreeMap<String, Process>> {
@@ -160,8 +101,11 @@ impl Cluster {
         self.processes().insert(name.into(), process);
     }
 
+    /// Takes the process of a node or of another program.
     pub(crate) fn take(&self, name: &str) -> Process {
-        self.processes().remove(name).unwrap_or_else(|| panic!("{name} does not run"))
+        let node = self.nodes.stores().find(|node| node.name() == name);
+        let process = node.map_or_else(|| self.processes().remove(name), Instance::take_process);
+        process.unwrap_or_else(|| panic!("{name} does not run"))
     }
 
     pub(crate) fn kill(&self, name: &str) {
@@ -177,46 +121,43 @@ impl Cluster {
     }
 
     /// Returns how often the log of a node's present process has these words.
-    pub(crate) fn has_said(&self, machine: &Machine, words: &str) -> usize {
-        self.processes().get(&machine.name).map_or(0, |it| it.stderr().matches(words).count())
+    pub(crate) fn has_said(&self, machine: &Instance, words: &str) -> usize {
+        machine.log().matches(words).count()
     }
 
     /// Also judges the text.
     pub(crate) fn save_logs(&self) {
+        self.nodes.stores().for_each(|node| save_log(node.name(), &node.log()));
         self.processes().iter().for_each(|(name, process)| save_log(name, &process.stderr()));
     }
 
     /// Returns the numbers of the machines that run a node.
     pub(crate) fn running(&self) -> Vec<usize> {
-        (0..=NODES).filter(|it| self.processes().contains_key(&self.machines[*it].name)).collect()
+        (0..=NODES).filter(|number| self.nodes.store(*number).is_started()).collect()
     }
 
     pub(crate) fn cert(&self, words: &str) {
-        finish(&self.ground.launch("cert").words(words).with("--dir", self.path("certs")));
-    }
-
-    pub(crate) fn dialer(&self, holder: &str) -> Dialer {
-        let file = |name: &str, ending| self.path(&format!("certs/{name}.{ending}"));
-        Dialer::with_files(file("ca", "crt"), file(holder, "crt"), file(holder, "key"))
-            .expect("its files")
+        finish(&self.nodes.ground().launch("cert").words(words).with("--dir", self.path("certs")));
     }
 
     pub(crate) fn client(&self) -> Client {
-        Client::connect_with(&self.schedulers(), self.dialer("client")).expect("the cluster serves")
+        Client::connect_with(&self.nodes.endpoints(), self.nodes.dialer("client"))
+            .expect("the cluster serves")
     }
 
     pub(crate) fn scheduler_client(&self, holder: &str) -> SchedulerClient {
-        let all = Vec::from_iter(self.schedulers().split(',').map(String::from));
-        block_on(SchedulerClient::connect_with(&all, self.dialer(holder)))
+        let all = Vec::from_iter(self.nodes.endpoints().split(',').map(String::from));
+        block_on(SchedulerClient::connect_with(&all, self.nodes.dialer(holder)))
             .expect("the cluster serves")
     }
 
     fn contact(&self) -> SocketAddr {
-        self.machines[self.contact.load(Relaxed)].scheduler()
+        self.nodes.store(self.contact.load(Relaxed)).scheduler_address()
     }
 
     pub(crate) fn ctl_at(&self, schedulers: impl ToString) -> Launch {
-        self.ground
+        self.nodes
+            .ground()
             .launch("ctl")
             .with("--certs", self.path("certs"))
             .with("--scheduler-addr", schedulers.to_string())
@@ -238,7 +179,8 @@ impl Cluster {
             /// Saves a handshake for each poll.
             static KEPT: Cell<Option<(SocketAddr, Http)>> = const { Cell::new(None) };
         }
-        let (contact, kept) = (self.contact(), KEPT.take());
+        let contact = self.contact();
+        let kept = KEPT.take();
         let get = async {
             let mut http = match kept {
                 Some((address, http)) if address == contact => http,
@@ -260,7 +202,7 @@ impl Cluster {
                 let states = stores.iter().map(|it| &it["state"]).filter(|it| *it != "Tombstone");
                 states.eq(vec!["Up"; running.len()])
             };
-            running.iter().all(|it| self.has_said(&self.machines[*it], "store serves") > 0)
+            running.iter().all(|it| self.has_said(self.nodes.store(*it), "store serves") > 0)
                 && self.get("/verdict")["healthy"] == true
                 && has_stores(self.ask("store list"))
                 && self.ask("scheduler members").len() == running.len()
@@ -276,6 +218,10 @@ impl Cluster {
             ["health", "ready --replicas 3"].map(printed).join("; ")
         );
     }
+}
+
+pub(crate) fn configuration() -> String {
+    format!("storage.memory-usage-limit = '{BUDGET_MIB}MiB'{CONFIGURATION}")
 }
 
 /// Runs a command that must succeed, and may take long.

@@ -1,0 +1,338 @@
+//! The options of a [`Cluster`], and how they become the command lines of its instances.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+use toml::Table;
+
+use super::instance::{Instance, Role};
+use super::{Cluster, Links};
+use crate::director::Director;
+use crate::network::Network;
+use crate::not_tested;
+use crate::process::{Addresses, Ground, Launch};
+use crate::proxy::ProxySet;
+use crate::slow_disk::SlowDisk;
+use crate::small_disk::SmallDisk;
+use crate::wrong_clock::WrongClock;
+
+enum Topology {
+    Nodes(usize),
+    Separate { schedulers: usize, stores: usize },
+}
+
+impl Default for Topology {
+    fn default() -> Topology {
+        Topology::Nodes(3)
+    }
+}
+
+#[derive(Default)]
+enum Disks {
+    #[default]
+    Shared,
+    /// The size of each store's disk in MiB.
+    Memory(Vec<u64>),
+    /// The size of every store's disk in MiB.
+    Ext4(u64),
+}
+
+#[derive(Default)]
+enum LinkKind {
+    #[default]
+    Direct,
+    Proxies,
+    Namespaces,
+}
+
+/// Options for stores also apply to nodes, and to stores that are added later.
+#[derive(Default)]
+#[must_use]
+pub struct ClusterBuilder {
+    topology: Topology,
+    config: Table,
+    labels: Vec<String>,
+    program: Option<PathBuf>,
+    disks: Disks,
+    links: LinkKind,
+    pub(super) has_tls: bool,
+    has_slow_disks: bool,
+    has_wrong_clocks: bool,
+    has_director: bool,
+}
+
+impl ClusterBuilder {
+    /// Runs `count` processes of `skerry node`, each a store and a scheduler.
+    pub fn nodes(self, count: usize) -> Self {
+        Self { topology: Topology::Nodes(count), ..self }
+    }
+
+    /// Runs schedulers and stores as separate processes, so that they can fail separately.
+    pub fn separate(self, schedulers: usize, stores: usize) -> Self {
+        Self { topology: Topology::Separate { schedulers, stores }, ..self }
+    }
+
+    /// Sets the configuration file of all instances.
+    pub fn config(self, toml: &str) -> Self {
+        Self { config: toml.parse().expect("the configuration is TOML"), ..self }
+    }
+
+    /// Sets the labels of the stores in order, such as `["zone=a,rack=1", "zone=b"]`.
+    pub fn labels(self, labels: &[&str]) -> Self {
+        Self { labels: labels.iter().map(ToString::to_string).collect(), ..self }
+    }
+
+    /// Runs another build than the one under test.
+    pub fn program(self, path: &Path) -> Self {
+        Self { program: Some(path.to_path_buf()), ..self }
+    }
+
+    /// Requires TLS, with certificates in the directory `certs`. Clients connect with [`Cluster::dialer`].
+    pub fn tls(self) -> Self {
+        Self { has_tls: true, ..self }
+    }
+
+    /// Gives the stores disks of these sizes, in memory. The test must run [as root](crate::root).
+    pub fn small_disks(self, sizes_mib: &[u64]) -> Self {
+        Self { disks: Disks::Memory(sizes_mib.to_vec()), ..self }
+    }
+
+    /// Gives each store an ext4 disk of this size. This needs root and loop devices.
+    pub fn ext4_disks(self, size_mib: u64) -> Self {
+        Self { disks: Disks::Ext4(size_mib), ..self }
+    }
+
+    /// Enables [`Instance::slow_disk`]. The disks start without a delay.
+    pub fn slow_disks(self) -> Self {
+        Self { has_slow_disks: true, ..self }
+    }
+
+    /// Enables [`Instance::clock`]. The clocks start at the right time.
+    pub fn wrong_clocks(self) -> Self {
+        Self { has_wrong_clocks: true, ..self }
+    }
+
+    /// Puts the stores behind [proxies](crate::proxy), so that [`Cluster::cut`] holds traffic back.
+    pub fn proxies(self) -> Self {
+        Self { links: LinkKind::Proxies, ..self }
+    }
+
+    /// Gives each instance a [network namespace](crate::network), so that [`Cluster::cut`] drops packets. The test must
+    /// run [as root](crate::root). Implies TLS, which servers require on other addresses than the loopback.
+    pub fn namespaces(self) -> Self {
+        Self { links: LinkKind::Namespaces, ..self.tls() }
+    }
+
+    /// Lets the test place the replicas of separate stores, through [`Cluster::director`].
+    pub fn director(self) -> Self {
+        Self { has_director: true, ..self }
+    }
+
+    /// Builds and [starts](Cluster::start) a cluster whose options work on every machine.
+    pub fn start(self) -> Cluster {
+        let cluster = self.build();
+        cluster.start();
+        cluster
+    }
+
+    /// Like [`Self::start`]. If this machine cannot provide the disks, clocks or namespaces, reports the test as
+    /// skipped and returns `None`.
+    pub fn try_start(self) -> Option<Cluster> {
+        self.try_build().inspect(Cluster::start)
+    }
+
+    /// Like [`Self::start`], but starts no process, so that the test can adjust single instances first.
+    pub fn build(self) -> Cluster {
+        self.try_build().expect("this machine supports the cluster's options")
+    }
+
+    /// Like [`Self::try_start`], but starts no process.
+    pub fn try_build(self) -> Option<Cluster> {
+        let mut ground = Ground::new();
+        ground.program = self.program.clone();
+        let links = match self.links {
+            LinkKind::Direct => Links::Direct,
+            LinkKind::Proxies => Links::Proxies(ProxySet::new()),
+            LinkKind::Namespaces => Links::Namespaces(
+                Network::new().inspect_err(|reason| not_tested("namespaces", reason)).ok()?,
+            ),
+        };
+        let (role, schedulers, stores) = match self.topology {
+            Topology::Nodes(count) => (Role::Node, count, 0),
+            Topology::Separate { schedulers, stores } => (Role::Scheduler, schedulers, stores),
+        };
+        let mut cluster =
+            Cluster { instances: Vec::new(), links, director: None, options: self, ground };
+
+        // The schedulers come first, because all command lines need their addresses.
+        for _ in 0..schedulers {
+            cluster.instances.push(cluster.new_instance(role)?);
+        }
+        if role == Role::Node || schedulers > 1 {
+            cluster.schedulers().for_each(|member| member.set_flag("--join", &cluster.endpoints()));
+        }
+        cluster.director = cluster.options.has_director.then(|| Director::start(cluster.address()));
+
+        for _ in 0..stores {
+            cluster.instances.push(cluster.new_instance(Role::Store)?);
+        }
+        cluster.issue_certificates();
+        Some(cluster)
+    }
+}
+
+impl Cluster {
+    /// Prepares the next instance of a role. Returns `None` if this machine does not support an option.
+    pub(super) fn new_instance(&self, role: Role) -> Option<Instance> {
+        let store_number = self.stores().count();
+        let (verb, name) = match role {
+            Role::Node => ("node", format!("node-{}", store_number + 1)),
+            Role::Store => ("server", format!("store-{}", store_number + 1)),
+            Role::Scheduler => {
+                ("scheduler", format!("scheduler-{}", self.schedulers().count() + 1))
+            }
+        };
+        let mut launch = self.ground.launch(verb);
+
+        let mut directory = self.ground.path(&name);
+        let mut small_disk = None;
+        if role != Role::Scheduler {
+            small_disk = self
+                .mount_disk(directory.clone(), store_number)
+                .inspect_err(|error| not_tested("small disks", &error.to_string()))
+                .ok()?;
+            if let Some(labels) = self.options.labels.get(store_number) {
+                launch = launch.with("--labels", labels);
+            }
+        }
+        if small_disk.is_some() {
+            // A mount point cannot be deleted, and tests put other files beside the data.
+            directory.push("skerry");
+        }
+
+        let mut slow_disk = None;
+        if self.options.has_slow_disks {
+            let disk = SlowDisk::new(self.ground.path(&format!("{name}.syncs")))?;
+            launch = launch.environment(slow_disk.insert(disk).environment());
+        }
+        let mut clock = None;
+        if self.options.has_wrong_clocks {
+            let own = WrongClock::named(&self.ground, &format!("{name}.clock"))?;
+            launch = clock.insert(own).given_to(launch);
+        }
+
+        let launch = self.with_addresses(launch, role).with("--data-dir", &directory);
+        let mut instance = Instance {
+            role,
+            index: self.instances.len(),
+            name,
+            advertised: launch.addresses(),
+            launch: Mutex::new(launch),
+            process: Mutex::default(),
+            directory,
+            small_disk,
+            slow_disk,
+            clock,
+        };
+        self.configure(&mut instance);
+        Some(instance)
+    }
+
+    fn mount_disk(&self, path: PathBuf, store: usize) -> std::io::Result<Option<SmallDisk>> {
+        let disk = match &self.options.disks {
+            Disks::Shared => return Ok(None),
+            Disks::Memory(sizes_mib) => SmallDisk::mount(path, &format!("{}m", sizes_mib[store])),
+            Disks::Ext4(size_mib) => SmallDisk::in_file(path, &format!("{size_mib}M")),
+        };
+        disk.map(Some).ok_or_else(|| std::io::Error::other("mounting is not allowed"))
+    }
+
+    /// Chooses where an instance listens, and gives it the certificate for that host.
+    fn with_addresses(&self, mut launch: Launch, role: Role) -> Launch {
+        let mut certs = self.ground.path("certs");
+        let own = if let Links::Namespaces(network) = &self.links {
+            let (namespace, host) = network.join().expect("the bridge could be created");
+            launch = launch.inside(namespace);
+            certs.push(format!("nodes/{host}"));
+            let port = |number| SocketAddr::new(host, number);
+            Addresses { scheduler: port(2379), store: port(20160), status: port(20180) }
+        } else {
+            Addresses::free()
+        };
+        if self.options.has_tls {
+            launch = launch.with("--certs", certs);
+        }
+
+        let flags = match role {
+            // As in production, a node on a host of its own finds its address in `--join`.
+            Role::Node if matches!(self.links, Links::Namespaces(_)) => Vec::new(),
+            Role::Node => vec![
+                ("--addr", own.scheduler),
+                ("--store-addr", own.store),
+                ("--status-addr", own.status),
+            ],
+            Role::Scheduler => vec![("--addr", own.scheduler)],
+            Role::Store => vec![
+                ("--addr", own.store),
+                ("--status-addr", own.status),
+                (
+                    "--scheduler-addr",
+                    self.director.as_ref().map_or(self.address(), Director::address),
+                ),
+            ],
+        };
+        for (flag, address) in flags {
+            launch = launch.with(flag, address.to_string());
+        }
+        launch.at(own)
+    }
+
+    /// Opens an instance's proxies, and writes its configuration file.
+    fn configure(&self, instance: &mut Instance) {
+        let mut config = self.options.config.clone();
+        if instance.small_disk.is_none() {
+            // The shared disk may have little space, and reserves that come and go would look like data to the
+            // scheduler.
+            set_default(&mut config, "storage", "disk-reserve-size", "0B");
+            set_default(&mut config, "storage", "disk-free-min", "512MiB");
+        }
+
+        if let Links::Proxies(proxies) = &self.links
+            && instance.role != Role::Scheduler
+        {
+            let own = instance.addresses();
+            let store = proxies.open(instance.directory(), own.store);
+            instance.advertised.store = store;
+            set_default(&mut config, "server", "advertise-addr", &store.to_string());
+
+            if instance.role == Role::Node {
+                let scheduler = proxies.open(instance.directory(), own.scheduler);
+                instance.advertised.scheduler = scheduler;
+                instance.set_flag("--advertise-addr", &scheduler.to_string());
+            }
+        }
+
+        let file = self.ground.file(&format!("{}.toml", instance.name), &config.to_string());
+        instance.set_flag("--config", &file.to_string_lossy());
+    }
+
+    pub(super) fn issue_certificates(&self) {
+        if !self.options.has_tls {
+            return;
+        }
+        let mut create = self.ground.launch("cert").argument("create");
+        if matches!(self.links, Links::Namespaces(_)) {
+            for instance in &self.instances {
+                create = create.argument(instance.host().to_string());
+            }
+        }
+        create.with("--dir", self.ground.path("certs")).run_to_end().assert_clean();
+    }
+}
+
+/// Sets a value unless the test has set it.
+fn set_default(config: &mut Table, section: &str, key: &str, value: &str) {
+    let section = config.entry(section).or_insert(Table::new().into());
+    section.as_table_mut().expect("a section is a table").entry(key).or_insert(value.into());
+}

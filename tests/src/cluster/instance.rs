@@ -1,0 +1,205 @@
+//! One process of a [`Cluster`](super::Cluster), running or not, with its addresses, disk and clock.
+
+use std::fs::DirEntry;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use rustix::process::Signal;
+use skerry_base::metrics::process::resident_bytes_of;
+
+use crate::process::{Addresses, Ended, Launch, Process};
+use crate::slow_disk::SlowDisk;
+use crate::small_disk::SmallDisk;
+use crate::wrong_clock::WrongClock;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Node,
+    Scheduler,
+    Store,
+}
+
+/// Starting an instance that runs does nothing, and so does killing or stopping one that does not.
+pub struct Instance {
+    pub(super) role: Role,
+    /// Its position among all instances.
+    pub(super) index: usize,
+    pub(super) name: String,
+    /// The addresses that others connect to: those of its proxies, if it has any.
+    pub(super) advertised: Addresses,
+    pub(super) launch: Mutex<Launch>,
+    /// Declared before the disks, so that it is killed before they are unmounted.
+    pub(super) process: Mutex<Option<Process>>,
+    pub(super) directory: PathBuf,
+    pub(super) small_disk: Option<SmallDisk>,
+    pub(super) slow_disk: Option<SlowDisk>,
+    pub(super) clock: Option<WrongClock>,
+}
+
+impl Instance {
+    /// Returns a name such as `node-1` or `store-3`.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub fn host(&self) -> IpAddr {
+        self.advertised.store.ip()
+    }
+
+    /// Returns the advertised address of its scheduler.
+    pub fn scheduler_address(&self) -> SocketAddr {
+        self.advertised.scheduler
+    }
+
+    /// Returns the advertised address of its store.
+    pub fn store_address(&self) -> SocketAddr {
+        self.advertised.store
+    }
+
+    /// Returns the addresses that it listens on, which bypass any proxy.
+    pub fn addresses(&self) -> Addresses {
+        self.launch().addresses()
+    }
+
+    pub fn etcd_address(&self) -> SocketAddr {
+        self.process().as_ref().expect("it runs").etcd_address()
+    }
+
+    /// Returns its `--data-dir`.
+    pub fn directory(&self) -> PathBuf {
+        self.directory.clone()
+    }
+
+    pub fn small_disk(&self) -> &SmallDisk {
+        self.small_disk.as_ref().expect("the cluster was built with small or ext4 disks")
+    }
+
+    pub fn slow_disk(&self) -> &SlowDisk {
+        self.slow_disk.as_ref().expect("the cluster was built with slow disks")
+    }
+
+    pub fn clock(&self) -> &WrongClock {
+        self.clock.as_ref().expect("the cluster was built with wrong clocks")
+    }
+
+    /// Returns a copy of its command line.
+    pub fn launch(&self) -> Launch {
+        self.launch.lock().expect("no holder panics").clone()
+    }
+
+    /// Replaces the command line for all later starts.
+    pub fn set_launch(&self, launch: Launch) {
+        *self.launch.lock().expect("no holder panics") = launch;
+    }
+
+    /// Sets a flag for all later starts.
+    pub fn set_flag(&self, flag: &str, value: &str) {
+        self.set_launch(self.launch().with(flag, value));
+    }
+
+    /// Starts the process, and waits until it is ready.
+    #[track_caller]
+    pub fn start(&self) {
+        if let Err(ended) = self.try_start() {
+            panic!("{} does not start: {ended:#?}", self.name);
+        }
+    }
+
+    /// Like [`Instance::start`], for a process that may refuse to start.
+    pub fn try_start(&self) -> Result<(), Ended> {
+        if !self.is_started() {
+            let process = self.launch().try_start()?;
+            *self.process() = Some(process);
+        }
+        Ok(())
+    }
+
+    /// Starts the process without waiting. A node or scheduler may need other members before it is ready.
+    pub fn spawn(&self) {
+        self.process().get_or_insert_with(|| self.launch().spawn());
+    }
+
+    pub(super) fn until_ready(&self) {
+        self.process().as_mut().expect("it was spawned").until_ready();
+    }
+
+    /// Sends SIGKILL and waits for the exit.
+    pub fn kill(&self) {
+        if let Some(process) = self.take_process() {
+            process.kill();
+        }
+    }
+
+    /// Sends SIGTERM and waits for the exit, which must be clean.
+    #[track_caller]
+    pub fn stop(&self) {
+        if let Some(process) = self.take_process() {
+            process.stop().assert_clean();
+        }
+    }
+
+    /// Kills the process and deletes its data.
+    pub fn wipe(&self) {
+        self.kill();
+        std::fs::remove_dir_all(&self.directory).expect("it had data");
+    }
+
+    /// Suspends the process without warning, like a machine that is swapping.
+    pub fn freeze(&self) {
+        self.process().as_ref().expect("it runs").signal(Signal::STOP);
+    }
+
+    pub fn thaw(&self) {
+        self.process().as_ref().expect("it runs").signal(Signal::CONT);
+    }
+
+    /// Hands the process over to a test that ends it in another way.
+    pub fn take_process(&self) -> Option<Process> {
+        self.process().take()
+    }
+
+    /// Returns whether it has a process. That includes one whose exit [`Instance::exited`] has not yet returned.
+    pub fn is_started(&self) -> bool {
+        self.process().is_some()
+    }
+
+    /// Returns the result of the process if it has exited by itself. The instance can then be started again.
+    pub fn exited(&self) -> Option<Ended> {
+        self.process().take_if(|process| !process.is_running()).map(Process::end)
+    }
+
+    /// Returns the stderr of the current process so far.
+    pub fn log(&self) -> String {
+        self.process().as_ref().map(Process::stderr).unwrap_or_default()
+    }
+
+    pub fn pid(&self) -> Option<u32> {
+        self.process().as_ref().map(Process::id)
+    }
+
+    /// Returns the resident memory of the process, or 0 if there is none.
+    pub fn resident_bytes(&self) -> u64 {
+        self.pid().and_then(resident_bytes_of).unwrap_or(0)
+    }
+
+    /// Returns the total size of its files.
+    pub fn disk_bytes(&self) -> u64 {
+        bytes_below(&self.directory)
+    }
+
+    fn process(&self) -> MutexGuard<'_, Option<Process>> {
+        self.process.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the total size of the files below a directory, skipping those that disappear meanwhile.
+fn bytes_below(directory: &Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(directory) else { return 0 };
+    let size = |entry: DirEntry| match entry.metadata() {
+        Ok(data) if data.is_dir() => bytes_below(&entry.path()),
+        Ok(data) => data.len(),
+        Err(_) => 0,
+    };
+    entries.filter_map(Result::ok).map(size).sum()
+}

@@ -1,0 +1,103 @@
+//! The load for tests in which schedulers fail: timestamps and ids must increase, and commits must be kept.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use skerry_base::time::spawn;
+use skerry_client::blocking::block_on;
+use skerry_client::grpc::SchedulerClient;
+
+use super::{Keys, Requests, Workload, retrying_client};
+use crate::wait::{Stopwatch, let_pass, until};
+
+pub struct SchedulerLoad {
+    commits: Workload,
+    timestamps: Sequence,
+    ids: Sequence,
+}
+
+impl SchedulerLoad {
+    pub fn start(scheduler: SocketAddr) -> SchedulerLoad {
+        let client = retrying_client(scheduler);
+        let allocator = block_on(SchedulerClient::connect(&[scheduler.to_string()]));
+        let allocator = allocator.expect("it has just responded");
+
+        let commits = Workload::builder(scheduler)
+            .client(client.clone())
+            .requests(Requests::Transactions)
+            .writers(1)
+            .keys(Keys::Custom(|_, unique| vec![format!("commit-{unique}").into()]))
+            .allow_failures()
+            .start();
+        let next_timestamp = move || Some(client.timestamp().ok()?.get());
+        let next_id = move || block_on(allocator.allocate_ids(1)).ok()?.pop();
+        SchedulerLoad {
+            commits,
+            timestamps: Sequence::follow(Duration::from_millis(1), next_timestamp),
+            ids: Sequence::follow(Duration::from_millis(10), next_id),
+        }
+    }
+
+    /// Waits until all three make progress. Returns the longest pause of timestamps since the last call.
+    pub fn until_served(&self) -> Duration {
+        self.commits.wait_for_writes(1);
+        self.ids.until_served();
+        self.timestamps.until_served()
+    }
+
+    /// Checks everything, and returns the number of commits.
+    pub fn finish(self) -> u64 {
+        let commits = self.commits.finish();
+        assert_eq!(self.timestamps.observed().regressions, [], "timestamps did not increase");
+        assert_eq!(self.ids.observed().regressions, [], "ids did not increase");
+        commits
+    }
+}
+
+/// A thread that fetches numbers until this is dropped.
+struct Sequence(Arc<Mutex<Observed>>);
+
+#[derive(Clone, Default)]
+struct Observed {
+    count: u64,
+    longest_pause: Duration,
+    /// Pairs of consecutive numbers in which the second is not greater.
+    regressions: Vec<(u64, u64)>,
+}
+
+impl Sequence {
+    fn follow(interval: Duration, fetch: impl Fn() -> Option<u64> + Send + 'static) -> Sequence {
+        let sequence = Sequence(Arc::default());
+        let shared = Arc::downgrade(&sequence.0);
+        spawn("sequence", move || {
+            let mut last = 0;
+            let mut since_last = Stopwatch::start();
+            while let Some(shared) = shared.upgrade() {
+                let_pass(interval);
+                let Some(next) = fetch() else { continue };
+
+                let mut observed = shared.lock().expect("no holder panics");
+                if next <= last {
+                    observed.regressions.push((last, next));
+                }
+                observed.count += 1;
+                observed.longest_pause = observed.longest_pause.max(since_last.elapsed());
+                last = next;
+                since_last = Stopwatch::start();
+            }
+        });
+        sequence
+    }
+
+    fn observed(&self) -> Observed {
+        self.0.lock().expect("no holder panics").clone()
+    }
+
+    fn until_served(&self) -> Duration {
+        // The first number may have been requested before this call.
+        let goal = self.observed().count + 2;
+        until("the scheduler serves", || (self.observed().count >= goal).then_some(()));
+        std::mem::take(&mut self.0.lock().expect("no holder panics").longest_pause)
+    }
+}

@@ -1,0 +1,123 @@
+//! One writer of a [`Workload`](super::Workload), and the requests with which it writes and reads back.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_base::time::splitmix64;
+use skerry_client::blocking::Client;
+
+use super::{Keys, Ledger, Shared, Write};
+use crate::client::Router;
+use crate::wait::{Stopwatch, let_pass};
+
+/// The pause after a failed write.
+const BACKOFF: Duration = Duration::from_millis(20);
+
+/// The client for each kind of [`Requests`](super::Requests).
+pub(super) enum Connection {
+    Raw(Client),
+    Transactions(Client),
+    Mixed(Client),
+    WithoutRetries(Router),
+}
+
+/// Keeps the keys of several workloads on one cluster apart.
+fn unique_number() -> u64 {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    NEXT.fetch_add(1, Ordering::Relaxed)
+}
+
+/// Writes until the workload stops, and at least once.
+pub(super) fn run(shared: &Shared, writer: usize, mut connection: Connection) -> Connection {
+    let options = &shared.options;
+    let seed = splitmix64(unique_number());
+
+    for number in 0_u64.. {
+        let keys = match options.keys {
+            Keys::PerWriter(count) => {
+                let position = splitmix64(seed ^ (number % count));
+                vec![format!("{}{position:016x}", options.prefix).into()]
+            }
+            Keys::Custom(keys) => keys(writer, unique_number()),
+        };
+        let write = options.ledger.begin_put(keys, options.value_size);
+
+        let watch = Stopwatch::start();
+        let result = connection.send(&write);
+        shared.statistics().latencies_us.saturating_record(watch.elapsed().as_micros() as u64);
+
+        if let Err(error) = result {
+            *shared.statistics().failures.entry(error.to_string()).or_default() += 1;
+            let_pass(BACKOFF);
+        } else {
+            options.ledger.acknowledge(&write);
+            let mut statistics = shared.statistics();
+            let pause = statistics.since_acknowledged.elapsed();
+            statistics.longest_pause = statistics.longest_pause.max(pause);
+            statistics.since_acknowledged = Stopwatch::start();
+            statistics.acknowledged += 1;
+        }
+
+        let_pass(options.pause);
+        if shared.is_stopping.load(Ordering::Relaxed) {
+            break;
+        }
+    }
+    connection
+}
+
+impl Connection {
+    fn send(&mut self, write: &Write) -> Result<(), Box<dyn Error>> {
+        let value = write.value.as_deref().expect("writers do not delete");
+        let pairs = || write.keys.iter().map(|key| (key, value));
+        match self {
+            Connection::WithoutRetries(router) => write.send(router)?,
+            Connection::Raw(client) => {
+                pairs().try_for_each(|(key, value)| client.put(key, value))?
+            }
+            Connection::Transactions(client) => client.transaction(|txn| txn.put_many(pairs()))?,
+            Connection::Mixed(client) => {
+                for (key, value) in pairs() {
+                    client.put(key, value)?;
+                    if client.get(key)?.as_deref() != Some(value) {
+                        return Err("a get has missed the put before it".into());
+                    }
+                }
+                let mut txn = client.begin()?;
+                txn.put_many(pairs())?;
+                txn.commit()?;
+            }
+        }
+        Ok(())
+    }
+
+    #[track_caller]
+    pub(super) fn read_back(&mut self, ledger: &Ledger) {
+        match self {
+            Connection::WithoutRetries(router) => ledger.assert_kept_through(router),
+            Connection::Raw(client) => check(ledger, &|keys| client.get_many(keys)),
+            Connection::Transactions(client) => {
+                check(ledger, &|keys| client.begin()?.get_many(keys))
+            }
+            Connection::Mixed(client) => {
+                check(ledger, &|keys| client.get_many(keys));
+                check(ledger, &|keys| client.begin()?.get_many(keys));
+            }
+        }
+    }
+}
+
+type Pairs = BTreeMap<Vec<u8>, Vec<u8>>;
+
+#[track_caller]
+fn check(ledger: &Ledger, read: &dyn Fn(&[Bytes]) -> skerry_client::Result<Pairs>) {
+    let mut found = BTreeMap::new();
+    for keys in ledger.batches() {
+        let pairs = read(&keys).expect("the written keys can be read");
+        found.extend(pairs.into_iter().map(|(key, value)| (key.into(), value.into())));
+    }
+    ledger.assert_matches(&found);
+}
