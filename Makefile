@@ -5,6 +5,8 @@ SHELL := /bin/bash
 .DEFAULT_GOAL := help
 # Where rustup puts cargo, for a shell that was opened before it did.
 export PATH := $(HOME)/.cargo/bin:$(PATH)
+# Behind .cargo/rustc, cargo would not notice the upgrade of a compiler that rustup does not manage.
+export CARGO_CACHE_RUSTC_INFO := 0
 
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 ABSOLUTE_TARGET := $(if $(filter /%,$(firstword $(TARGET))),,$(CURDIR)/)$(TARGET)
@@ -15,10 +17,10 @@ endif
 # The test of one kind of seed, or of all kinds. A single seed is of the kind `raft`, unless KIND says otherwise.
 SEED_TESTS = $(subst -,_,$(or $(KIND),$(if $(SEED),raft)))_seeds_hold
 
-.PHONY: help run install test dist verify nightly sim lint fmt golden bench site setup
+.PHONY: help run install test verify test-all nightly archive dist sim lint fmt golden bench site setup
 
 help: ## Show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / {printf "  make %-8s %s\n", $$1, $$2}' Makefile
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-8s %s\n", $$1, $$2}' Makefile
 
 run: setup ## Run a whole cluster on this machine; data in ./data, or ARGS="--ephemeral"
 	@cargo build --locked --bin skerry $(shell .ci/setup --jobs)
@@ -27,16 +29,24 @@ run: setup ## Run a whole cluster on this machine; data in ./data, or ARGS="--ep
 install: setup ## Compile a release binary and install it in ~/.cargo/bin, or in another bin (PREFIX=/usr/local)
 	@cargo install --locked --path kv/cli $(if $(PREFIX),--root "$(PREFIX)") $(shell .ci/setup --jobs)
 
-test: setup ## Run the quick tests, which need only the compiler (FILTER=labs::)
+test: setup ## Run the quick tests, which need only the compiler (FILTER=mvcc::)
 	@tests/run test
 
-verify: setup ## Run what CI runs; installs a browser and other tools (PART=processes FILTER=gc::)
+verify: setup ## Run the gate of CI; installs a browser and other tools (PART=processes)
 	@.ci/setup --verify
 	@tests/run verify $(PART)
 
+test-all: setup ## Run all but the nightly tests, or those of one subject (SUBJECT=backup)
+	@.ci/setup --all
+	@tests/run all $(SUBJECT)
+
 nightly: setup ## Run what takes hours: planted bugs, new seeds, full drills, soak, fuzzers, audit (PART=planted)
-	@.ci/setup --verify
+	@.ci/setup --all
 	@tests/run nightly $(PART)
+
+archive: setup ## Build all tests into target/tests.tar.zst, for other machines to run
+	@.ci/setup --nextest
+	@tests/run archive
 
 sim: setup ## Run seeds of the simulator (SEEDS=500 KIND=governed), or replay one with its trace (SEED=7)
 	@tests/run sim $(SEED_TESTS)
@@ -49,6 +59,7 @@ fmt: setup ## Format the code
 
 golden: setup ## Record golden files anew; review the diff like code
 	@UPDATE_GOLDENFILES=1 tests/run test
+	@UPDATE_GOLDENFILES=1 cargo test --locked --package skerry-scheduler --lib -- --ignored scripts_of_placement
 
 bench: setup ## Run the benchmarks beside their references, or one (WHAT=watch)
 	@benches/run "$(WHAT)" $(ARGS)

@@ -6,7 +6,7 @@
 //!    however they interleave.
 //! 3. The directory cannot be opened twice. After the database is closed, it reopens with all its data.
 //!
-//! Run it: `cargo build --workspace --all-targets && target/debug/examples/embedded`, with the path of a YAML file
+//! Run it: `cargo run --example embedded`, with the path of a YAML file
 //! as an optional argument to configure the database (`docs/use/embedded.md`).
 
 use std::collections::BTreeMap;

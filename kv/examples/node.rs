@@ -17,7 +17,7 @@
 //! Without arguments it runs a three-node scenario in one process and checks each step. With them it runs one node:
 //!
 //! ```text
-//! cargo build --workspace --all-targets; cd target/debug/examples
+//! cargo build --examples; cd target/debug/examples
 //! ./node
 //! ./node --id 1 --address 127.0.0.1:7001 --peers 2=127.0.0.1:7002,3=127.0.0.1:7003
 //! ./node --id 2 --address 127.0.0.1:7002 --peers 1=127.0.0.1:7001,3=127.0.0.1:7003

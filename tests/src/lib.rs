@@ -3,7 +3,7 @@
 //! | to show that | write | in |
 //! | --- | --- | --- |
 //! | one module does what its header says | a golden script or a unit test | that crate |
-//! | threads may interleave in any order | a scenario of two to four threads | `tests/quick/tests/interleavings/main.rs` |
+//! | threads may interleave in any order | a scenario of two to four threads | `tests/quick/tests/interleavings/` |
 //! | two implementations agree | one script for both, and a mirror under random operations | that crate |
 //! | the course's tests hold, by name | a lab: `test_..._1` | `tests/quick/tests/labs/main.rs` |
 //! | an engine is durable under power loss | a power cut over its files | `tests/processes/power_loss.rs` |
@@ -70,17 +70,27 @@ pub mod wait;
 pub mod workload;
 pub mod wrong_clock;
 
+use std::fs::File;
+use std::io::Write as _;
+
 pub use skerry_sim::{number_from_environment, text_from_environment};
 
-/// Begins a line of a test's output that says what the test could not check. `runner` counts such a test as skipped.
-pub const SKIPPED: &str = "SKIPPED: ";
-
-/// Says that something cannot be tested on this machine, and why.
+/// Reports that something cannot be tested on this machine. `tests/run` counts the calling test as skipped.
 pub fn not_tested(what: &str, why: &str) {
-    let why = why.trim().replace('\n', " ");
-    // Bypasses libtest's capture, which hides the output of passing tests.
-    let line = format!("\n{SKIPPED}{what}: {why}\n");
-    let _ = std::io::Write::write_all(&mut std::io::stderr(), line.as_bytes());
+    let test = text_from_environment("NEXTEST_TEST_NAME")
+        .or_else(|| std::thread::current().name().map(String::from))
+        .unwrap_or_default();
+    let line = format!("{test} {what}: {}\n", why.trim().replace('\n', " "));
+
+    // Test runners hide the output of a passing test, and know no way to skip one that has begun.
+    let written = match text_from_environment("SKERRY_SKIPPED_FILE") {
+        Some(path) => File::options()
+            .append(true)
+            .open(path)
+            .and_then(|mut file| file.write_all(line.as_bytes())),
+        None => write!(std::io::stderr(), "\nSKIPPED: {line}"),
+    };
+    written.expect("a skipped test can be reported");
 }
 
 /// Whether this is a run of `make nightly`: drills at full size, on a machine that runs nothing else.

@@ -62,7 +62,7 @@ pub fn built(program: &str) -> PathBuf {
     let test = std::env::current_exe().expect("a running test knows its own path");
     let folder = test.parent().and_then(Path::parent).expect("tests lie in the folder deps/");
     let binary = folder.join(program);
-    assert!(binary.exists(), "{} is missing: `make verify` builds it", binary.display());
+    assert!(binary.exists(), "{} is missing: `cargo build` builds it", binary.display());
     binary
 }
 

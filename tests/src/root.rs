@@ -41,7 +41,7 @@ pub fn goes_on_as_root() -> bool {
     let (stdout, stderr) =
         (String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     println!("{stdout}");
-    // Past libtest's capture, or the runner would not see what the test has skipped.
+    // Past libtest's capture, which would hide what the test has skipped.
     std::io::Write::write_all(&mut std::io::stderr(), stderr.as_bytes()).expect("stderr is open");
     assert!(ran.status.success() && stdout.contains("1 passed"), "it fails in its namespaces");
     false

@@ -1,7 +1,7 @@
 //! Store processes are repeatedly killed, frozen, partitioned and restarted while clients work: no acknowledged write
 //! is lost, every history is linearizable, a watch misses nothing, and writes resume.
 //!
-//! `make verify` runs this for half a minute, `make nightly` for ten minutes.
+//! `make test-all` runs this for half a minute, `make nightly` for ten minutes.
 
 use std::time::Duration;
 

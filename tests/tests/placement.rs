@@ -1,7 +1,7 @@
 //! Replica placement in a real cluster of a scheduler and four stores, under continuous writes: a store is killed,
 //! comes back, loses its disk; a new store is filled; one is drained; the scheduler itself is killed repeatedly.
 //!
-//! `make verify` runs small clusters, `make nightly` large ones. Durations and rates are reported, not checked.
+//! `make test-all` runs small clusters, `make nightly` large ones. Durations and rates are reported, not checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;

@@ -8,8 +8,7 @@
 //! | `latches` | per-key serialisation of read-modify-writes |
 //! | `routing` | the leader's read registry, the scheduler's regions by key |
 //!
-//! `make bench ARGS="mvcc"` measures. `make verify FILTER=check::benchmarks` runs everything once; CI uses it to catch benchmarks that no
-//! longer build or run.
+//! `make bench ARGS="mvcc"` measures. `make test-all SUBJECT=parts` runs each once, to catch those that no longer work.
 
 use std::time::Duration;
 

@@ -23,7 +23,7 @@
 //!
 //! What it does not do: linearizable reads (a get is local and may be stale) or membership changes.
 //!
-//! Run it: `cargo build --workspace --all-targets && target/debug/examples/kvstore`.
+//! Run it: `cargo run --example kvstore`.
 
 use std::collections::BTreeMap;
 use std::error::Error;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skerry_tests::cluster::Cluster;
 use skerry_tests::measured;
-use skerry_tests::wait::{Stopwatch, let_pass, until_within};
+use skerry_tests::wait::{Stopwatch, let_pass, until, until_within};
 use skerry_tests::workload::{Requests, Workload};
 
 use crate::is_full_size;
@@ -37,6 +37,10 @@ fn a_store_whose_disk_hangs_for_ever_is_succeeded_and_ends_by_itself() {
         &writer.longest_pause(),
         "goal: at most 5 s",
     );
+    if is_full_size() {
+        // Otherwise the exit alone, a minute later, could have caused the election.
+        assert!(cluster.store(leader).exited().is_none(), "writes resumed only after the exit");
+    }
     let ended = until_within(EXIT_TIMEOUT, "the process exits", || cluster.store(leader).exited());
     ended.assert_failed(&["hang-ticks-max"]);
     measured(
@@ -67,6 +71,7 @@ fn clients_keep_their_rate_while_one_disk_is_slow() {
         let what = format!("writes per second while one disk takes {delay:?} to sync");
         measured(&what, &rate, &format!("goal: 70 % of the {before:.0} before"));
     }
+    until("another store leads", || (cluster.leader() != leader).then_some(()));
     cluster.store(leader).slow_disk().takes(Duration::ZERO);
     writers.finish();
     cluster.stop();

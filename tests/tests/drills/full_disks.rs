@@ -1,7 +1,7 @@
 //! Drill: disks fill up. No process dies, every request is answered, and writes resume after data is deleted.
 //!
 //! Three stores have small disks of their own, one of them smaller than the others, and clients write until they are
-//! refused: the smallest disk must stop them, whichever store leads. In `make verify` the disks have a few hundred
+//! refused: the smallest disk must stop them, whichever store leads. In `make test-all` the disks have a few hundred
 //! megabytes; `DRILL_DISK_MIB=700` sets their size, `DRILL_ROUNDS=5` how often they are filled and emptied.
 
 use std::sync::atomic::{AtomicU64, Ordering};

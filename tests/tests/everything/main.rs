@@ -64,6 +64,7 @@ static SETTINGS: LazyLock<Settings> = LazyLock::new(|| {
 });
 
 #[test]
+#[ignore = "nightly"]
 fn one_cluster_bears_all_loads_under_all_faults() {
     if !root::is_in_namespaces() {
         return run_in_namespaces();

@@ -172,21 +172,25 @@ async fn fuzz(holder: &str, layouts: &[Keys]) {
 }
 
 #[tokio::test]
+#[ignore = "nightly"]
 async fn a_client_of_a_range_touches_nothing_else() {
     fuzz(LIMITED, &[Keys::Range]).await;
 }
 
 #[tokio::test]
+#[ignore = "nightly"]
 async fn a_client_of_a_keyspace_touches_nothing_else() {
     fuzz(LIMITED, &[Keys::Keyspace]).await;
 }
 
 #[tokio::test]
+#[ignore = "nightly"]
 async fn a_client_ends_no_process() {
     fuzz("client", &[Keys::Range, Keys::Keyspace]).await;
 }
 
 #[tokio::test]
+#[ignore = "nightly"]
 async fn an_admin_ends_no_process() {
     fuzz("admin", &[Keys::Range, Keys::Keyspace]).await;
 }

@@ -12,7 +12,7 @@ use skerry_tests::process::{Ground, binary, free_port};
 /// Examples lie beside the binary, in a folder of their own.
 fn example(name: &str) -> PathBuf {
     let path = binary().with_file_name("examples").join(name);
-    let hint = "`make verify` builds it";
+    let hint = "`cargo build --examples` builds it";
     assert!(path.exists(), "{} is missing: {hint}", path.display());
     path
 }

@@ -72,3 +72,14 @@ fn nodes_in_namespaces_have_their_labels_and_can_be_isolated() {
     cluster.until_schedulers_healthy();
     workload.finish();
 }
+
+/// The example in `docs/internals/testing.md`.
+#[test]
+fn writes_continue_while_the_leader_is_isolated() {
+    let cluster = Cluster::builder().proxies().start();
+    let workload = Workload::builder(cluster.address()).start();
+    cluster.isolate(cluster.leader());
+    workload.wait_for_writes(100);
+    cluster.repair();
+    workload.finish();
+}

@@ -1,12 +1,13 @@
 //! Tests of the binary as real processes, and of the embedded library.
 //!
 //! They share one test program, because each separately linked one adds seconds to every build.
-//! `cargo test --workspace --test processes gc::` runs those of one file.
+//! `make test-all SUBJECT=gc::` runs those of one subject.
 
 mod age;
 mod backup;
 mod bad_input;
 mod bench_command;
+mod building;
 mod catching_up;
 mod clients;
 mod connect;

@@ -1,6 +1,6 @@
 //! Starting and stopping clusters as users' test suites do: on free ports, many times, several at once.
 //!
-//! A dozen starts are in `make verify`; `SKERRY_STARTS=100` makes it a hundred. With `--nocapture` the test says how
+//! A dozen starts are in `make test-all`; `SKERRY_STARTS=100` makes it a hundred. With `--nocapture` the test says how
 //! long it took until a cluster was ready, and until its first write was answered.
 
 use std::collections::BTreeMap;

@@ -9,7 +9,7 @@
 //! 5. Python and Rust snippets run as written.
 //! 6. `typed/listed.rs` lists commands that cannot run, with the reason, and those that need setup.
 //!
-//! `make verify FILTER="type_works --nocapture"` prints what was done with each.
+//! `make verify PART=processes FILTER="type_works --nocapture"` prints what was done with each.
 
 mod listed;
 mod told;

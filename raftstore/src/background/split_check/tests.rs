@@ -163,6 +163,7 @@ fn assert_equal_parts(case: &Case, keys: &[Bytes], weigh: impl Fn(&RegionSize) -
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
     let names: [(&str, Name); 5] = [
         ("ordered", ordered),
@@ -187,6 +188,7 @@ fn a_large_region_is_cut_into_equal_parts_and_not_read_for_it() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_region_a_little_below_the_limit_is_left_as_it_is_without_being_read() {
     let filled = |engine: &dyn Engine| fill(engine, 0..22 << 10, strewn);
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
@@ -229,6 +231,7 @@ fn what_waits_in_buffers_behind_the_files_is_seen() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_large() {
     let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
     let again = |engine: &RocksEngine| {
@@ -247,6 +250,7 @@ fn versions_that_were_overwritten_and_not_merged_away_yet_do_not_make_a_region_l
 }
 
 #[test]
+#[ignore = "slow"]
 fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
     let config = RocksConfig { write_buffer_size: ByteSize::mib(64), ..RocksConfig::default() };
     let filled = |engine: &dyn Engine| {
@@ -269,6 +273,7 @@ fn what_was_removed_and_compressed_does_not_count_as_it_lies_in_the_files() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn half_of_a_large_region_is_found_without_reading_it() {
     let filled = |engine: &dyn Engine| fill(engine, 0..20 << 10, crowded);
     for case in Case::each(filled, |engine| engine.flush(FAMILY)) {
@@ -309,6 +314,7 @@ fn a_small_region_is_halved_at_a_raw_key_only_if_it_has_such_a_boundary() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_large_region_with_too_many_records_is_cut_by_their_number() {
     const WRITE: ColumnFamily = ColumnFamily::Write;
     let filled = |engine: &dyn Engine| {
@@ -374,6 +380,7 @@ fn a_run_of_zeros_in_a_sample_does_not_multiply_the_live_bytes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn blobs_among_small_values_count_where_they_are() {
     let mixed = |engine: &dyn Engine| {
         fill(engine, 0..17_000, ordered);

@@ -200,6 +200,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "slow"]
         fn it_does_what_a_tree_does_and_copies_stay_as_they_were(
             changes in prop::collection::vec(change(), 0..1500),
         ) {

@@ -248,6 +248,7 @@ fn run(seed: u64) -> (u64, u64) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn whatever_a_store_hears_it_goes_on() {
     let (mut refused, mut stops) = (0, 0);
     for seed in 0..SEEDS {

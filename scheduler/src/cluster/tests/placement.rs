@@ -656,7 +656,7 @@ fn restlessness(world: &mut World) -> Vec<String> {
     if !world.cluster.is_bootstrapped() {
         return Vec::new();
     }
-    // A day for each script takes a minute without optimisation, so the quick tier looks at the second hour instead.
+    // A day for each script takes a minute without optimisation, so `make verify` looks at the second hour instead.
     let is_quick = std::env::var_os("TIER").is_none_or(|tier| tier == "test");
     world.hours(if is_quick { 1 } else { 23 });
     let since = world.now();
@@ -669,6 +669,7 @@ fn restlessness(world: &mut World) -> Vec<String> {
 
 /// Each script produces its recorded output, and leaves a cluster that settles.
 #[test]
+#[ignore = "slow"]
 fn scripts_of_placement() {
     for script in scripts() {
         println!("{}", script.display());

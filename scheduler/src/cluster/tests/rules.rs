@@ -165,6 +165,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 0, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "slow"]
     fn rules_that_can_be_obeyed_are_and_the_cluster_comes_to_rest(
         books in prop::collection::vec(
             (

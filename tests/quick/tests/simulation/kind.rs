@@ -10,7 +10,9 @@ use skerry_sim::{Settings, Summary};
 use skerry_tests::{number_from_environment, text_from_environment};
 
 /// The seeds of each kind in `make test`.
-const QUICK_SEEDS: u64 = 3;
+const QUICK_SEEDS: u64 = 1;
+/// The seeds of each kind in `make verify`, besides those that once failed.
+const GATE_SEEDS: u64 = 3;
 /// `make nightly` runs this many times the usual number of seeds.
 const NIGHTLY_TIMES: u64 = 15;
 
@@ -18,9 +20,9 @@ pub(crate) struct Kind {
     /// As in `KIND=`.
     pub(crate) name: &'static str,
     pub(crate) settings: fn(u64) -> Settings,
-    /// How many seeds `make verify` runs.
+    /// How many seeds `make test-all` runs.
     pub(crate) usual: u64,
-    /// Seeds that once failed. They run whenever the usual number does.
+    /// Seeds that once failed. They run in `make verify`, and whenever the usual number does.
     pub(crate) kept: &'static [u64],
     /// Whether a run did too little to mean anything. One in a hundred may be that unlucky.
     pub(crate) is_thin: fn(&Summary) -> bool,
@@ -47,18 +49,23 @@ impl Kind {
             return println!("{:#?}", told.unwrap_or_else(|failure| panic!("{failure}")));
         }
         let first = number_from_environment("FIRST_SEED").unwrap_or(1);
-        let default = match text_from_environment("TIER").as_deref() {
+        let tier = text_from_environment("TIER");
+        let default = match tier.as_deref() {
             None | Some("test") => QUICK_SEEDS,
+            Some("verify") => GATE_SEEDS,
             Some("nightly") => NIGHTLY_TIMES * self.usual,
             Some(_) => self.usual,
         };
         let count = number_from_environment("SEEDS").unwrap_or(default);
         let summaries = self.run_all(first..first + count);
-        let again = self.run_all([first].into_iter()).remove(&first).expect("it has run");
-        assert_eq!(
-            (again.trace, &again.counts),
-            (summaries[&first].trace, &summaries[&first].counts)
-        );
+        // In the quick tier, `a_seed_is_a_run` alone checks that runs are deterministic.
+        if count > QUICK_SEEDS {
+            let again = self.run_all([first].into_iter()).remove(&first).expect("it has run");
+            assert_eq!(
+                (again.trace, &again.counts),
+                (summaries[&first].trace, &summaries[&first].counts)
+            );
+        }
 
         let mut counts: BTreeMap<&str, u64> = BTreeMap::new();
         for (name, count) in summaries.values().flat_map(|summary| &summary.counts) {
@@ -78,6 +85,8 @@ impl Kind {
             let is_rare = |(name, minimum): &(&str, u64)| counts.get(name).unwrap_or(&0) < minimum;
             let rare: Vec<_> = wanted.filter(is_rare).collect();
             assert!(rare.is_empty(), "in {count} seeds, these happened less often: {rare:?}");
+        }
+        if count >= self.usual || tier.as_deref() == Some("verify") {
             self.run_all(self.kept.iter().copied().filter(|seed| !summaries.contains_key(seed)));
         }
     }

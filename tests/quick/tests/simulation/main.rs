@@ -1,7 +1,9 @@
 //! Seeds of the simulator, kind by kind. `tests/sim/src/lib.rs` describes a run and its checks.
 //!
-//! `make test` runs three seeds of each kind, `make verify` the usual number, and `make nightly` many that never ran
-//! before. `make sim SEEDS=500 KIND=governed` runs that many of one kind, from `FIRST_SEED` or 1 on, and
+//! `make test` runs one seed of each kind, and `make verify` three and those that once failed. `make test-all` runs the
+//! usual number, and `make nightly` many that never ran before.
+//!
+//! `make sim SEEDS=500 KIND=governed` runs that many of one kind, from `FIRST_SEED` or 1 on, and
 //! `make sim SEED=7 KIND=governed` replays one with its trace.
 
 use skerry_base::time::splitmix64;

@@ -7,6 +7,7 @@ mod documents;
 mod invariants;
 mod layers;
 mod scripts;
+mod tiers;
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -367,14 +368,16 @@ fn every_golden_script_is_reached_by_a_test() {
     let sources = rust_files();
     let listed: Vec<Source> = files("");
     let mut broken = Vec::new();
-    for script in listed.iter().filter(|file| file.path.contains("/scripts/")) {
-        let folder = Path::new(&script.path).parent().expect("a script lies in a folder");
+    let scripts = listed.iter().filter(|file| file.path.contains("/scripts/"));
+    let folders: BTreeSet<&Path> =
+        scripts.filter_map(|script| Path::new(&script.path).parent()).collect();
+    for folder in folders {
         let folder = folder.to_str().expect("paths are UTF-8");
         // Tests name the folder from the root of their crate.
         let in_crate = folder.find("/src/").or_else(|| folder.find('/'));
         let from_crate = in_crate.map_or(folder, |slash| &folder[slash + 1..]);
         if !sources.iter().any(|source| source.text.contains(from_crate)) {
-            broken.push(script.path.clone());
+            broken.push(folder.to_string());
         }
     }
     hold("a golden script is run by a test", broken);
@@ -398,32 +401,6 @@ fn every_planted_bug_is_looked_for() {
         }
     }
     hold("a planted bug has a row in tests/quick/tests/simulation/planted.rs", broken);
-}
-
-#[test]
-fn every_test_is_in_a_tier() {
-    let tiers = fs::read_to_string(root().join("tests/run")).expect("it is there");
-    let words: BTreeSet<&str> = tiers.split([' ', '/', ';', ')', '\n']).collect();
-    let mut broken = Vec::new();
-    for file in rust_files() {
-        let in_tests =
-            file.path.split_once("/tests/").filter(|(package, _)| !package.contains("/src"));
-        let program = in_tests.and_then(|(_, rest)| rest.split(['/', '.']).next());
-        if program.is_some_and(|program| !words.contains(program)) {
-            broken.push(format!("{} is in no program that tests/run names", file.path));
-        }
-        // Only these are run although they are ignored: by `make nightly`, or by another test.
-        let is_run = |reason: &str| {
-            reason.starts_with(" = \"ends its process")
-                || reason.starts_with(" = \"nightly") && program.is_some()
-        };
-        let reasons =
-            file.text.lines().filter_map(|line| line.trim_start().strip_prefix("#[ignore"));
-        broken.extend(
-            reasons.filter(|it| !is_run(it)).map(|it| format!("{}: #[ignore{it}", file.path)),
-        );
-    }
-    hold("a test belongs to a tier (docs/internals/testing.md)", broken);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Projects outside the workspace, made of the lines that the pages give for `Cargo.toml`.
 //!
-//! `make verify` resolves their dependencies, and compiles the client's programs as documentation tests of `kv/client`.
+//! `make test-all` resolves their dependencies, and compiles the client's programs as documentation tests of `kv/client`.
 //! `make nightly` builds and runs the projects as a user would: without our lock file, settings and unified features.
 
 use std::collections::BTreeSet;

@@ -39,6 +39,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry ctl scheduler members transfer ...", Understood(GROUP)),
     ("skerry ctl scheduler members priority ...", Understood(GROUP)),
     ("skerry ctl scheduler members remove ...", Understood(GROUP)),
+    ("let cluster = ...", Left("tests/tests/processes/harness.rs runs it")),
     ("# On ...", Left("needs several machines; tests/tests/drills/deploy.rs types it")),
     ("skerry ctl backup restore s3:// ...", Understood(ELSEWHERE)),
     ("skerry ctl backup every 1h s3:// ...", Understood(ELSEWHERE)),
