@@ -1,5 +1,6 @@
-# Every night runs `make nightly`, each part in a job of its own. The part `upgrade` joins them once there is a release
-# to upgrade from.
+# Every night runs each part of `make nightly` in a job of its own, cargo without make, and the tests of the packages.
+#
+# The part `upgrade` is left out. It needs a release with an older data format, and 0.1.0 has the current one.
 name: nightly
 
 on:
@@ -11,39 +12,61 @@ permissions:
   contents: read
 
 jobs:
+  build:
+    uses: ./.github/workflows/build.yml
+
   nightly:
+    needs: build
     strategy:
       fail-fast: false
       matrix:
         part: [planted, seeds, drills, alerts, placement, chaos, soak, overload, http, etcd, fuzz, decoders, projects, audit, everything]
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 150
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - uses: ./.github/actions/rust
       - uses: ./.github/actions/prepare
+      - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:
-          cache: processes
+          name: tests
+          path: ${{ runner.temp }}
       - if: matrix.part == 'audit'
         run: |
           git clone --depth 1 https://github.com/rustsec/advisory-db "$RUNNER_TEMP/advisory-db"
           echo "ADVISORY_DB=$RUNNER_TEMP/advisory-db" >>"$GITHUB_ENV"
       - if: matrix.part == 'decoders'
         run: sudo apt-get update -qq && sudo apt-get install -y -qq libclang-rt-dev
-      - if: matrix.part == 'etcd'
-        uses: actions/setup-go@924ae3a1cded613372ab5595356fb5720e22ba16 # v6.5.0
-        with:
-          go-version-file: tests/clients/etcd/go.mod
-          cache-dependency-path: tests/clients/etcd/go.sum
-      # .ci/setup installs Kubernetes with it.
-      - if: matrix.part == 'etcd' || matrix.part == 'everything'
-        uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
       - if: matrix.part != 'everything'
-        run: .ci/run nightly PART=${{ matrix.part }}
+        run: make nightly PART=${{ matrix.part }} ARCHIVE="$RUNNER_TEMP/tests.tar.zst"
       # FUSE and loop devices need the real root.
       - if: matrix.part == 'everything'
-        run: sudo -E env "PATH=$PATH" .ci/run nightly PART=everything
+        run: sudo -E env "PATH=$PATH" "HOME=$HOME" make nightly PART=everything ARCHIVE="$RUNNER_TEMP/tests.tar.zst"
+      # The upload and the actions' cleanup must be able to read and delete root's files.
+      - if: always() && matrix.part == 'everything'
+        run: sudo chown -R "$USER" "$HOME"
       - if: always() && matrix.part == 'everything'
         uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
         with:
           name: everything
-          path: ~/.cache/skerry/target-*/everything/[0-9]*
+          path: target/everything/[0-9]*
+
+  # These two have no cache and no setup, like a fresh clone. Both compile RocksDB.
+  cargo-test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - uses: ./.github/actions/rust
+      - run: cargo test
+
+  cargo-install:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
+      - uses: ./.github/actions/rust
+      - run: packaging/try-install
+
+  packages:
+    uses: ./.github/workflows/packages.yml

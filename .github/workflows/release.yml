@@ -1,6 +1,6 @@
-# A tag vVERSION makes a release with the files of packaging/dist for both platforms, tried where they were made.
+# A tag vVERSION publishes the image, the chart and the files of packaging/dist, after packages.yml has tested them.
 #
-# The oldest system that is offered builds them: what it links runs on all newer ones.
+# It needs the repository variable REGISTRY: see packaging/README.md.
 name: release
 
 on:
@@ -10,37 +10,49 @@ on:
 permissions:
   contents: read
 
+env:
+  REGISTRY: ${{ vars.REGISTRY }}
+  REGISTRY_USERNAME: ${{ vars.REGISTRY_USERNAME || github.actor }}
+
 jobs:
-  build:
-    strategy:
-      matrix:
-        runner: [ubuntu-22.04, ubuntu-22.04-arm]
-    runs-on: ${{ matrix.runner }}
-    timeout-minutes: 120
+  # Finds a wrong tag or setting before the long build.
+  check:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 5
+    permissions:
+      contents: read
+      packages: read
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
       - run: packaging/ci/check-tag "$GITHUB_REF_NAME"
-      - run: make dist
-      - run: sudo packaging/try-image
-      - run: sudo packaging/try-deb /
-      - uses: actions/upload-artifact@b7c566a772e6b6bfb58ed0dc250532a479d7789f # v6.0.0
-        with:
-          name: dist-${{ matrix.runner }}
-          path: dist
-          if-no-files-found: error
-          retention-days: 3
+      - run: packaging/ci/registry-login
+        env:
+          REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD || github.token }}
+
+  packages:
+    needs: check
+    uses: ./.github/workflows/packages.yml
 
   publish:
-    needs: build
+    needs: packages
     runs-on: ubuntu-24.04
-    timeout-minutes: 10
+    timeout-minutes: 20
     permissions:
       contents: write
+      packages: write
     steps:
       - uses: actions/checkout@d23441a48e516b6c34aea4fa41551a30e30af803 # v6.1.0
       - uses: actions/download-artifact@37930b1c2abaa49bbe596cd826c3c89aef350131 # v7.0.0
         with:
+          pattern: dist-*
           path: parts
+      - run: packaging/ci/registry-login
+        env:
+          REGISTRY_PASSWORD: ${{ secrets.REGISTRY_PASSWORD || github.token }}
+      - run: packaging/ci/push-image "$REGISTRY/skerry:${GITHUB_REF_NAME#v}" parts/*/*-image.tar.gz
+      - run: packaging/ci/package-chart "$REGISTRY/skerry" "$RUNNER_TEMP"
+      - run: helm push "$RUNNER_TEMP/skerry-${GITHUB_REF_NAME#v}.tgz" "oci://$REGISTRY/charts"
+      # Last, because it announces the release, and is the only step that cannot be repeated.
       - run: packaging/ci/publish "$GITHUB_REF_NAME" parts/*
         env:
           GH_TOKEN: ${{ github.token }}

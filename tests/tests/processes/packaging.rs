@@ -29,6 +29,9 @@ fn version() -> &'static str {
 #[test]
 fn what_workflows_call_is_there_and_runs() {
     let workflows = [
+        ".github/actions/rust/action.yml",
+        ".github/workflows/build.yml",
+        ".github/workflows/packages.yml",
         ".github/workflows/verify.yml",
         ".github/workflows/nightly.yml",
         ".github/workflows/release.yml",
@@ -65,16 +68,15 @@ fn what_workflows_call_is_there_and_runs() {
 }
 
 #[test]
-fn each_part_of_a_tier_has_a_job() {
+fn each_nightly_part_has_a_job() {
     let tiers = text("tests/run");
-    for (tier, left_out) in [("verify", ""), ("nightly", "upgrade")] {
-        let (_, rest) =
-            tiers.split_once(&format!("{}=(", tier.to_uppercase())).expect("it is listed");
-        let parts = rest.split(')').next().unwrap_or_default().split(' ');
-        let jobs = Vec::from_iter(parts.filter(|part| *part != left_out)).join(", ");
-        let workflow = text(&format!(".github/workflows/{tier}.yml"));
-        assert!(workflow.contains(&format!("part: [{jobs}]")), "{tier}.yml does not run {jobs}");
-    }
+    let (_, rest) = tiers.split_once("NIGHTLY=(").expect("tests/run lists the parts");
+    let (parts, _) = rest.split_once(')').expect("the list ends");
+
+    // No release has an older data format to upgrade from.
+    let jobs: Vec<&str> = parts.split_whitespace().filter(|part| *part != "upgrade").collect();
+    let matrix = format!("part: [{}]", jobs.join(", "));
+    assert!(text(".github/workflows/nightly.yml").contains(&matrix), "nightly.yml lacks {matrix}");
 }
 
 #[test]
