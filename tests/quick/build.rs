@@ -1,5 +1,5 @@
-//! Writes what threads share in production a second time, for `tests/quick/tests/interleavings/main.rs`: the same lines, without their
-//! unit tests, over the locks, atomics and threads of the crate `shuttle`.
+//! Writes what threads share in production a second time, for `tests/quick/tests/interleavings/main.rs`: the same
+//! lines, without their unit tests, over the locks, atomics and threads of the crate `shuttle`.
 //!
 //! `#[path]` alone would not do: a test target compiles the unit tests of such a file too, and they run without
 //! `shuttle`. So production's files name the standard library as they always did, and know nothing of this.

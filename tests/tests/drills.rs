@@ -1,7 +1,7 @@
 //! Drills: one part of a cluster of real processes stays down, hangs or is slow, and the rest must keep serving.
 //!
-//! `make nightly` runs them at full size and with the default settings; `make test-all` in a short form. No write may be
-//! lost. Durations and rates are only reported, beside these goals, by `make bench WHAT=faults`.
+//! `make nightly` runs them at full size and with the default settings; `make test-all` in a short form. No write may
+//! be lost. Durations and rates are only reported, beside these goals, by `make bench WHAT=faults`.
 //!
 //! | fault | goal |
 //! | --- | --- |

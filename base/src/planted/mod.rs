@@ -15,8 +15,8 @@
 //!
 //! The stores, the scheduler, backups and the transaction executor each have a list of bugs and a thread-local switch,
 //! which `plant` sets. That suffices because the simulator runs a seed on one thread; a store with its own threads
-//! never sees a bug. The macros are exported because `tests/quick/tests/interleavings/main.rs` compiles some sites in another
-//! crate. `tests/quick/tests/simulation/planted.rs` has the seed that finds each bug.
+//! never sees a bug. The macros are exported because `tests/quick/tests/interleavings/main.rs` compiles some sites in
+//! another crate. `tests/quick/tests/simulation/planted.rs` has the seed that finds each bug.
 
 pub use self::switch::{Guard, plant};
 

@@ -1,5 +1,5 @@
-//! Takes a *cut*: views of all regions that show the raw pairs of one moment. `kv/storage/src/raw/cut.rs` has the stores' side,
-//! and says why that is consistent.
+//! Takes a *cut*: views of all regions that show the raw pairs of one moment. `kv/storage/src/raw/cut.rs` has the
+//! stores' side, and says why that is consistent.
 //!
 //! The backup's timestamp is taken while raw writes are held, so both kinds of data are of the same moment.
 

@@ -3,8 +3,9 @@
 //! 1. Without `--scheduler-addr`, servers are started for the run and stopped afterwards: a playground, or separate
 //!    processes with `--separate` ([`servers`]).
 //! 2. Keys are loaded if a workload reads, and accounts are opened for the `bank` workload.
-//! 3. Each workload runs with closed-loop clients or at a fixed rate ([`mod@run`]). At a fixed rate, latency counts from
-//!    when an operation was due, not when it was sent: otherwise a stall would hide the operations queued behind it.
+//! 3. Each workload runs with closed-loop clients or at a fixed rate ([`mod@run`]). At a fixed rate, latency counts
+//!    from when an operation was due, not when it was sent: otherwise a stall would hide the operations queued behind
+//!    it.
 //! 4. Progress goes to stderr every second. The results are printed as a table or as JSON.
 //! 5. Keys written to an existing cluster are removed ([`pairs`]), unless they are kept for a later run.
 //!

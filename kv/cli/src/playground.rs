@@ -1,8 +1,8 @@
 //! `skerry playground`: a whole cluster in one process, for development, tests and trying Skerry out.
 //!
 //! 1. The [`plan`] sets the number of stores and their addresses. All ports are bound, then the scheduler and the
-//!    stores open their data concurrently ([`skerry_server::node::together`]). The stores then start as usual, and talk to
-//!    the scheduler and each other over loopback.
+//!    stores open their data concurrently ([`skerry_server::node::together`]). The stores then start as usual, and talk
+//!    to the scheduler and each other over loopback.
 //! 2. `Ready:` is printed when every region has its replicas and a leader ([`ready`]), with commands that
 //!    can be pasted ([`invitation`]).
 //! 3. A signal stops the stores first, then the scheduler, even during startup.

@@ -194,8 +194,8 @@ impl Client {
                         self.unlock(&keys, lock.lock_version, lock.lock_for_update_ts).await?
                     }
                     TxnStatus::Ended(commit_ts) => {
-                        // The status is out of date if the lock was resolved meanwhile and its records were collected. The
-                        // store then refuses, which is no fault of the caller: it only has to look again.
+                        // The status is out of date if the lock was resolved meanwhile and its records were collected.
+                        // The store then refuses, which is no fault of the caller: it only has to look again.
                         refusal = self.finish(&keys, lock.lock_version, commit_ts.get()).await?;
                         if refusal.is_some() {
                             status = TxnStatus::Alive;

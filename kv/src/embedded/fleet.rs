@@ -2,8 +2,8 @@
 //! Several talk gRPC to each other, as in a playground, and TiKV clients can connect too.
 //!
 //! 1. A dedicated thread owns their runtime. It binds all ports, opens the scheduler, starts the stores
-//!    ([`skerry_server::node::together`]) and waits until every region has its replicas and a leader. The database is then
-//!    open.
+//!    ([`skerry_server::node::together`]) and waits until every region has its replicas and a leader. The database is
+//!    then open.
 //! 2. The library calls the stores directly. Any of them may lead a region.
 //! 3. On shutdown the thread stops the stores, then the scheduler, and exits.
 //!

@@ -3,7 +3,8 @@
 //! 1. `skerry ctl config set` tries the change on each store's configuration, with [`Config::overridden`].
 //! 2. The scheduler saves it ([`skerry_scheduler::cluster::overrides`]), and sends a store all its overrides in the
 //!    response to every heartbeat. So a store that was down, restarts or is new needs no other way.
-//! 3. The store calls the same function, hands the result to its components, and reports (`kv/server/src/node/settings.rs`).
+//! 3. The store calls the same function, hands the result to its components, and reports
+//!    (`kv/server/src/node/settings.rs`).
 //! 4. Each scheduler reads `log.level` from its own rows.
 //!
 //! **Invariant.** Whatever the overrides are, the result is valid and differs from the file only in online keys.

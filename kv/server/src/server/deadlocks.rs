@@ -1,4 +1,5 @@
-//! `deadlock.Deadlock`: the detector's end of the streams on which stores report lock waits ([`skerry_storage::txn::deadlock`]).
+//! `deadlock.Deadlock`: the detector's end of the streams on which stores report lock waits
+//! ([`skerry_storage::txn::deadlock`]).
 //!
 //! Every store runs the service, but only the leader of the first region is the detector. Any other store rejects calls
 //! and clears its wait-for graph; the waits are reported again to the new detector.

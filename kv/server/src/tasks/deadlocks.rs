@@ -1,5 +1,5 @@
-//! Sends this store's lock waits to the cluster's deadlock detector ([`skerry_storage::txn::deadlock`]), and receives the
-//! responses.
+//! Sends this store's lock waits to the cluster's deadlock detector ([`skerry_storage::txn::deadlock`]), and receives
+//! the responses.
 //!
 //! The detector is the store that leads the first region. One task keeps one stream to it (`deadlock.Deadlock/Detect`):
 //!

@@ -1,4 +1,5 @@
-//! The task that advances a store's resolved timestamps ([`skerry_storage::txn::resolved`]) and reports them to the scheduler.
+//! The task that advances a store's resolved timestamps ([`skerry_storage::txn::resolved`]) and reports them to the
+//! scheduler.
 //!
 //! A round comes at the configured interval, and at once when a watch waits for one. The pause between two grows with
 //! the writes: a lone write is delivered within milliseconds, and many share a round.

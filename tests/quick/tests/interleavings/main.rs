@@ -1,8 +1,8 @@
 //! Tests the state that threads share under thousands of interleavings.
 //!
 //! The locks, condition variables, atomics and threads here come from the crate `shuttle`: it runs one thread at a
-//! time, and picks the next before each of these operations. `tests/quick/build.rs` rewrites production files to use them,
-//! and each is included in a module that otherwise re-exports its crate.
+//! time, and picks the next before each of these operations. `tests/quick/build.rs` rewrites production files to use
+//! them, and each is included in a module that otherwise re-exports its crate.
 //!
 //! A test starts two to four threads and asserts an invariant. It runs under the same schedules every time: some
 //! random, and some with few context switches, which is enough to expose most bugs. Deadlocks are detected

@@ -1,7 +1,8 @@
 //! Projects outside the workspace, made of the lines that the pages give for `Cargo.toml`.
 //!
-//! `make test-all` resolves their dependencies, and compiles the client's programs as documentation tests of `kv/client`.
-//! `make nightly` builds and runs the projects as a user would: without our lock file, settings and unified features.
+//! `make test-all` resolves their dependencies, and compiles the client's programs as documentation tests of
+//! `kv/client`. `make nightly` builds and runs the projects as a user would: without our lock file, settings and
+//! unified features.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,4 +1,5 @@
-//! The command lines of Skerry's servers: a playground, or a scheduler and one process per store. All listen on loopback.
+//! The command lines of Skerry's servers: a playground, or a scheduler and one process per store. All listen on
+//! loopback.
 
 use std::ffi::OsString;
 use std::ops::Range;
