@@ -21,6 +21,7 @@
 //! | `c` `w` | the limit of timestamps that stores are told, 8 bytes | with `t`, once a store has reported |
 //! | `d` timestamp | `gcpb.RangeDeletion` | before a store deletes the range |
 //! | `e` key | a pair that a client keeps at etcd, as `etcdserverpb.KeyValue` | when it is put |
+//! | `e` `/skerry/` name | a [`Record`], as JSON in such a pair | when it changes |
 //! | `f` id | nothing: this store was removed for good, and is not listed any more | when its tombstone is forgotten |
 //! | `g` | gc safe point, 8 bytes; the other is at least as high | when it rises |
 //! | `i` | largest id that may be used, 8 bytes | once for a batch of ids |
@@ -40,6 +41,9 @@
 //! | `u` id | the store that last led a region, 8 bytes | with the region |
 //! | `v` id | since when a store has been silent, in Unix milliseconds | when it is disconnected |
 //! | `y` | temporary settings and pauses of balancers, as JSON | when one is set |
+//!
+//! Version 0.1.0 kept the records among the clients' pairs. They become typed rows when they are loaded, and no client
+//! reaches them. Their place on disk has stayed, so that schedulers of both versions can form a group.
 //!
 //! Numbers are big-endian. A [`Change`] is one row; the cluster decides changes, this file makes them
 //! durable, and then the cluster installs them. Start-up installs the same changes, read back.
@@ -74,7 +78,11 @@ use crate::gc::{Barrier, BarrierName, Points};
 use crate::schedule::balance::{Name, Spec};
 use crate::schedule::rules::{Book, Rules};
 use crate::state::member_list::MemberList;
+use crate::state::records::{Overrides, Record};
 use crate::state::stores::StoreTuning;
+
+/// Begins the key of the pair that holds a [`Record`].
+pub(crate) const RECORD_PREFIX: &str = "/skerry/";
 
 /// One durable fact, and the row it is stored in.
 #[derive(Clone, Debug, PartialEq)]
@@ -129,6 +137,8 @@ pub enum Change {
     RangeDeletionGone(u64),
     /// A keyspace exists.
     Keyspace(KeyspaceMeta),
+    /// One of the scheduler's own records is written or removed.
+    Record(Record),
     /// An etcd pair is written.
     EtcdKey(KeyValue),
     /// An etcd pair is deleted.
@@ -200,10 +210,14 @@ impl Layout {
         })
     }
 
-    /// Reads only the value of one etcd key.
-    pub fn etcd_value(self, engine: &dyn Engine, key: &str) -> Result<Option<Bytes>> {
-        let value = engine.get(self.family(), &self.key(&etcd_row(key.as_bytes())))?;
-        Ok(value.and_then(|value| message::<KeyValue>(&value)).map(|pair| pair.value))
+    /// Reads only the online settings of stores.
+    pub fn overrides(self, engine: &dyn Engine) -> Result<Overrides> {
+        let row = encode_record(&Record::Overrides(Overrides::default())).0;
+        let value = engine.get(self.family(), &self.key(&row))?;
+        Ok(match value.map(|value| decode(&row, &value)).transpose()? {
+            Some(Change::Record(Record::Overrides(overrides))) => overrides,
+            _ => Overrides::default(),
+        })
     }
 
     pub fn batch(self, changes: &[Change]) -> WriteBatch {
@@ -290,6 +304,7 @@ fn encode(change: &Change) -> (Vec<u8>, Option<Vec<u8>>) {
         Change::BarrierGone(name) => (barrier_row(name), None),
         Change::RangeDeletion(it) => (row(b'd', it.ts), Some(it.encode_to_vec())),
         Change::RangeDeletionGone(ts) => (row(b'd', *ts), None),
+        Change::Record(record) => encode_record(record),
         Change::EtcdKey(pair) => (etcd_row(&pair.key), Some(pair.encode_to_vec())),
         Change::EtcdKeyGone(key) => (etcd_row(key), None),
         Change::EtcdRevision(revision) => (b"ce".to_vec(), number(revision.cast_unsigned())),
@@ -348,7 +363,7 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
             number(id).map(StoreId::new).zip(tuning).map(|(id, it)| Change::Tuning(id, it))
         }
         [b'e', key @ ..] => {
-            message(value).filter(|pair: &KeyValue| pair.key == key).map(Change::EtcdKey)
+            message(value).filter(|pair: &KeyValue| pair.key == key).and_then(decode_pair)
         }
         b"cg" => serde_json::from_slice(value).ok().map(Change::MemberList),
         b"y" => serde_json::from_slice(value).ok().map(Change::Temporary),
@@ -376,6 +391,28 @@ fn decode(key: &[u8], value: &[u8]) -> Result<Change> {
         what: format!("scheduler row {}", key.escape_ascii()),
         reason: "neither key nor value is known to this version of the program".to_string(),
     })?)
+}
+
+fn encode_record(record: &Record) -> (Vec<u8>, Option<Vec<u8>>) {
+    let (name, value) = record.encode();
+    let pair = KeyValue {
+        key: format!("{RECORD_PREFIX}{name}").into(),
+        value: json(&value).into(),
+        // To version 0.1.0, a pair of version 0 does not exist.
+        version: 1,
+        ..KeyValue::default()
+    };
+    (etcd_row(&pair.key), (!value.is_null()).then(|| pair.encode_to_vec()))
+}
+
+/// Returns `None` for a record that cannot be parsed.
+fn decode_pair(pair: KeyValue) -> Option<Change> {
+    let name = str::from_utf8(&pair.key).ok().and_then(|key| key.strip_prefix(RECORD_PREFIX));
+    let record = match name {
+        Some(name) => Record::decode(name, &pair.value).ok()?,
+        None => None,
+    };
+    Some(record.map_or(Change::EtcdKey(pair), Change::Record))
 }
 
 /// Values that no other program reads are stored as human-readable JSON.

@@ -7,7 +7,7 @@ use skerry_base::time::{Clock, SystemClock};
 use skerry_cli::bench::keys::key_at;
 use skerry_cli::bench::regions;
 use skerry_cli::error::{Error, Result};
-use skerry_cli::http::Http;
+use skerry_cli::http::{Http, http_client};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::NewBalancer;
 use skerry_scheduler::api::shapes::RegionsShape;
@@ -29,7 +29,7 @@ const LEAVE_TIME_MAX: Duration = Duration::from_secs(60);
 pub(super) async fn evict(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
     let schedulers = scene.servers.addresses();
-    let http = Http::new(schedulers.clone());
+    let http = http_client(schedulers.clone());
     let (mut gone, mut worst, mut usual, mut failed) = (vec![], vec![], vec![], 0);
     for _ in 0..scene.arguments.trials {
         let (store, _) = leading_store(&schedulers, scene.target.own()?).await?;
@@ -70,7 +70,7 @@ async fn leads(http: &Http, store: u64) -> Result<bool> {
 /// Splits regions under write load, one at a time.
 pub(super) async fn split(scene: &mut Scene<'_>, report: &mut Report) -> Result<()> {
     let (clock, watched) = (SystemClock, scene.watched());
-    let http = Http::new(scene.servers.addresses());
+    let http = http_client(scene.servers.addresses());
     let cluster = scene.target.own()?;
     let background = Background::start(&scene.target, scene.arguments.clients);
     tokio::time::sleep(watched).await;

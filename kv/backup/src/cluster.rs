@@ -1,61 +1,146 @@
-//! The interface of a backup to its cluster. The command line and the simulator implement it.
+//! All that this crate needs from the outside, apart from the object store. The crate `skerry-admin` implements it over
+//! the network, and the simulator in memory. Time passes only through the client's transport.
 
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::LocalBoxFuture;
-use futures_util::stream::{self, LocalBoxStream};
+use bytes::Bytes;
+use futures_util::future::{Either, LocalBoxFuture, select};
+use futures_util::stream::LocalBoxStream;
+use skerry_base::time::Clock;
 use skerry_client::Client;
-use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse};
+use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
 use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::pdpb::StoreStats;
 use skerry_proto::region::KeyBounds;
+use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::cluster::backups::BackupChange;
+use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
+use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
+use skerry_scheduler::state::backup::BackupState;
 
 use crate::error::Result;
-use crate::manifest::{About, EtcdTenant};
+use crate::jobs::Workers;
+use crate::manifest::About;
+use crate::repository::Repository;
+use crate::target::WallClock;
 
-/// A tenant of etcd's API, with its revision if its leader has reported one. That is 0 until the tenant is loaded.
-pub type Reported = (EtcdTenant, Option<i64>);
+/// A call that may fail.
+pub type Call<'a, T> = LocalBoxFuture<'a, Result<T>>;
 
-/// What a backup needs from its cluster.
+/// What a backup needs from the cluster that it reads.
 pub trait Cluster {
     fn client(&self) -> &Client;
 
     fn id(&self) -> u64;
 
+    /// Returns a number that no other process, and no copy of this one, returns.
+    fn random(&self) -> u64;
+
+    fn check_owner(&self, check: OwnerCheck) -> Call<'_, OwnerVerdict>;
+
     /// Keeps all versions from `ts` on for `time`, or removes the barrier if that is zero. Returns `false` if some of
     /// them may have been collected already.
-    fn set_barrier(
-        &self,
-        name: String,
-        ts: u64,
-        time: Duration,
-    ) -> LocalBoxFuture<'_, Result<bool>>;
+    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> Call<'_, bool>;
 
     /// Returns the parts of `range` that may have been deleted with all their versions after `ts`.
-    fn range_deletions<'a>(
-        &'a self,
-        range: KeyBounds<'a>,
-        ts: u64,
-    ) -> LocalBoxFuture<'a, Result<Vec<RangeDeletion>>>;
+    fn range_deletions<'a>(&'a self, range: KeyBounds<'a>, ts: u64)
+    -> Call<'a, Vec<RangeDeletion>>;
 
-    fn about(&self) -> LocalBoxFuture<'_, Result<About>>;
+    fn about(&self) -> Call<'_, About>;
 
-    /// Returns the ids, names and settings of etcd's tenants.
-    fn etcd_tenants(&self) -> LocalBoxFuture<'_, Result<Vec<EtcdTenant>>> {
-        Box::pin(async { Ok(Vec::new()) })
-    }
-
-    /// Like [`Cluster::etcd_tenants`], without those that are being deleted. Wakes none.
-    fn etcd_revisions(&self) -> LocalBoxFuture<'_, Result<Vec<Reported>>> {
-        Box::pin(async { Ok(Vec::new()) })
-    }
+    /// Returns the scheduler's records of etcd's tenants. Wakes none.
+    fn etcd_tenants(&self) -> Call<'_, Vec<EtcdTenantShape>>;
 
     /// Makes one attempt at `etcdpb.Backup/Changes`.
-    fn etcd_changes(&self, _: ChangesRequest) -> LocalBoxFuture<'_, Result<ChangesResponse>> {
-        Box::pin(async { Ok(ChangesResponse::default()) })
-    }
+    fn etcd_changes(&self, request: ChangesRequest) -> Call<'_, ChangesResponse>;
 
     /// Makes one attempt at `etcdpb.Backup/Export`.
-    fn export_etcd(&self, _request: ExportRequest) -> LocalBoxStream<'_, Result<ExportResponse>> {
-        Box::pin(stream::empty())
+    fn export_etcd(&self, request: ExportRequest) -> LocalBoxStream<'_, Result<ExportResponse>>;
+}
+
+/// What schedules, restores and standbys need besides.
+pub trait Admin: Cluster {
+    /// Has the cluster's time. This machine's clock may be wrong.
+    fn clock(&self) -> Arc<dyn Clock>;
+
+    /// Whether that clock is confirmed. A new leader's own may be wrong, until it has heard the other nodes.
+    fn knows_time(&self) -> bool;
+
+    /// Returns the data format in use.
+    fn format(&self) -> u32;
+
+    /// Returns a connection whose requests are those of a standby's writer; with 0, of an ordinary client.
+    fn as_standby_writer(&self, writer: u64) -> Box<dyn Admin>;
+
+    fn backup_state(&self) -> Call<'_, BackupState>;
+
+    /// Returns `false` if the change was ignored, because its condition does not hold.
+    fn change_backups(&self, change: BackupChange) -> Call<'_, bool>;
+
+    /// Returns the last report of each store. Of a store that has not reported, only the id is set.
+    fn stores(&self) -> Call<'_, Vec<StoreStats>>;
+
+    /// Returns the stores that write and read the files of `repository`.
+    fn workers<'a>(&'a self, repository: &'a Repository) -> Call<'a, Workers>;
+
+    /// Starts a region at each boundary, and spreads these regions over the stores. A failure costs only time.
+    fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()>;
+
+    /// Makes all further timestamps higher than `ts`.
+    fn raise_timestamps(&self, ts: u64) -> Call<'_, ()>;
+
+    /// Records that all keys may have changed without a trace, so that earlier watches reload.
+    fn record_deletion_of_all_keys(&self) -> Call<'_, ()>;
+
+    /// Like [`Cluster::about`], but describes only the keyspaces, and needs no role.
+    fn keyspaces(&self) -> Call<'_, About>;
+
+    fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> Call<'a, ()>;
+
+    /// Returns when the tenant serves, or takes loads.
+    fn create_tenant(&self, new: NewEtcdTenant) -> Call<'_, EtcdTenantShape>;
+
+    fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> Call<'a, ()>;
+
+    fn delete_tenant<'a>(&'a self, name: &'a str) -> Call<'a, ()>;
+
+    /// Asks the tenant itself, because the scheduler hears late of the end of a load.
+    fn is_tenant_loading(&self, tenant_id: u32) -> Call<'_, bool>;
+
+    fn count_tenant_keys(&self, tenant_id: u32) -> Call<'_, u64>;
+
+    /// Writes leases and keys, in as many commands as it takes.
+    fn load_tenant(&self, tenant_id: u32, load: Load) -> Call<'_, ()>;
+}
+
+#[derive(Clone, Debug)]
+pub enum KeyspaceChange {
+    /// With this configuration.
+    Create(BTreeMap<String, String>),
+    /// `None` removes a key of the configuration.
+    Configure(BTreeMap<String, Option<String>>),
+    SetState(&'static str),
+    Rename(String),
+}
+
+/// Returns the clock by which raw keys expire in a cluster.
+pub fn wall_clock(cluster: &dyn Admin) -> WallClock {
+    let clock = cluster.clock();
+    Rc::new(move || clock.wall_ms() / 1_000)
+}
+
+pub(crate) async fn sleep(cluster: &dyn Cluster, time: Duration) {
+    cluster.client().transport().sleep(time).await;
+}
+
+/// Runs `work`, or abandons it and returns `None` when `stop` resolves first.
+pub(crate) async fn until<T>(stop: impl Future, work: impl Future<Output = T>) -> Option<T> {
+    match select(pin!(work), pin!(stop)).await {
+        Either::Left((result, _)) => Some(result),
+        Either::Right(_) => None,
     }
 }

@@ -1,12 +1,13 @@
 //! Makes a backup while clients work.
 //!
-//! 1. Begin with an interrupted backup, with the previous one, or with nothing (`draft`). Check the files taken over.
+//! 1. Claim the location (`owner`). Begin with an interrupted backup, with the previous one, or with nothing (`draft`).
+//!    Check the files taken over.
 //! 2. Set a barrier, so that garbage collection keeps the versions that are still to be read. It expires soon unless it
 //!    is renewed, so a backup that dies leaves nothing behind for long.
 //! 3. Take a cut of the raw pairs, and with it the backup's timestamp (`cut`).
 //! 4. Bring every piece up to that timestamp (`export`). Raw pieces go first, because stores must keep their views.
 //!    The tenants of etcd's API go last, each at its revision of that time (`etcd`).
-//! 5. Write the manifest.
+//! 5. Stamp the manifest, and write it.
 //!
 //! If the cluster fails in step 4, the backup goes back to step 3 and keeps the pieces that it has. It does the same
 //! if a range is deleted before it was read, and then reads that range first.
@@ -24,17 +25,18 @@ use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::types::Ts;
 
-pub use crate::cluster::{Cluster, Reported};
+use crate::cluster::Cluster;
 use crate::cut::Cut;
 use crate::draft::Draft;
 use crate::encryption::sha256;
 use crate::error::{Error, Result};
-use crate::etcd::EtcdExporter;
+use crate::etcd::{EtcdExporter, tenant_of};
 use crate::export::{Exporter, Task};
 use crate::jobs::{Workers, in_turns};
 use crate::manifest::{File, Manifest, is_raw, spaces};
 use crate::meter::Meter;
 use crate::moment::Moment;
+use crate::owner::Owner;
 use crate::range::describe;
 use crate::repository::Repository;
 
@@ -87,19 +89,19 @@ pub fn create<'a>(
     meter: &'a Meter<'_>,
 ) -> LocalBoxFuture<'a, Result<Created>> {
     Box::pin(async move {
-        let (number, previous) = follow(repository, cluster.id()).await?;
-        let previous_ts = previous.as_ref().map(|previous| previous.ts);
-        let (draft_of, unfinished) =
-            ((number, cluster.id(), options.is_full), repository.unfinished().await?);
-        let unfinished = unfinished.filter(|it| (it.number, it.cluster_id, it.is_full) == draft_of);
+        let mut owner = Owner::claim(cluster, repository).await?;
+        let number = repository.numbers().await?.last().map_or(1, |last| last + 1);
+        let previous = repository.newest_whole(number - 1).await?;
+        let unfinished = resumable(repository, &owner, number, options).await?;
         let is_resumed = unfinished.is_some();
-        let mut draft = match (unfinished, previous) {
+        let mut draft = match (unfinished, &previous) {
             (Some(unfinished), _) => Draft::resumed(unfinished),
             (None, Some(previous)) if !options.is_full && previous.number + 1 == number => {
-                Draft::after(previous)
+                Draft::after(previous.clone())
             }
             _ => Draft::empty(number, cluster.id(), options.is_full),
         };
+
         // A backup by hand must not remove the barrier of the schedule.
         let kind = if options.is_scheduled { "scheduled-backup" } else { "backup" };
         let barrier = format!("{kind}-{}", &sha256(repository.location().as_bytes())[..8]);
@@ -110,25 +112,30 @@ pub fn create<'a>(
             repository,
             workers,
             meter,
-            barrier,
+            owner: &owner,
+            barrier: barrier.clone(),
             barrier_life,
             kept_from: 0,
             began: (cluster.client().timestamp().await?, cluster.client().transport().now()),
             deleted: RefCell::default(),
         };
-        draft.drop_corrupted(repository, options.verified_within, meter).await?;
+        draft.drop_corrupted(repository, previous.as_ref(), options.verified_within, meter).await?;
         run.hold_versions(&mut draft, options.is_scheduled).await?;
         let cut = run.read_all(&mut draft).await?;
         draft.progress_ts = run.now();
 
         // Asked last, so that it lists every keyspace that has data in the backup.
-        let manifest = draft.finish(cut.ts, cluster.about().await?);
+        let mut manifest = draft.finish(cut.ts, cluster.about().await?);
+        manifest.last_with_all_tenants = last_with_all_tenants(&manifest, previous.as_ref());
         for moment in [manifest.earliest(), manifest.ts] {
             Moment::new(repository, &manifest, moment)?;
         }
+        manifest.stamp = Some(owner.stamp_manifest().await?);
         repository.publish(&manifest).await?;
+
         // The backup is complete even if this fails. The old barrier then expires by itself.
-        let _ = cluster.set_barrier(run.barrier, cut.ts, options.next_within).await;
+        let _ = cluster.set_barrier(barrier, cut.ts, options.next_within).await;
+        let previous_ts = previous.map(|previous| previous.ts);
         let new = manifest.files().filter(|file| File::written_at(&file.name) > previous_ts);
         let new_bytes = new.map(|file| file.stored_bytes).sum();
         Ok(Created {
@@ -141,12 +148,26 @@ pub fn create<'a>(
     })
 }
 
-/// Returns the number of the next backup, and the newest manifest that is not corrupted.
-async fn follow(repository: &Repository, cluster_id: u64) -> Result<(u64, Option<Manifest>)> {
-    let Some(&last) = repository.numbers().await?.last() else { return Ok((1, None)) };
-    let previous = repository.newest_whole(last).await?;
-    repository.check_cluster(previous.as_ref().map(|it| it.cluster_id), cluster_id)?;
-    Ok((last + 1, previous))
+/// Returns the progress of an interrupted attempt at backup `number`, unless another history has made it.
+async fn resumable(
+    repository: &Repository,
+    owner: &Owner<'_>,
+    number: u64,
+    options: Options,
+) -> Result<Option<Manifest>> {
+    let Some(unfinished) = repository.unfinished().await? else { return Ok(None) };
+    let is_same_backup = unfinished.number == number && unfinished.is_full == options.is_full;
+    let is_usable = is_same_backup && owner.has_written(unfinished.origin()).await?;
+    Ok(is_usable.then_some(unfinished))
+}
+
+fn last_with_all_tenants(manifest: &Manifest, previous: Option<&Manifest>) -> Option<u64> {
+    let previous = previous.filter(|_| !manifest.unread_tenants.is_empty())?;
+    if previous.unread_tenants.is_empty() {
+        Some(previous.number)
+    } else {
+        previous.last_with_all_tenants
+    }
 }
 
 /// Steps 2 to 4.
@@ -155,6 +176,7 @@ struct Run<'a> {
     repository: &'a Repository,
     meter: &'a Meter<'a>,
     workers: &'a Workers,
+    owner: &'a Owner<'a>,
     /// The barrier's name, how long it lasts without renewal, and its timestamp.
     barrier: String,
     barrier_life: Duration,
@@ -180,6 +202,11 @@ impl Run<'_> {
         // If collection overtakes even this timestamp, the stores refuse to be read.
         self.kept_from = now.get();
         self.set_barrier().await.map(drop)
+    }
+
+    async fn save(&self, draft: &mut Draft) -> Result<()> {
+        let stamp = self.owner.stamp_draft().await?;
+        draft.save(self.repository, self.began.0.get(), stamp).await
     }
 
     /// Estimates the present timestamp.
@@ -210,7 +237,7 @@ impl Run<'_> {
             let Err(error) = result else { return Ok(cut) };
             cut.send_step(self.cluster.client(), Step::Release).await;
             // If the repository itself has failed, its first error is the one to report.
-            let _ = draft.save(self.repository, self.began.0.get()).await;
+            let _ = self.save(draft).await;
             attempts += 1;
             let attempts_max =
                 if let Error::Deleted(_) = error { DELETIONS_MAX } else { ATTEMPTS_MAX };
@@ -249,15 +276,20 @@ impl Run<'_> {
         let Run { cluster, repository, meter, .. } = *self;
         let (exporter, clock) =
             (EtcdExporter { cluster, repository, meter, ts }, cluster.client().transport());
-        let tenants = draft.etcd_tasks(cluster.etcd_tenants().await?);
+        let tenants =
+            draft.etcd_tasks(cluster.etcd_tenants().await?.into_iter().map(tenant_of).collect());
         meter.begin("reading etcd tenants", tenants.len());
-        let runs = stream::iter(&tenants).map(async |it| (it.id, exporter.run(it).await));
+        let runs = stream::iter(&tenants).map(async |tenant| (tenant, exporter.run(tenant).await));
         let (mut results, mut saved_at) = (runs.buffer_unordered(ETCD_PARALLEL), clock.now());
-        while let Some((id, tenant)) = results.next().await {
-            draft.record_etcd(id, tenant?);
+        while let Some((tenant, exported)) = results.next().await {
+            match exported {
+                // One tenant must not keep all other data from being backed up.
+                Err(Error::Cluster(error)) => draft.record_unread_etcd(tenant, error.to_string()),
+                exported => draft.record_etcd(tenant.id, exported?),
+            }
             meter.step();
             if clock.now() >= saved_at + ETCD_SAVE_INTERVAL {
-                draft.save(repository, self.began.0.get()).await?;
+                self.save(draft).await?;
                 saved_at = clock.now();
             }
         }
@@ -296,7 +328,7 @@ impl Run<'_> {
             }
             meter.step();
             if client.transport().now() >= saved_at + SAVE_INTERVAL {
-                draft.save(repository, self.began.0.get()).await?;
+                self.save(draft).await?;
                 saved_at = client.transport().now();
             }
         }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::is_before_end;
 use skerry_proto::types::Ts;
+use skerry_scheduler::state::history::Stamp;
 
 use crate::error::Result;
 use crate::export::{Exported, Past, Task};
@@ -36,6 +37,7 @@ pub(crate) struct Draft {
     retired: Vec<Piece>,
     gaps: Vec<Gap>,
     etcd_tenants: BTreeMap<u32, EtcdTenant>,
+    unread_tenants: BTreeMap<String, String>,
     corrupted: Vec<String>,
     verified_to: String,
     /// See [`Manifest::progress_ts`].
@@ -84,6 +86,7 @@ impl Draft {
             retired,
             gaps,
             etcd_tenants: unfinished.etcd_tenants.into_iter().map(|it| (it.id, it)).collect(),
+            unread_tenants: BTreeMap::new(),
             corrupted,
             verified_to,
             progress_ts,
@@ -99,6 +102,7 @@ impl Draft {
     pub(crate) async fn drop_corrupted(
         &mut self,
         repository: &Repository,
+        previous: Option<&Manifest>,
         parts: u64,
         meter: &Meter<'_>,
     ) -> Result<()> {
@@ -106,7 +110,8 @@ impl Draft {
         let files = self.pieces.values().chain(&self.retired).flat_map(Piece::files);
         let files = files.chain(self.etcd_tenants.values().flat_map(EtcdTenant::files)).collect();
         let corrupted =
-            verify_in_turn(repository, files, parts, &mut self.verified_to, meter).await?;
+            verify_in_turn(repository, files, previous, parts, &mut self.verified_to, meter)
+                .await?;
         self.pieces.retain(|_, piece| piece.files().all(|file| !corrupted.contains(&file.name)));
         self.etcd_tenants.retain(|_, it| it.files().all(|file| !corrupted.contains(&file.name)));
         self.since = self.since.filter(|_| corrupted.is_empty());
@@ -172,6 +177,7 @@ impl Draft {
 
     /// Keeps only the `listed` etcd tenants, and returns them with the parts that they have so far.
     pub(crate) fn etcd_tasks(&mut self, listed: Vec<EtcdTenant>) -> Vec<EtcdTenant> {
+        self.unread_tenants.clear();
         let mut before = std::mem::take(&mut self.etcd_tenants);
         for EtcdTenant { id, name, settings, .. } in listed {
             let known = before.remove(&id).unwrap_or_default();
@@ -187,8 +193,19 @@ impl Draft {
         self.whole_save = None;
     }
 
+    /// Keeps the tenant as an earlier backup has read it, if one has.
+    pub(crate) fn record_unread_etcd(&mut self, tenant: &EtcdTenant, reason: String) {
+        self.record_etcd(tenant.id, (tenant.revision > 0).then(|| tenant.clone()));
+        self.unread_tenants.insert(tenant.name.clone(), reason);
+    }
+
     /// Saves the progress of the run that began at `ts`.
-    pub(crate) async fn save(&mut self, repository: &Repository, ts: u64) -> Result<()> {
+    pub(crate) async fn save(
+        &mut self,
+        repository: &Repository,
+        ts: u64,
+        stamp: Stamp,
+    ) -> Result<()> {
         self.saves += 1;
         let (saves, increments_max) =
             (self.saves, self.pieces.len().div_ceil(PIECES_PER_INCREMENT) as u64);
@@ -208,7 +225,9 @@ impl Draft {
             },
         };
         let whole = whole.unwrap_or(saves);
-        repository.save_unfinished(saves - whole, &Manifest { ts, saves, ..saved }).await?;
+        repository
+            .save_unfinished(saves - whole, &Manifest { ts, saves, stamp: Some(stamp), ..saved })
+            .await?;
         self.whole_save = Some(whole);
         Ok(())
     }
@@ -225,6 +244,7 @@ impl Draft {
             retired: self.retired.clone(),
             gaps: self.gaps.clone(),
             etcd_tenants: self.etcd_tenants.values().cloned().collect(),
+            unread_tenants: self.unread_tenants.clone(),
             corrupted: self.corrupted.clone(),
             verified_to: self.verified_to.clone(),
             progress_ts: self.progress_ts,

@@ -8,7 +8,11 @@ pub enum Error {
     #[error(transparent)]
     Cluster(#[from] skerry_client::Error),
 
-    /// The folder, bucket or file did not.
+    /// The caller's certificate lacks the role for an admin call.
+    #[error("{0}")]
+    Denied(String),
+
+    /// The folder, bucket or file did not serve a request.
     #[error("{0}")]
     Storage(String),
 
@@ -20,15 +24,80 @@ pub enum Error {
     #[error("a range deletion has removed {0} while they were being read; try again")]
     Deleted(String),
 
+    /// This cluster may not write to the location.
+    #[error("{location} {reason}")]
+    NotOwner { location: String, reason: NotOwner },
+
+    /// Two things that would be combined are of different clusters, or of different branches of one.
+    #[error("{one} and {other} are of different histories")]
+    MixedHistories { one: String, other: String },
+
+    /// The standby has another writer now, or was promoted.
+    #[error("another command has taken over the standby")]
+    Deposed,
+
     /// The command cannot be carried out as given.
     #[error("{0}")]
     Refused(String),
+
+    /// Another error, with what the operator can do about it.
+    #[error("{cause}. {advice}")]
+    Advised { cause: Box<Error>, advice: String },
+}
+
+/// Each message continues the name of a location.
+#[derive(Debug, thiserror::Error)]
+pub enum NotOwner {
+    #[error("holds backups of cluster {found}, and this is cluster {own}; choose another location")]
+    OtherCluster { found: u64, own: u64 },
+
+    #[error(
+        "holds a history that this cluster lacks: the cluster was rolled back or rebuilt, or a copy of it has written \
+         there. Keep that location, which may have writes that are lost here, and back up to a new one"
+    )]
+    Diverged,
+
+    #[error(
+        "was last written while all stores had other hosts or directories. If this cluster is a copy, run `skerry ctl \
+         backup stop`. If it was moved, and the original will never start again, run `skerry ctl backup confirm-move`"
+    )]
+    Moved,
+
+    #[error(
+        "was closed when its standby, cluster {by_cluster_id}, was promoted; choose another location"
+    )]
+    Replaced { by_cluster_id: u64 },
+
+    #[error(
+        "ignores conditional writes (If-None-Match), so two writers would overwrite each other's backups; use a \
+         folder, or an object store that supports them"
+    )]
+    NoConditionalWrites,
 }
 
 impl Error {
     /// Whether the cluster may serve the same request a little later.
     pub fn is_temporary(&self) -> bool {
         use skerry_client::Error::{Busy, Conflict, Unknown};
-        matches!(self, Error::Cluster(Busy(_) | Conflict(_) | Unknown(_)) | Error::Deleted(_))
+        matches!(
+            self.cause(),
+            Error::Cluster(Busy(_) | Conflict(_) | Unknown(_)) | Error::Deleted(_)
+        )
+    }
+
+    /// Returns the error without any advice.
+    pub fn cause(&self) -> &Error {
+        match self {
+            Error::Advised { cause, .. } => cause.cause(),
+            error => error,
+        }
+    }
+
+    pub(crate) fn refused(reason: impl Into<String>) -> Error {
+        Error::Refused(reason.into())
+    }
+
+    pub(crate) fn with_advice(self, advice: impl Into<String>) -> Error {
+        Error::Advised { cause: Box::new(self), advice: advice.into() }
     }
 }

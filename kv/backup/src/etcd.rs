@@ -10,9 +10,12 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use prost::Message as _;
 use skerry_proto::backuppb::Record;
-use skerry_proto::etcdpb::{ExportRequest, ExportResponse, Load};
+use skerry_proto::etcd::DEFAULT_NAME;
+use skerry_proto::etcdpb::{ChangesRequest, ExportRequest, ExportResponse, Load};
+use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::cluster::etcd_tenants::EtcdSettings;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Admin, Cluster};
 use crate::error::{Error, Result};
 use crate::manifest::{EtcdPart, EtcdTenant, File};
 use crate::meter::Meter;
@@ -21,6 +24,16 @@ use crate::repository::Repository;
 /// Together they outlast an election, and the scheduler's hearing of it.
 const ATTEMPTS_MAX: u32 = 10;
 const PAUSE: Duration = Duration::from_millis(200);
+
+/// The revision of a restored or imported tenant follows the cluster's clock, faster than a tenant can be written. It
+/// counts from 2026, and so for 30 years stays within the 14 digits that Lua prints.
+const REVISIONS_PER_MS: i64 = 100;
+const REVISIONS_SINCE_MS: u64 = 1_767_225_600_000;
+/// For a clock that is far behind.
+const REVISION_MIN: i64 = 1_000_000_000;
+
+/// A tenant, with its revision if its leader has reported one. That is 0 until the tenant is loaded.
+pub(crate) type Reported = (EtcdTenant, Option<i64>);
 
 pub(crate) struct EtcdExporter<'a> {
     pub(crate) cluster: &'a dyn Cluster,
@@ -87,4 +100,87 @@ pub async fn read_part(repository: &Repository, part: &EtcdPart) -> Result<Load>
 pub fn parts_of(json: &[u8]) -> Result<Vec<EtcdPart>> {
     serde_json::from_slice(json)
         .map_err(|error| Error::Corrupted { file: "a segment".into(), reason: error.to_string() })
+}
+
+pub(crate) fn tenant_of(EtcdTenantShape { id, name, settings, .. }: EtcdTenantShape) -> EtcdTenant {
+    EtcdTenant { id, name, settings: serde_json::json!(settings), ..EtcdTenant::default() }
+}
+
+pub(crate) fn settings_of(json: &serde_json::Value) -> Result<EtcdSettings> {
+    let settings: Option<EtcdSettings> = serde_json::from_value(json.clone()).map_err(|error| {
+        Error::Corrupted { file: "the record of an etcd tenant".into(), reason: error.to_string() }
+    })?;
+    Ok(settings.unwrap_or_default())
+}
+
+/// Returns the tenants that are not being deleted.
+pub(crate) async fn living_tenants(cluster: &dyn Cluster) -> Result<Vec<EtcdTenantShape>> {
+    let mut tenants = cluster.etcd_tenants().await?;
+    tenants.retain(|tenant| tenant.state != "deleting");
+    Ok(tenants)
+}
+
+pub(crate) async fn reported_revisions(cluster: &dyn Cluster) -> Result<Vec<Reported>> {
+    let reported = |shape: EtcdTenantShape| {
+        let revision =
+            shape.revision.map(|revision| if shape.state == "loading" { 0 } else { revision });
+        (tenant_of(shape), revision)
+    };
+    Ok(living_tenants(cluster).await?.into_iter().map(reported).collect())
+}
+
+/// Whether this is the tenant that any request to the etcd port creates, even a health probe, and was never written.
+pub(crate) async fn is_unused_default(
+    cluster: &dyn Admin,
+    tenant: &EtcdTenantShape,
+) -> Result<bool> {
+    if tenant.name != DEFAULT_NAME || cluster.is_tenant_loading(tenant.id).await? {
+        return Ok(false);
+    }
+    // The revision that the scheduler knows may be a second old.
+    let request = ChangesRequest { tenant_id: tenant.id, revision: 1, fingerprint: 0 };
+    let changes = cluster.etcd_changes(request).await?;
+    Ok(!changes.needs_export && changes.revision <= 1)
+}
+
+/// Writes the files of a tenant to one that is not yet open.
+pub(crate) async fn load_parts(
+    cluster: &dyn Admin,
+    repository: &Repository,
+    tenant_id: u32,
+    parts: &[EtcdPart],
+    meter: &Meter<'_>,
+) -> Result<()> {
+    for part in parts {
+        cluster.load_tenant(tenant_id, read_part(repository, part).await?).await?;
+        meter.spend(part.file.bytes).await;
+        meter.step();
+    }
+    Ok(())
+}
+
+/// Ends the load of data of this `revision`.
+pub(crate) async fn open_tenant(cluster: &dyn Admin, tenant_id: u32, revision: i64) -> Result<()> {
+    let revision = first_revision(revision, cluster.client().timestamp().await?.physical_ms());
+    cluster.load_tenant(tenant_id, Load { revision, ..Load::default() }).await
+}
+
+/// Returns a revision that neither the source nor an earlier copy has reached, so that no client's cache passes for
+/// current.
+pub fn first_revision(of_source: i64, now_ms: u64) -> i64 {
+    let by_clock =
+        REVISION_MIN + now_ms.saturating_sub(REVISIONS_SINCE_MS) as i64 * REVISIONS_PER_MS;
+    if of_source < by_clock { by_clock } else { of_source.saturating_add(by_clock) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_source_that_is_ahead_of_the_clock_is_overtaken_too() {
+        let [early, late] =
+            [0, REVISIONS_SINCE_MS + 1].map(|now_ms| first_revision(1 << 50, now_ms));
+        assert_eq!([early - (1 << 50), late - early], [REVISION_MIN, REVISIONS_PER_MS]);
+    }
 }

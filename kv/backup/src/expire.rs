@@ -3,15 +3,23 @@
 //! A backup takes over files only from the one before it. So a file that is no newer than the oldest backup that stays,
 //! and that this backup does not name, is needed by no later backup either, finished or not. That also finds the files
 //! of backups that were interrupted. Manifests go first: an interruption here leaves only spare files.
+//!
+//! Nothing is deleted while the newest backup is damaged, because an older one may then be the only good copy.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use skerry_proto::types::Ts;
 
-use crate::error::Result;
+use crate::cluster::Call;
+use crate::error::{Error, Result};
 use crate::manifest::File;
+use crate::meter::Meter;
 use crate::moment::backup_for;
 use crate::repository::Repository;
+use crate::text::ts_before;
+use crate::verify::verify;
 
 /// Files that are deleted at once.
 const PARALLEL: usize = 16;
@@ -28,10 +36,20 @@ pub struct Expired {
 pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Result<Expired> {
     let numbers = repository.numbers().await?;
     let by_count = numbers.last().map_or(0, |last| last.saturating_sub(count.max(1) - 1));
-    let by_time = backup_for(repository, keep_from).await?.map_or(u64::MAX, |it| it.number);
-    let Some(oldest) = repository.newest_whole(by_count.min(by_time)).await? else {
+    let Some(newest) = repository.newest_whole(u64::MAX).await? else {
         return Ok(Expired { oldest: numbers.first().copied().unwrap_or(0), ..Expired::default() });
     };
+    // The log brings an unread tenant up to date only from the last backup that has read it.
+    let by_tenants = newest.last_with_all_tenants.unwrap_or(u64::MAX);
+    let by_time = backup_for(repository, keep_from).await?.map_or(u64::MAX, |it| it.number);
+    let Some(oldest) = repository.newest_whole(by_count.min(by_time).min(by_tenants)).await? else {
+        return Ok(Expired { oldest: numbers.first().copied().unwrap_or(0), ..Expired::default() });
+    };
+
+    let mut spare = repository.data_files().await?;
+    repository.check_is_of_owner(&newest.origin()).await.map_err(nothing_deleted)?;
+    repository.check_present(newest.files().collect(), &spare).await.map_err(nothing_deleted)?;
+
     let mut expired = Expired { oldest: oldest.number, ..Expired::default() };
     repository.note_oldest(oldest.number).await?;
     for number in numbers.into_iter().filter(|it| *it < oldest.number) {
@@ -39,7 +57,6 @@ pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Resu
         expired.backups += 1;
     }
     let needed: BTreeSet<&str> = oldest.files().map(|file| file.name.as_str()).collect();
-    let mut spare = repository.data_files().await?;
     spare.retain(|name, _| {
         File::written_at(name).is_some_and(|ts| ts <= oldest.ts) && !needed.contains(name.as_str())
     });
@@ -47,4 +64,30 @@ pub async fn expire(repository: &Repository, keep_from: u64, count: u64) -> Resu
     let deletions = stream::iter(spare.keys()).map(|name| repository.delete_data_file(name));
     deletions.buffer_unordered(PARALLEL).try_collect::<()>().await?;
     Ok(expired)
+}
+
+/// Deletes the backups that are more than `keep` older than the newest, once all files of that one have been read. A
+/// schedule need not read them, because it has just made that backup.
+pub fn verify_and_expire<'a>(
+    repository: &'a Repository,
+    keep: Duration,
+    now_ms: u64,
+    meter: &'a Meter<'_>,
+) -> Call<'a, Expired> {
+    Box::pin(async move {
+        let Some(newest) = repository.newest_whole(u64::MAX).await? else {
+            return Ok(Expired::default());
+        };
+        if let Some(error) = verify(repository, Some(newest.number), meter).await?.corrupted.pop() {
+            return Err(nothing_deleted(error));
+        }
+
+        // Either clock may be wrong, so take the one that deletes less.
+        let now_ms = now_ms.min(Ts::from(newest.ts).physical_ms());
+        expire(repository, ts_before(now_ms, keep), 1).await
+    })
+}
+
+fn nothing_deleted(error: Error) -> Error {
+    error.with_advice("Nothing was deleted, because an older backup may be the only good one; make a new backup first")
 }

@@ -147,7 +147,7 @@ async fn copy(
     let note = async |before: Checkpoint, (done, pairs)| {
         let reached = Checkpoint { done, pairs: before.pairs + pairs };
         if done > from.done {
-            scheduler.save(reached).await;
+            scheduler.save(reached);
         }
         Ok(reached)
     };

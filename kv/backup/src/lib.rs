@@ -5,6 +5,8 @@
 //! A [`Repository`] is a folder or a bucket. It holds numbered backups of one cluster, which share their data files:
 //!
 //! ```text
+//! owner                 the cluster that has claimed the location
+//! promoted              closes the location: a standby has replaced that cluster
 //! backups/000007        the manifest of backup 7: JSON, then its SHA-256
 //! data/TS-SHA256        records, compressed; TS is the timestamp of the backup that wrote the file
 //! unfinished            the manifest of an interrupted backup, as far as it got
@@ -36,19 +38,22 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | `error`, `planted`, `meter` | the errors; the bugs that a test plants; progress and its rate |
+//! | `error`, `planted`, `meter`, `text` | the errors; the bugs that a test plants; progress and its rate; messages |
 //! | `manifest`, `encryption` | the contents of a backup; its key |
-//! | `repository`, `range`, `cluster` | the folder or bucket; ranges of keys; the interface to the cluster |
-//! | `cut`, `pages` | the raw pairs' moment; read one file of a piece, and skip what has not changed |
+//! | `repository`, `range` | the folder or bucket; ranges of keys |
+//! | `history`, `cut`, `pages` | whose history a location holds; the raw pairs' moment; read one file of a piece |
 //! | `moment`, `target` | read the pairs of one moment; write pairs to a cluster |
 //! | `access` | what a store needs to open a repository |
 //! | `jobs` | has stores write and read the files in an object store |
+//! | `cluster` | the interface to the cluster |
+//! | `owner` | keeps a cluster from extending the history of another |
 //! | `export`, `etcd` | back up one piece; one tenant of etcd's API |
 //! | `log` | records all changes between backups, and replays them |
-//! | `verify`, `expire` | check and delete backups, without a cluster |
-//! | `draft` | the manifest of a backup under way |
+//! | `verify`, `inspect` | check backups; find the recovery point. Neither needs a cluster |
+//! | `draft`, `expire` | the manifest of a backup under way; delete old backups |
 //! | `create`, `restore`, `import` | make a backup; restore one; copy from another cluster |
-//! | `serve`, `plain` | run a job on a store; copy from and to lines of JSON |
+//! | `service`, `serve`, `plain` | run the schedule; run a job on a store; copy from and to lines of JSON |
+//! | `standby` | follows the log in a second cluster, and promotes that |
 //!
 //! # Invariants
 //!
@@ -69,7 +74,7 @@
 //! without optimisation in a development build of the command line.
 
 pub mod access;
-mod cluster;
+pub mod cluster;
 pub mod create;
 mod cut;
 mod draft;
@@ -78,12 +83,15 @@ mod error;
 pub mod etcd;
 pub mod expire;
 mod export;
+pub mod history;
 pub mod import;
+pub mod inspect;
 pub mod jobs;
 pub mod log;
 pub mod manifest;
 pub mod meter;
 pub mod moment;
+mod owner;
 mod pages;
 pub mod plain;
 pub mod planted;
@@ -91,12 +99,15 @@ pub mod range;
 pub mod repository;
 pub mod restore;
 pub mod serve;
+pub mod service;
+pub mod standby;
 pub mod target;
 #[cfg(test)]
 mod tests;
+pub mod text;
 pub mod verify;
 
-pub use error::{Error, Result};
+pub use error::{Error, NotOwner, Result};
 pub use manifest::Manifest;
 pub use meter::Meter;
 pub use moment::Moment;

@@ -8,6 +8,11 @@ use serde::{Deserialize, Serialize};
 use skerry_proto::backuppb::{Space, Span, Sum};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
+use skerry_scheduler::state::backup::OnlineSettings;
+use skerry_scheduler::state::history::Stamp;
+
+use crate::error::Error;
+use crate::text::some_of;
 
 /// The number of this format. A manifest with a higher one is refused.
 pub const FORMAT: u32 = 4;
@@ -21,6 +26,8 @@ pub struct Manifest {
     /// Backups are numbered from 1, without gaps.
     pub number: u64,
     pub cluster_id: u64,
+    /// Its place in the history of that cluster. Version 0.1.0 writes none.
+    pub stamp: Option<Stamp>,
     /// The timestamp of the backup.
     pub ts: u64,
     /// The timestamp of the backup before, if every moment since then can be restored.
@@ -37,6 +44,10 @@ pub struct Manifest {
     /// By id.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub etcd_tenants: Vec<EtcdTenant>,
+    /// The tenants that could not be read, by name, each with the reason. They are as of an earlier backup, or missing.
+    pub unread_tenants: BTreeMap<String, String>,
+    /// Only with unread tenants: the number of the last backup that had none.
+    pub last_with_all_tenants: Option<u64>,
     /// The names of the files that this backup could not take over. It has read their keys anew.
     #[serde(rename = "damaged")]
     pub corrupted: Vec<String>,
@@ -81,6 +92,7 @@ pub struct About {
     pub lacks_deletion_records: bool,
     /// The scheduler's settings and placement rules, for people to read.
     pub settings: serde_json::Value,
+    pub online_settings: OnlineSettings,
 }
 
 /// A range of keys in one space, with all that is needed to restore it at any moment from `from` to `until`.
@@ -139,6 +151,16 @@ pub struct EtcdPart {
     pub file: File,
 }
 
+impl KeyspaceSettings {
+    /// The states that a keyspace goes through.
+    pub const STATES: [&str; 4] = ["ENABLED", "DISABLED", "ARCHIVED", "TOMBSTONE"];
+
+    /// Whether the keyspace can never be enabled again.
+    pub fn is_archived(&self) -> bool {
+        !Self::STATES[..2].contains(&self.state.as_str())
+    }
+}
+
 impl EtcdTenant {
     pub fn files(&self) -> impl Iterator<Item = &File> {
         self.parts.iter().map(|part| &part.file)
@@ -158,6 +180,19 @@ impl Manifest {
     pub fn files(&self) -> impl Iterator<Item = &File> {
         let of_etcd = self.etcd_tenants.iter().flat_map(EtcdTenant::files);
         self.pieces.iter().chain(&self.retired).flat_map(Piece::files).chain(of_etcd)
+    }
+
+    /// Fails if the backup was completed without reading some of etcd's tenants.
+    pub fn check_has_all_tenants(&self) -> Result<(), Error> {
+        if self.unread_tenants.is_empty() {
+            return Ok(());
+        }
+        let tenants = self.unread_tenants.iter().map(|(name, reason)| format!("{name} ({reason})"));
+        Err(Error::Refused(format!(
+            "backup {} has all other keys, but not the present state of these etcd tenants: {}",
+            self.number,
+            some_of(tenants)
+        )))
     }
 
     pub fn etcd_keys(&self) -> u64 {

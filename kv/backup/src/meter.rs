@@ -43,6 +43,14 @@ impl<'a> Meter<'a> {
         }
     }
 
+    /// Returns a meter with the same rate limit that reports nothing.
+    pub(crate) fn without_reports(&self) -> Meter<'a> {
+        match &self.limit {
+            Some((clock, limit)) => Meter::silent().limited(*clock, limit.bytes_per_second()),
+            None => Meter::silent(),
+        }
+    }
+
     pub fn begin(&self, stage: &'static str, steps: usize) {
         self.change(|progress| {
             *progress = Progress { stage, all: steps as u64, done: 0, bytes: 0 }

@@ -21,4 +21,14 @@ pub enum Planted {
     LostFileOverlooked,
     /// The log moves its barrier before it has stored the segment.
     BarrierBeforeSegment,
+    /// Neither writers nor readers check whose history a location holds.
+    OwnerUnchecked,
+    /// A standby that restarts erases its data before it has read the new backup.
+    EraseBeforeVerify,
+    /// The inspection of a location looks only at the last segment.
+    GapOverlooked,
+    /// A promotion does not finish the step that the standby was applying.
+    JournalIgnored,
+    /// A standby is promoted without closing the location.
+    PromotionUnrecorded,
 }

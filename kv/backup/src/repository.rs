@@ -16,7 +16,9 @@ use object_store::local::LocalFileSystem;
 use object_store::memory::InMemory;
 use object_store::path::Path;
 use object_store::prefix::PrefixStore;
-use object_store::{GetResult, GetResultPayload, ObjectStore, ObjectStoreExt as _, PutMode};
+use object_store::{
+    GetResult, GetResultPayload, ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode,
+};
 use prost::Message as _;
 use skerry_proto::backuppb::{Record, Records};
 use url::Url;
@@ -43,8 +45,33 @@ const CHECKSUM_LINE_BYTES: usize = 65;
 /// No byte of LZ4 stands for more bytes than this.
 const EXPANSION_MAX: usize = 255;
 
-/// The sizes of files by name.
-pub type Listing = BTreeMap<String, u64>;
+/// Files by name.
+pub type Listing = BTreeMap<String, Listed>;
+
+/// What an object store says about a file without reading it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Listed {
+    pub bytes: u64,
+    /// By the object store's clock.
+    pub(crate) modified_ms: i64,
+    /// Changes when the file is written again.
+    pub(crate) fingerprint: u64,
+}
+
+impl Listed {
+    fn of(object: &ObjectMeta) -> Listed {
+        let modified_ms = object.last_modified.timestamp_millis();
+        let mut digest = crc64fast::Digest::new();
+        digest.write(
+            format!("{} {} {modified_ms} {:?}", object.location, object.size, object.e_tag)
+                .as_bytes(),
+        );
+        Listed { bytes: object.size, modified_ms, fingerprint: digest.sum64() }
+    }
+}
+
+/// The newest manifest that was read, and the state of its file before that.
+pub(crate) type ManifestCache = Arc<Mutex<Option<(Listed, Manifest)>>>;
 
 /// Runs a function on another thread. The future is ready when it has returned.
 pub type Threads = fn(Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
@@ -53,10 +80,12 @@ pub type Threads = fn(Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()>;
 pub struct Repository {
     pub(crate) store: Arc<dyn ObjectStore>,
     location: String,
+    canonical_location: String,
     pub(crate) key: Option<Arc<Key>>,
     threads: Option<Threads>,
     /// The CRC of each data file that has matched its SHA-256. A restore reads files twice, and a CRC costs far less.
     verified: Arc<Mutex<BTreeMap<String, u64>>>,
+    manifest_cache: Option<ManifestCache>,
 }
 
 impl Repository {
@@ -74,7 +103,7 @@ impl Repository {
         };
         let store: Arc<dyn ObjectStore> = match folder_of(location) {
             Some(folder) if !std::path::Path::new(folder).is_dir() => {
-                return Err(Error::Refused(format!("there is no folder {folder}")));
+                return Err(Error::Storage(format!("there is no folder {folder}")));
             }
             Some(folder) => {
                 let store = LocalFileSystem::new_with_prefix(folder).map_err(|it| refused(&it))?;
@@ -98,13 +127,21 @@ impl Repository {
                 Arc::new(PrefixStore::new(store, prefix))
             }
         };
-        Ok(Repository {
+        let canonical_location = canonical(location.trim_end_matches('/'));
+        Ok(Repository { canonical_location, ..Repository::with_store(store, location) })
+    }
+
+    /// Uses any object store. `location` names it in messages.
+    pub fn with_store(store: Arc<dyn ObjectStore>, location: &str) -> Repository {
+        Repository {
             store,
             location: location.trim_end_matches('/').to_string(),
+            canonical_location: location.to_string(),
             key: None,
             threads: None,
             verified: Arc::default(),
-        })
+            manifest_cache: None,
+        }
     }
 
     /// Like [`Repository::open`], but creates a missing folder. Only its owner may read it.
@@ -118,13 +155,7 @@ impl Repository {
 
     /// Returns an empty repository for tests and the simulator.
     pub fn in_memory() -> Repository {
-        Repository {
-            store: Arc::new(InMemory::new()),
-            location: "memory".to_string(),
-            key: None,
-            threads: None,
-            verified: Arc::default(),
-        }
+        Repository::with_store(Arc::new(InMemory::new()), "memory")
     }
 
     /// Encrypts all that is written, and refuses backups that have another key or none.
@@ -137,16 +168,24 @@ impl Repository {
         Repository { threads: Some(threads), ..self }
     }
 
+    pub(crate) fn with_manifest_cache(self, cache: ManifestCache) -> Repository {
+        Repository { manifest_cache: Some(cache), ..self }
+    }
+
     pub fn location(&self) -> &str {
         &self.location
+    }
+
+    /// Like [`Repository::location`], but the same for all paths of a folder.
+    pub(crate) fn canonical_location(&self) -> &str {
+        &self.canonical_location
     }
 
     /// Returns the numbers of the backups, in order. Some may have been deleted a moment ago.
     pub async fn numbers(&self) -> Result<Vec<u64>> {
         let names = self.list(MANIFESTS).await?;
         let mut known: Vec<u64> = names.keys().filter_map(|name| name.parse().ok()).collect();
-        let noted = self.get(&OLDEST.into()).await?;
-        if let Some(oldest) = noted.and_then(|it| std::str::from_utf8(&it).ok()?.parse().ok())
+        if let Some(oldest) = self.noted_oldest().await?
             && !known.contains(&oldest)
             && self.get(&manifest_path(oldest)).await?.is_some()
         {
@@ -165,6 +204,29 @@ impl Repository {
 
     /// Returns the manifest of a backup, or `None` if there is no such backup.
     pub async fn manifest(&self, number: u64) -> Result<Option<Manifest>> {
+        let Some(cache) = &self.manifest_cache else { return self.download_manifest(number).await };
+        let Some(file) = self.stat(&manifest_path(number)).await? else { return Ok(None) };
+        if let Some((known, manifest)) = &*cache.lock().expect("no holder panics")
+            && *known == file
+        {
+            return Ok(Some(manifest.clone()));
+        }
+
+        let manifest = self.download_manifest(number).await?;
+        *cache.lock().expect("no holder panics") =
+            manifest.clone().map(|manifest| (file, manifest));
+        Ok(manifest)
+    }
+
+    pub(crate) async fn has_manifest(&self, number: u64) -> Result<bool> {
+        Ok(self.stat(&manifest_path(number)).await?.is_some())
+    }
+
+    pub(crate) fn missing_manifest(&self, number: u64) -> Error {
+        self.corrupted(&manifest_path(number), "it is missing")
+    }
+
+    async fn download_manifest(&self, number: u64) -> Result<Option<Manifest>> {
         let path = manifest_path(number);
         match self.read_manifest(&path).await? {
             Some(found) if found.number != number => {
@@ -231,23 +293,18 @@ impl Repository {
 
     /// Writes a file that does not exist. Returns `false` if it does, with another content.
     pub(crate) async fn create(&self, path: &Path, content: Bytes) -> Result<bool> {
-        match self.store.put_opts(path, content.clone().into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(true),
-            // The store's client repeats a write whose response was lost.
-            Err(object_store::Error::AlreadyExists { .. }) => {
-                Ok(self.get(path).await? == Some(content))
-            }
-            Err(error) => Err(self.failed("write", path, &error)),
-        }
+        // The store's client repeats a write whose response was lost.
+        Ok(self.put_if_absent(path, content.clone()).await?
+            || self.get(path).await? == Some(content))
     }
 
-    /// Fails if a file that was `found` here is of another cluster.
-    pub(crate) fn check_cluster(&self, found: Option<u64>, cluster_id: u64) -> Result<()> {
-        let Some(other) = found.filter(|it| *it != cluster_id) else { return Ok(()) };
-        Err(Error::Refused(format!(
-            "{} holds backups of cluster {other}, and this is cluster {cluster_id}; choose another place",
-            self.location
-        )))
+    /// Returns `false` if the file exists.
+    pub(crate) async fn put_if_absent(&self, path: &Path, content: Bytes) -> Result<bool> {
+        match self.store.put_opts(path, content.into(), PutMode::Create.into()).await {
+            Ok(_) => Ok(true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(error) => Err(self.failed("write", path, &error)),
+        }
     }
 
     /// Returns the progress of an interrupted backup. A corrupted record of it only costs that progress.
@@ -263,6 +320,7 @@ impl Repository {
                 |it: &Manifest| (it.ts, it.saves) == (all.ts, all.saves.wrapping_add(increment));
             let Some(next) = read(increment).await?.filter(follows) else { break };
             (all.since, all.progress_ts) = (next.since, next.progress_ts);
+            all.stamp = next.stamp;
             // A draft lets a later piece replace an earlier one.
             all.pieces.extend(next.pieces);
             all.retired.extend(next.retired);
@@ -349,8 +407,8 @@ impl Repository {
 
     /// Whether a data file is there in its full size. A listing of [`Repository::data_files`] saves the request.
     pub async fn has(&self, file: &File, listing: &Listing) -> Result<bool> {
-        if let Some(bytes) = listing.get(&file.name) {
-            return Ok(*bytes == file.stored_bytes);
+        if let Some(listed) = listing.get(&file.name) {
+            return Ok(listed.bytes == file.stored_bytes);
         }
         match self.checked(file).await {
             Err(Error::Corrupted { .. }) => Ok(false),
@@ -358,8 +416,38 @@ impl Repository {
         }
     }
 
+    /// Like [`Repository::has`], but fails for the first file that is not there.
+    pub(crate) async fn check_present(&self, files: Vec<&File>, listing: &Listing) -> Result<()> {
+        for file in files {
+            if listing.get(&file.name).is_none_or(|listed| listed.bytes != file.stored_bytes) {
+                self.checked(file).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the files of a backup that may have been written after its manifest.
+    pub(crate) async fn changed_files<'a>(
+        &self,
+        manifest: &'a Manifest,
+        listing: &Listing,
+    ) -> Result<Vec<&'a File>> {
+        let published = self.stat(&manifest_path(manifest.number)).await?;
+        let published_ms = published.map_or(i64::MAX, |listed| listed.modified_ms);
+        let is_changed = |file: &&File| {
+            listing.get(&file.name).is_some_and(|listed| listed.modified_ms >= published_ms)
+        };
+        Ok(manifest.files().filter(is_changed).collect())
+    }
+
     pub async fn delete_data_file(&self, name: &str) -> Result<()> {
         self.delete(&data_path(name)).await
+    }
+
+    /// Returns the number below which backups have expired, if any have.
+    pub(crate) async fn noted_oldest(&self) -> Result<Option<u64>> {
+        let noted = self.get(&OLDEST.into()).await?;
+        Ok(noted.and_then(|text| str::from_utf8(&text).ok()?.parse().ok()))
     }
 
     /// Leaves a hint at where the numbers will begin.
@@ -462,7 +550,9 @@ impl Repository {
         let listed = listed.map_err(|error| self.failed("list", &folder, &error))?;
         Ok(listed
             .iter()
-            .filter_map(|it| Some((it.location.filename()?.to_string(), it.size)))
+            .filter_map(|object| {
+                Some((object.location.filename()?.to_string(), Listed::of(object)))
+            })
             .collect())
     }
 
@@ -474,10 +564,10 @@ impl Repository {
         }
     }
 
-    /// Returns a text that changes with the file, if there is one.
-    pub(crate) async fn entity_tag(&self, path: &Path) -> Result<Option<String>> {
+    /// Returns `None` if there is no such file.
+    pub(crate) async fn stat(&self, path: &Path) -> Result<Option<Listed>> {
         match self.store.head(path).await {
-            Ok(found) => Ok(found.e_tag),
+            Ok(found) => Ok(Some(Listed::of(&found))),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(error) => Err(self.failed("read", path, &error)),
         }
@@ -528,6 +618,12 @@ async fn content_of(found: GetResult) -> object_store::Result<Bytes> {
 /// Returns the folder that a location names, or `None` for the URL of an object store.
 pub fn folder_of(location: &str) -> Option<&str> {
     location.strip_prefix("file://").or(Some(location).filter(|it| !it.contains("://")))
+}
+
+/// Returns the absolute path of a folder or file without links, and any other location as it is.
+pub fn canonical(location: &str) -> String {
+    let path = folder_of(location).and_then(|path| std::fs::canonicalize(path).ok());
+    path.map_or(location.to_string(), |path| path.display().to_string())
 }
 
 /// Parses the URL of an object store. It may not hold secrets, because it is shown and stored.

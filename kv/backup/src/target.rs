@@ -72,7 +72,7 @@ pub trait Scheduler {
     fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()>;
 
     /// Called after every step.
-    fn save(&self, checkpoint: Checkpoint) -> LocalBoxFuture<'_, ()>;
+    fn save(&self, checkpoint: Checkpoint);
 }
 
 /// Splits regions off near these keys, and scatters them. A raw key itself is no boundary for transactional clients.

@@ -1,4 +1,4 @@
-//! Checks backups without a cluster: every manifest, and every data file against its checksum.
+//! Checks backups without a cluster: that none is missing, that all are of one history, and every file's checksum.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,8 @@ use futures_util::future::LocalBoxFuture;
 use futures_util::stream::{self, StreamExt as _};
 
 use crate::error::{Error, Result};
-use crate::manifest::File;
+use crate::history::Origin;
+use crate::manifest::{File, Manifest};
 use crate::meter::Meter;
 use crate::moment::Moment;
 use crate::repository::Repository;
@@ -22,7 +23,7 @@ pub struct Verified {
     pub files: usize,
     pub segments: usize,
     pub stored_bytes: u64,
-    /// One [`Error::Corrupted`] for each file that is.
+    /// One error for each file that is missing, corrupted, or of another history.
     pub corrupted: Vec<Error>,
 }
 
@@ -33,26 +34,9 @@ pub fn verify<'a>(
     meter: &'a Meter<'_>,
 ) -> LocalBoxFuture<'a, Result<Verified>> {
     Box::pin(async move {
-        let numbers = match number {
-            Some(number) => vec![number],
-            None => repository.numbers().await?,
-        };
-        let (mut verified, mut files) = (Verified::default(), BTreeSet::new());
-        let mut oldest_ts = None;
-        for number in numbers {
-            let checked = async {
-                let Some(manifest) = repository.manifest(number).await? else { return Ok(0) };
-                oldest_ts.get_or_insert(manifest.ts);
-                files.extend(manifest.files().cloned());
-                Moment::new(repository, &manifest, manifest.earliest())?;
-                Moment::new(repository, &manifest, manifest.ts).map(|_| 1)
-            };
-            match checked.await {
-                Ok(count) => verified.backups += count,
-                Err(error @ Error::Corrupted { .. }) => verified.corrupted.push(error),
-                Err(error) => return Err(error),
-            }
-        }
+        let mut verified = Verified::default();
+        let Manifests { files, origins, oldest_ts } =
+            read_manifests(repository, number, &mut verified).await?;
         if verified.backups == 0 && verified.corrupted.is_empty() {
             // Nothing to check is no success. This has the words for it.
             repository.find(number).await?;
@@ -62,17 +46,82 @@ pub fn verify<'a>(
         let corrupted = corrupted_among(repository, files.iter().collect(), meter).await?;
         verified.corrupted.extend(corrupted.into_iter().map(|(_, error)| error));
         if let Some(ts) = oldest_ts.filter(|_| number.is_none()) {
-            verified.segments = repository.verify_log(ts, &mut verified.corrupted, meter).await?;
+            verified.segments =
+                repository.verify_log(ts, &origins, &mut verified.corrupted, meter).await?;
         }
         Ok(verified)
     })
 }
 
+/// What the manifests name.
+#[derive(Default)]
+struct Manifests {
+    files: BTreeSet<File>,
+    origins: Vec<Origin>,
+    oldest_ts: Option<u64>,
+}
+
+impl Verified {
+    /// Keeps an error that is a finding, and returns any other.
+    fn note<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) => {
+                self.corrupted.push(error);
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
+    }
+}
+
+async fn read_manifests(
+    repository: &Repository,
+    only: Option<u64>,
+    verified: &mut Verified,
+) -> Result<Manifests> {
+    let mut numbers: Vec<u64> = only.into_iter().collect();
+    let mut owner = None;
+    if only.is_none() {
+        owner = verified.note(repository.owner().await)?.flatten();
+        numbers = repository.numbers().await?;
+        // The backup before the first must have expired.
+        if let Some(&first) = numbers.first() {
+            numbers.insert(0, first.saturating_sub(1));
+        }
+    }
+
+    let mut found = Manifests::default();
+    for number in numbers {
+        let Some(read) = verified.note(repository.manifest(number).await)? else { continue };
+        let Some(manifest) = read else {
+            // An expiry leaves its hint before it deletes, so the hint is read afterwards.
+            if only.is_none() && number >= repository.noted_oldest().await?.unwrap_or(1) {
+                verified.corrupted.push(repository.missing_manifest(number));
+            }
+            continue;
+        };
+
+        let origin = manifest.origin();
+        let checked = (owner.iter().chain(found.origins.last()))
+            .try_for_each(|other| origin.check_same_history(other))
+            .and_then(|()| Moment::new(repository, &manifest, manifest.earliest()))
+            .and_then(|_| Moment::new(repository, &manifest, manifest.ts));
+        verified.backups += usize::from(verified.note(checked)?.is_some());
+
+        found.oldest_ts.get_or_insert(manifest.ts);
+        found.files.extend(manifest.files().cloned());
+        found.origins.push(origin);
+    }
+    Ok(found)
+}
+
 /// Checks the files that a backup is about to take over: that all are there, and the checksums of one in `parts`.
-/// Those take turns, in the order of their checksums after `verified_to`. Returns the names of the corrupted ones.
+/// Those take turns, in the order of their checksums after `verified_to`. Those that have changed since the
+/// `previous` backup do not wait for their turn. Returns the names of the corrupted ones.
 pub(crate) async fn verify_in_turn(
     repository: &Repository,
     mut files: Vec<&File>,
+    previous: Option<&Manifest>,
     parts: u64,
     verified_to: &mut String,
     meter: &Meter<'_>,
@@ -82,10 +131,16 @@ pub(crate) async fn verify_in_turn(
     let mut budget = SHARE_BYTES_MIN.max(all.div_ceil(parts.max(1)));
     let (listing, mut share, mut corrupted) =
         (repository.data_files().await?, Vec::new(), BTreeSet::new());
+    let changed: BTreeSet<&File> = match previous {
+        Some(previous) => repository.changed_files(previous, &listing).await?.into_iter().collect(),
+        None => BTreeSet::new(),
+    };
     for file in files {
         if budget > 0 {
             budget = budget.saturating_sub(file.stored_bytes);
             *verified_to = file.checksum().to_string();
+            share.push(file);
+        } else if changed.contains(file) {
             share.push(file);
         } else if !repository.has(file, &listing).await? {
             corrupted.insert(file.name.clone());

@@ -19,7 +19,7 @@ use self::answer::Answer;
 use self::pairs::REGIONS_MAX;
 use crate::error::{Error, Result};
 use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, schedulers};
-use crate::http::Http;
+use crate::http::{Http, http_client};
 use crate::process::say;
 use crate::security::{self, CERTS_VARIABLE, dialer};
 use crate::text::{escape, escape_briefly, table};
@@ -29,7 +29,6 @@ mod answering;
 mod backup;
 mod balancer;
 mod behind;
-mod checkpoint;
 mod diagnose;
 mod etcd;
 mod events;
@@ -162,7 +161,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     let is_json = arguments.json;
     let mut verdict = Ok(());
     let answer = runtime.block_on(async {
-        let http = Http::new(addresses.clone());
+        let http = http_client(addresses.clone());
         let scheduler = SchedulerClient::connect_with(&addresses, dialer());
         match arguments.command {
             Command::Store(Stores { command }) => {

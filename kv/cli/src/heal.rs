@@ -39,7 +39,7 @@ use slog::{Logger, error, warn};
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 
-use crate::http::{Http, decoded};
+use crate::http::{decoded, http_client};
 
 /// Holds the text of the error.
 const NOTE: &str = "DAMAGED";
@@ -67,7 +67,7 @@ pub(crate) async fn start_store(
         raise_alarm(error);
     }
     if let Ok(Some(node)) = &started {
-        node.run_backup_jobs(crate::backup::worker::start);
+        node.run_backup_jobs(skerry_admin::worker::start);
     }
     started
 }
@@ -182,7 +182,7 @@ impl Healer<'_> {
                 "Another store was probably started from an old copy, and this one has stopped. {advice}"
             ),
         };
-        let http = Http::new(self.config.server.schedulers());
+        let http = http_client(self.config.server.schedulers());
         let raise = async {
             while http.post(paths::ALARMS, &alarm).await.is_err() {
                 tokio::time::sleep(PAUSE).await;
@@ -201,7 +201,7 @@ impl Healer<'_> {
         corruption: &str,
     ) -> Result<()> {
         let (http, path) = (
-            Http::new(self.config.server.schedulers()),
+            http_client(self.config.server.schedulers()),
             paths::with(paths::STORE_CORRUPTION, store_id.get()),
         );
         let (mut fewest, mut since) = (usize::MAX, SystemClock.monotonic());

@@ -1,29 +1,17 @@
-//! A minimal HTTP client for the scheduler's JSON API and the stores' status pages, with one connection per request.
-//!
-//! It speaks HTTP/1.0, where a response ends when the connection closes, so no client library is needed.
+//! The scheduler's JSON interface and the stores' status pages, with the certificates of this process.
 
-use std::io::ErrorKind;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
-
-use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use serde::de::{self, DeserializeOwned};
-use serde::{Deserialize, Deserializer, Serialize};
-use serde_json::{Value, json};
-use skerry_scheduler::api::paths::{self, PREFIX, PREFIX_OF_KEYSPACES};
-use skerry_scheduler::api::requests::Split;
-use skerry_scheduler::api::shapes::{
-    ErrorShape, MemberHealth, SplitOutcome, StoreShape, StoresShape,
-};
-use skerry_security::{Connection, Dialer};
+pub use skerry_admin::http::{Http, WithJson, decoded};
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::shapes::MemberHealth;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
-const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// A query that has no answer after this time is also sent to the next scheduler.
-const NEXT_AFTER: Duration = Duration::from_secs(1);
+/// Returns a client of the schedulers at these addresses.
+pub fn http_client(addresses: Vec<String>) -> Http {
+    Http::new(addresses, dialer())
+}
 
 /// The body of a store's status page.
 pub async fn page(address: &str, path: &str) -> std::io::Result<String> {
@@ -50,231 +38,6 @@ async fn response(address: &str, path: &str) -> std::io::Result<(String, String)
     Ok((head.to_string(), body.to_string()))
 }
 
-/// A response together with its JSON, so that `--json` also prints the fields that this release does not know.
-#[derive(Default, Serialize)]
-#[serde(transparent)]
-pub struct WithJson<T> {
-    #[serde(skip)]
-    pub(crate) shape: T,
-    pub(crate) json: Value,
-}
-
-impl<'de, T: DeserializeOwned> Deserialize<'de> for WithJson<T> {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> std::result::Result<Self, D::Error> {
-        let json = Value::deserialize(from)?;
-        Ok(WithJson { shape: decoded(json.clone()).map_err(de::Error::custom)?, json })
-    }
-}
-
-/// Reads a response as its type. A field that is null counts as missing: PD writes an empty list so.
-pub(crate) fn decoded<T: DeserializeOwned>(mut json: Value) -> Result<T> {
-    T::deserialize(&json).or_else(|_| {
-        remove_nulls(&mut json);
-        Ok(T::deserialize(&json)?)
-    })
-}
-
-fn remove_nulls(json: &mut Value) {
-    match json {
-        Value::Object(fields) => {
-            fields.retain(|_, value| !value.is_null());
-            fields.values_mut().for_each(remove_nulls);
-        }
-        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
-        _ => {}
-    }
-}
-
-/// The JSON interface of the schedulers at these addresses.
-pub struct Http {
-    addresses: Vec<String>,
-    dialer: Dialer,
-    /// The index of the address that answered the last query.
-    preferred: AtomicUsize,
-    /// Named in every change, unless it is 0.
-    pub(crate) standby_writer: u64,
-}
-
-impl Http {
-    /// A change goes to the first address that accepts a connection, a query to the first that answers it.
-    pub fn new(addresses: Vec<String>) -> Http {
-        Http { addresses, dialer: dialer(), preferred: 0.into(), standby_writer: 0 }
-    }
-
-    /// For a cluster with other certificates than this process uses.
-    pub(crate) fn dialing(self, dialer: Dialer) -> Http {
-        Http { dialer, ..self }
-    }
-
-    pub async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decoded(self.query(&format!("{PREFIX}{path}")).await?)
-    }
-
-    /// Most changes return a sentence. Other responses are for `decoded`.
-    pub async fn post(&self, path: &str, body: &impl Serialize) -> Result<Value> {
-        self.change("POST", &format!("{PREFIX}{path}"), Some(&json!(body))).await
-    }
-
-    pub async fn delete(&self, path: &str) -> Result<Value> {
-        self.change("DELETE", &format!("{PREFIX}{path}"), None).await
-    }
-
-    /// Like [`Http::get`], for the paths of keyspaces, which are in version 2 of the API.
-    pub(crate) async fn of_keyspaces<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decoded(self.query(&format!("{PREFIX_OF_KEYSPACES}{path}")).await?)
-    }
-
-    pub(crate) async fn change_keyspace(
-        &self,
-        method: &str,
-        path: &str,
-        body: &impl Serialize,
-    ) -> Result<()> {
-        self.change(method, &format!("{PREFIX_OF_KEYSPACES}{path}"), Some(&json!(body)))
-            .await
-            .map(drop)
-    }
-
-    /// Returns a part of the data behind the scheduler's page.
-    pub(crate) async fn of_page<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
-        decoded(self.query(path).await?)
-    }
-
-    /// Returns the stores, including tombstones.
-    pub(crate) async fn all_stores(&self) -> Result<Vec<StoreShape>> {
-        let path = format!("{}?state=0&state=1&state=2", paths::STORES);
-        Ok(self.get::<StoresShape>(&path).await?.stores)
-    }
-
-    /// Splits regions at hexadecimal keys, and waits as long as the scheduler allows.
-    pub async fn split_regions(&self, split_keys: Vec<String>) -> Result<WithJson<SplitOutcome>> {
-        decoded(self.post(paths::REGIONS_SPLIT, &Split { split_keys, retry_limit: 100 }).await?)
-    }
-
-    async fn change(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
-        let path = match self.standby_writer {
-            0 => path.to_string(),
-            writer => format!("{path}?{}={writer}", paths::STANDBY_WRITER),
-        };
-        parsed(&Http::exchange(self.connect().await?, method, &path, body).await?)
-    }
-
-    async fn query(&self, path: &str) -> Result<Value> {
-        parsed(&self.response(path).await?)
-    }
-
-    /// Returns the whole response to a GET, with its head.
-    ///
-    /// Asks one scheduler after the other, without waiting long for one that is frozen or cut off from the leader.
-    pub(crate) async fn response(&self, path: &str) -> Result<Vec<u8>> {
-        let ask = async |(index, address): (usize, &str)| {
-            let answer = async {
-                let answer =
-                    Http::exchange(self.dialer.http(address).await?, "GET", path, None).await?;
-                match answer.split(|byte| *byte == b' ').nth(1) {
-                    Some(b"503") => parsed(&answer).map(|_| answer),
-                    _ => Ok(answer),
-                }
-            };
-            answer
-                .await
-                .map(|answer| (index, answer))
-                .map_err(|error| format!("{address}: {error}"))
-        };
-        let (mut rest, mut asked, mut failures) =
-            (self.in_turn().into_iter(), FuturesUnordered::new(), Vec::new());
-        loop {
-            if let Some(next) = rest.next() {
-                asked.push(ask(next));
-            }
-            match tokio::time::timeout(NEXT_AFTER, asked.next()).await {
-                Ok(Some(Ok((index, answer)))) => {
-                    self.preferred.store(index, Ordering::Relaxed);
-                    return Ok(answer);
-                }
-                Ok(Some(Err(failure))) => failures.push(failure),
-                Ok(None) => return Err(unreached(&failures)),
-                Err(_slow) => {}
-            }
-        }
-    }
-
-    /// Returns the addresses with their indexes, the preferred one first.
-    fn in_turn(&self) -> Vec<(usize, &str)> {
-        let mut all = Vec::from_iter(
-            self.addresses.iter().map(|it| it.trim_start_matches("http://")).enumerate(),
-        );
-        all.rotate_left(self.preferred.load(Ordering::Relaxed));
-        all
-    }
-
-    async fn exchange(
-        mut connection: Connection,
-        method: &str,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<Vec<u8>> {
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let length = body.len();
-        let request = format!(
-            "{method} {path} HTTP/1.0\r\nContent-Type: application/json\r\n\
-             Content-Length: {length}\r\n\r\n{body}"
-        );
-        let exchange = async {
-            connection.write_all(request.as_bytes()).await?;
-            let mut answer = Vec::new();
-            connection.read_to_end(&mut answer).await?;
-            std::io::Result::Ok(answer)
-        };
-        // A change may take long, such as thousands of splits. A query does not, unless the scheduler hangs.
-        let limit = if method == "GET" { QUERY_TIMEOUT } else { Duration::MAX };
-        let answer =
-            tokio::time::timeout(limit, exchange).await.unwrap_or(Err(ErrorKind::TimedOut.into()));
-        answer.map_err(|error| match error.kind() {
-            // A store speaks HTTP/2 only.
-            ErrorKind::ConnectionReset => no_scheduler(),
-            _ => Error(format!("the scheduler is not responding: {error}")),
-        })
-    }
-
-    async fn connect(&self) -> Result<Connection> {
-        let mut failures = Vec::new();
-        for (_, address) in self.in_turn() {
-            match self.dialer.http(address).await {
-                Ok(connection) => return Ok(connection),
-                Err(error) => failures.push(format!("{address}: {error}")),
-            }
-        }
-        Err(unreached(&failures))
-    }
-}
-
-fn unreached(failures: &[String]) -> Error {
-    Error(format!("no scheduler can be reached: {}", failures.join("; ")))
-}
-
-fn no_scheduler() -> Error {
-    let reason = "no scheduler answers at that address; is it the port of a store?";
-    Error(reason.to_string())
-}
-
-/// Returns the JSON body of a successful response, or the scheduler's error message.
-fn parsed(answer: &[u8]) -> Result<Value> {
-    let text = String::from_utf8_lossy(answer);
-    let (head, body) = text.split_once("\r\n\r\n").ok_or_else(no_scheduler)?;
-    let status: u16 =
-        head.split(' ').nth(1).and_then(|it| it.parse().ok()).ok_or_else(no_scheduler)?;
-    let json = serde_json::from_str::<Value>(body);
-    if status == 200 {
-        return json.map_err(|_| no_scheduler());
-    }
-    if status == 404 && json.is_err() {
-        return Err(no_scheduler());
-    }
-    let sentence = json.ok().and_then(|json| Some(decoded::<ErrorShape>(json).ok()?.error));
-    Err(Error(sentence.unwrap_or_else(|| format!("the scheduler answers {status}: {body}"))))
-}
-
 /// Describes what is missing for a healthy group of `count` members, if anything.
 pub(crate) async fn missing_members(http: &Http, count: usize) -> Option<String> {
     let members: Vec<MemberHealth> = http.get(paths::HEALTH).await.unwrap_or_default();
@@ -289,29 +52,4 @@ pub(crate) async fn missing_members(http: &Http, count: usize) -> Option<String>
 /// Returns a member's `host:port`.
 pub(crate) fn address(client_urls: &[String]) -> String {
     skerry_server::config::address::plain(client_urls.first().map_or("", String::as_str))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn fields_may_be_missing_null_or_unknown() {
-        let store = json!({ "store": { "id": 4, "labels": null, "new": 1 } });
-        let found: StoresShape<WithJson<StoreShape>> =
-            decoded(json!({ "stores": [store] })).unwrap();
-        assert_eq!((found.count, found.stores[0].shape.store.id), (0, 4));
-        assert_eq!(json!(found.stores), json!([store]));
-    }
-
-    #[test]
-    fn answers_are_json_or_a_reason() {
-        let good = parsed(b"HTTP/1.0 200 OK\r\nContent-Length: 2\r\n\r\n[]").expect("good");
-        assert_eq!(good, Value::Array(vec![]));
-        let why = |answer: &[u8]| parsed(answer).expect_err("refused").to_string();
-        assert_eq!(why(b"HTTP/1.0 400 Bad\r\n\r\n{\"error\": \"not so\"}"), "not so");
-        assert!(why(b"HTTP/1.0 502 Bad\r\n\r\nsorry").contains("502"));
-        assert!(why(b"what?").contains("no scheduler"));
-        assert!(why(b"HTTP/1.0 404 Not Found\r\n\r\n").contains("no scheduler"));
-    }
 }

@@ -23,8 +23,6 @@
 //! | `http` | the client of the scheduler's JSON interface |
 //! | `cluster` | the client as benchmarks and demos use it |
 //! | `supervisor` | the server processes of benchmarks and demos |
-//! | `etcd` | the tenants of etcd's API, as an admin reaches them |
-//! | `backup` | a running cluster as backups need it; scheduled backups |
 //! | `heal` | runs a store, and replaces its corrupted data |
 //! | `kubernetes` | the zone of a Kubernetes node |
 //! | `lifecycle` | a store under a supervisor: probes, and one restart at a time |
@@ -57,7 +55,6 @@ macro_rules! eprintln {
     }};
 }
 
-mod backup;
 pub mod bench;
 mod cert;
 pub mod cluster;
@@ -65,7 +62,6 @@ mod config;
 mod ctl;
 mod demo;
 pub mod error;
-mod etcd;
 mod etcd_port;
 mod flags;
 mod heal;

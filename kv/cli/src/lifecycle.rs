@@ -32,7 +32,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::error::{Error, Result};
-use crate::http::{Http, decoded};
+use crate::http::{decoded, http_client};
 use crate::process::StopSignals;
 use crate::{heal, kubernetes};
 
@@ -210,11 +210,11 @@ impl Lifecycle {
             (paths::with(path, node.store_id()), Restart { member: self.member.clone() });
         let mut failure = Error("no scheduler responds".to_string());
         for address in schedulers {
-            match timeout(ANSWER_TIMEOUT, Http::new(vec![address.clone()]).post(&path, &request))
+            match timeout(ANSWER_TIMEOUT, http_client(vec![address.clone()]).post(&path, &request))
                 .await
             {
-                Ok(Ok(answer)) => return decoded(answer),
-                Ok(Err(error)) => failure = error,
+                Ok(Ok(answer)) => return Ok(decoded(answer)?),
+                Ok(Err(error)) => failure = error.into(),
                 Err(_late) => {}
             }
         }

@@ -171,7 +171,7 @@ async fn until_asked_to_stop(
     let (halt, halted) = watch::channel(false);
     let manner = StartOptions { wanted: plan.wanted, halted };
     signals.halting(&halt, together::start(members, &manner, nodes)).await?;
-    nodes.iter().for_each(|node| node.run_backup_jobs(crate::backup::worker::start));
+    nodes.iter().for_each(|node| node.run_backup_jobs(skerry_admin::worker::start));
     if *manner.halted.borrow() {
         return Ok(());
     }

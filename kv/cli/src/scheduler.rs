@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use futures_util::FutureExt;
+use skerry_admin::service::BackupService;
 use skerry_base::time::fatal;
 use skerry_server::node::member::{self, Opened};
 use skerry_server::node::scheduler::bind;
@@ -11,7 +12,6 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::backup::{log, schedule};
 use crate::error::Result;
 use crate::flags::{Common, checked, data_directory, set};
 use crate::process::{StopSignals, say, serve};
@@ -102,12 +102,15 @@ async fn serve_with_backups(
     listener: TcpListener,
     stop: impl Future<Output = bool> + Send,
 ) -> skerry_server::Result<()> {
-    let backups = schedule::keep(opened.leader_state(), opened.address(), opened.logger());
-    let log = log::keep(opened.leader_state(), opened.address(), opened.logger());
+    let backups = BackupService {
+        address: opened.address(),
+        dialer: security::dialer(),
+        logger: opened.logger(),
+    };
+    let backups = backups.run(opened.leader_state());
     tokio::select! {
         served = opened.serve(listener, Box::pin(stop)) => served,
         never = backups => match never {},
-        never = log => match never {},
     }
 }
 

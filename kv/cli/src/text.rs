@@ -100,6 +100,11 @@ pub fn table(rows: &[Vec<String>]) -> String {
     text
 }
 
+/// Checks the name of an etcd tenant on the command line, where it may become part of a path.
+pub(crate) fn parse_tenant_name(text: &str) -> std::result::Result<String, String> {
+    skerry_proto::etcd::check_name(text).map(|()| text.to_string())
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;

@@ -18,13 +18,14 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use crossbeam_channel::{Sender, bounded};
+use skerry_admin::service::BackupService;
 use skerry_base::config::ByteSize;
 use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_client::Client;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::server::Scheduler;
-use skerry_security::Security;
+use skerry_security::{Dialer, Security};
 use skerry_server::Error as ServerError;
 use skerry_server::config::Config;
 use skerry_server::config::address::from_here;
@@ -195,6 +196,8 @@ async fn serve(
         plan.logger.clone(),
     )?;
     let handle = opened.scheduler.clone();
+    let leader_state = Arc::downgrade(&handle.leader_state);
+    let has_ports = matches!(port, Port::Tcp(_));
     let (stop, stop_scheduler) = oneshot::channel::<()>();
     let scheduler = tokio::spawn(async {
         // An error means that the sender was dropped, which is also a shutdown.
@@ -203,9 +206,22 @@ async fn serve(
     let mut nodes = Vec::new();
     let served = match start_stores(handle, members, &mut nodes).await {
         Ok(running) => {
+            // Only a cluster with ports can be given a schedule.
+            for node in nodes.iter().filter(|_| has_ports) {
+                node.run_backup_jobs(skerry_admin::worker::start);
+            }
+            let backups = BackupService {
+                address: from_here(&config.addr),
+                dialer: Dialer::default(),
+                logger: plan.logger.clone(),
+            };
+
             // An error on either channel means that the library dropped its end, so shut down.
             if started.send(running).is_ok() {
-                let _ = stopped.await;
+                tokio::select! {
+                    _ = stopped => {}
+                    never = backups.run(|| leader_state.upgrade()), if has_ports => match never {},
+                }
             }
             Ok(())
         }

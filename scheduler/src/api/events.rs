@@ -10,11 +10,12 @@ use skerry_security::Dialer;
 use super::handler::{Api, Json};
 use super::nodes::Node;
 use super::settings::overridden;
-use crate::cluster::etcd::{EVENTS_KEY, save_events};
+use crate::cluster::Decision;
 use crate::cluster::overrides::Overrides;
 use crate::health::{Facts, Finding, Level};
 use crate::leader_state::{LeaderState, blocking};
 use crate::state::events::{Event, EventLog, Observation, Observations, Severity};
+use crate::state::records::Record;
 use crate::state::stores::Liveness;
 
 /// The pause between two observations. Each visits all regions, so it is longer in a large cluster.
@@ -51,17 +52,16 @@ pub(crate) async fn record_events(leader_state: Arc<LeaderState>, address: &str,
         seen.extend(api.nodes(&facts).into_iter().map(|it| (it.name.clone(), process(it, now_ms))));
         seen.extend(api.decisions(&facts));
         if log.observe(seen, now_ms) {
-            let value = serde_json::to_vec(&log).expect("it is text and numbers");
+            let save = Decision::saving(Record::Events(log.clone()));
             // A failed write ends the leader state, and the next one sees the same differences.
-            let _ = api.leader_state.decide(|_, _| Ok(save_events(value.into()))).await;
+            let _ = api.leader_state.decide(|_, _| Ok(save)).await;
         }
     }
 }
 
 impl Api {
     pub(super) fn event_log(&self) -> EventLog {
-        let saved = self.leader_state.cluster().etcd_value(EVENTS_KEY);
-        saved.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default()
+        self.leader_state.cluster().event_log().clone()
     }
 
     /// Observes the leader, the changed settings, and the stores that are being emptied.

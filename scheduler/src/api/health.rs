@@ -60,7 +60,8 @@ async fn corruptions(State(api): State<Api>) -> Json<Vec<String>> {
 }
 
 async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {
-    Json(api.leader_state.cluster().alarms())
+    let now = api.leader_state.now();
+    Json(api.leader_state.cluster().alarms(now))
 }
 
 async fn raise_alarm(State(api): State<Api>, body: Bytes) -> Answer<()> {
@@ -70,7 +71,7 @@ async fn raise_alarm(State(api): State<Api>, body: Bytes) -> Answer<()> {
 }
 
 async fn disarm(State(api): State<Api>) -> Answer<Vec<Alarm>> {
-    Ok(Json(api.leader_state.decide(|cluster, _| Ok(cluster.disarm())).await?))
+    Ok(Json(api.leader_state.decide(|cluster, now| Ok(cluster.disarm(now))).await?))
 }
 
 async fn verdict(State(api): State<Api>) -> Answer<Value> {

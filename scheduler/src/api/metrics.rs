@@ -228,15 +228,16 @@ fn of_health(facts: &Facts) -> Vec<Reading> {
         let number = worst.map_or(0, |level| if level == Level::Fault { 2 } else { 1 });
         Reading::new(name, help, number).with("check", check)
     }));
-    if let Some((_, Some(status))) = &facts.backups
+    if let Some(status) = &facts.backups.status
         && let Some(age) = status.age(facts.now.wall_ms)
     {
         let help = "The age of the last scheduled backup.";
         readings.push(Reading::new("skerry_scheduler_backup_age_seconds", help, age.as_secs()));
     }
-    for (copy, log) in [("log", &facts.backup_log), ("standby", &facts.standby)] {
+    let standby = facts.backups.standby.as_ref().map(|standby| &standby.log);
+    for (copy, log) in [("log", facts.backups.log.as_ref()), ("standby", standby)] {
         let help = "How far the continuous backup, or this standby, is behind; 0 without one.";
-        let lag = log.as_ref().map_or(0, |log| log.lag(facts.now.wall_ms).as_secs());
+        let lag = log.map_or(0, |log| log.lag(facts.now.wall_ms).as_secs());
         let reading = Reading::new("skerry_scheduler_backup_lag_seconds", help, lag);
         readings.push(reading.with("copy", copy));
     }

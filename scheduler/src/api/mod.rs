@@ -20,6 +20,7 @@
 //! off the threads that serve connections.
 
 mod absent;
+mod backups;
 pub mod etcd;
 mod events;
 mod gc;
@@ -76,6 +77,7 @@ pub(crate) fn router(leader_state: Arc<LeaderState>, address: &str, dialer: Dial
         .merge(members::router())
         .merge(etcd::router())
         .merge(gc::router())
+        .merge(backups::router())
         .merge(keyspaces::quota_router())
         .merge(regions::router())
         .merge(rules::router())

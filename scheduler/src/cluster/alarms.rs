@@ -1,49 +1,48 @@
 //! An *alarm* says that something was lost. Unlike other findings it does not go away by itself, so the cluster is
-//! unhealthy until an operator disarms it. Alarms are etcd keys, and so outlive a restart.
-
-use serde::{Deserialize, Serialize};
-use skerry_proto::codec::next_prefix;
-use skerry_proto::etcdserverpb::RangeRequest;
+//! unhealthy until an operator disarms it. Alarms outlive a restart.
+//!
+//! A restore that was interrupted is an alarm too. That one also ends when the restore is resumed.
 
 use super::{Cluster, Decision};
 use crate::persist::Change;
-
-const PREFIX: &str = "/skerry/alarms/";
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Alarm {
-    /// Replaces an earlier alarm of this name.
-    pub name: String,
-    pub title: String,
-    pub advice: String,
-}
+use crate::state::backup::{RestoreRecord, STANDBY_RESTORE};
+use crate::state::moment::Moment;
+pub use crate::state::records::Alarm;
+use crate::state::records::Record;
 
 impl Cluster {
-    pub fn alarms(&self) -> Vec<Alarm> {
-        let range_end = next_prefix(PREFIX.as_bytes()).into();
-        let found = self.etcd_keys.range(&RangeRequest {
-            key: PREFIX.into(),
-            range_end,
-            ..Default::default()
+    pub fn alarms(&self, now: Moment) -> Vec<Alarm> {
+        let of_restores = self.interrupted_restores(now).map(|(name, restore)| Alarm {
+            name: format!("restore-{name}"),
+            title: format!("The {} was interrupted", restore.describe()),
+            advice: "Only a part of its keys is written. Keep applications away from them, and repeat the command \
+                     with --resume."
+                .to_string(),
         });
-        found
-            .iter()
-            .flat_map(|it| &it.kvs)
-            .filter_map(|pair| serde_json::from_slice(&pair.value).ok())
-            .collect()
+        self.records.alarms.values().cloned().chain(of_restores).collect()
     }
 
     pub fn raise_alarm(&self, alarm: &Alarm) -> Decision<()> {
-        self.etcd_put_json(format!("{PREFIX}{}", alarm.name), alarm)
+        Decision::saving(Record::Alarm(alarm.name.clone(), Some(alarm.clone())))
     }
 
-    /// Removes all alarms, and returns them.
-    pub fn disarm(&self) -> Decision<Vec<Alarm>> {
-        let answer = self.alarms();
-        let changes = answer
-            .iter()
-            .map(|it| Change::EtcdKeyGone(format!("{PREFIX}{}", it.name).into()))
-            .collect();
-        Decision { answer, changes }
+    /// Removes all alarms, and returns them. An interrupted restore can still be resumed.
+    pub fn disarm(&self, now: Moment) -> Decision<Vec<Alarm>> {
+        let removed = self.records.alarms.keys().map(|name| Record::Alarm(name.clone(), None));
+        let disarmed = self.interrupted_restores(now).map(|(name, restore)| {
+            Record::Restore(
+                name.clone(),
+                Some(RestoreRecord { is_disarmed: true, ..restore.clone() }),
+            )
+        });
+        let changes = removed.chain(disarmed).map(Change::Record).collect();
+        Decision { answer: self.alarms(now), changes }
+    }
+
+    fn interrupted_restores(&self, now: Moment) -> impl Iterator<Item = (&String, &RestoreRecord)> {
+        // A standby serves no client, and has a finding of its own.
+        self.records.restores.iter().filter(move |(name, restore)| {
+            *name != STANDBY_RESTORE && !restore.is_disarmed && !restore.is_running(now.wall_ms)
+        })
     }
 }

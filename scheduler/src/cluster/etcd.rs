@@ -1,8 +1,7 @@
 //! The clients' etcd keys, plus the special keys where client libraries look for the txn safe points of the cluster
 //! and of each keyspace. Writing such a key requests collection up to its value.
 
-use bytes::Bytes;
-use skerry_proto::etcdserverpb::{KeyValue, RangeRequest, RangeResponse, TxnRequest, TxnResponse};
+use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 use super::{Cluster, Decision};
 use crate::cluster::etcd_keys::EtcdKeys;
@@ -16,16 +15,6 @@ const SAVED_SAFE_POINT: &str = "/tidb/store/gcworker/saved_safe_point";
 /// A keyspace has that key below this prefix and its id.
 const KEYSPACES: &str = "/keyspaces/tidb/";
 
-/// Holds the [event log](crate::state::events). Older releases can load an etcd key, but no new kind of row. It names
-/// tenants, so clients do not see it.
-pub(crate) const EVENTS_KEY: &str = "/skerry/events";
-
-/// Saves the event log without a new revision, since nothing changes for clients.
-pub(crate) fn save_events(value: Bytes) -> Decision<()> {
-    let pair = KeyValue { key: EVENTS_KEY.into(), value, ..KeyValue::default() };
-    Decision { answer: (), changes: vec![Change::EtcdKey(pair)] }
-}
-
 impl Cluster {
     /// The revision of these keys.
     pub fn etcd_revision(&self) -> i64 {
@@ -37,29 +26,6 @@ impl Cluster {
         // Every client polls its own key, and there can be thousands of keyspaces.
         let (is_one, own) = (request.range_end.is_empty(), scope_of(&request.key));
         self.etcd_view(|scope| !is_one || own == Some(scope)).range(request)
-    }
-
-    /// Returns the value of one key.
-    pub fn etcd_value(&self, key: &'static str) -> Option<Bytes> {
-        let request = RangeRequest { key: key.into(), ..RangeRequest::default() };
-        Some(self.etcd_keys.range(&request).ok()?.kvs.pop()?.value)
-    }
-
-    /// Writes a key of the scheduler's own, which the limits for clients do not apply to.
-    pub(crate) fn etcd_put_json(&self, key: String, value: &impl serde::Serialize) -> Decision<()> {
-        let revision = self.etcd_revision() + 1;
-        let pair = KeyValue {
-            key: key.into(),
-            value: serde_json::to_vec(value).expect("it is text and numbers").into(),
-            create_revision: revision,
-            mod_revision: revision,
-            version: 1,
-            lease: 0,
-        };
-        Decision {
-            answer: (),
-            changes: vec![Change::EtcdKey(pair), Change::EtcdRevision(revision)],
-        }
     }
 
     /// Compares and writes.
@@ -89,7 +55,6 @@ impl Cluster {
 
     fn etcd_view(&self, is_wanted: impl Fn(Scope) -> bool) -> EtcdKeys {
         let (mut keys, marks) = (self.etcd_keys.clone(), &self.collection.marks);
-        keys.remove(EVENTS_KEY.as_bytes());
         let keyspaces = self.has_keyspaces().then(|| self.keyspaces.living()).into_iter().flatten();
         for scope in keyspaces.map(Some).chain([None]).filter(|scope| is_wanted(*scope)) {
             let safe_point = scope.map_or(marks.txn(), |id| marks.points(id).txn);

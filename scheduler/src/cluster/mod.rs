@@ -60,19 +60,23 @@ use crate::schedule::operator::limits::StoreLimits;
 use crate::schedule::rules::Rules;
 use crate::schedule::waiting::RepairQueue;
 use crate::state::etcd_tenants::EtcdTenants;
+use crate::state::events::EventLog;
 use crate::state::ids::{ID_MAX, IdAllocator};
 use crate::state::keyspace::{Keyspaces, default_keyspace};
 use crate::state::member_list::MemberList;
 use crate::state::moment::Moment;
+use crate::state::records::Records;
 use crate::state::region_tree::{RegionRecord, RegionTree, Tally};
 use crate::state::stores::{Liveness, StoreRecord, StoreTimeouts, Stores};
 use crate::{Error, Result};
 
 pub mod alarms;
+pub mod backups;
 mod batch_scan;
 pub(crate) mod collection;
 pub(crate) mod control;
 pub mod corruption;
+mod decision;
 pub(crate) mod etcd;
 pub(crate) mod etcd_keys;
 pub mod etcd_tenants;
@@ -81,6 +85,7 @@ pub(crate) mod failover;
 pub(crate) mod keyspaces;
 pub(crate) mod old_copy;
 pub mod overrides;
+pub mod ownership;
 mod patrol;
 pub mod quotas;
 pub(crate) mod range_deletions;
@@ -94,20 +99,12 @@ mod timestamp_lead;
 pub(crate) mod upgrade;
 pub(crate) mod watches;
 
+pub use self::decision::Decision;
 pub use self::patrol::StuckRepairs;
 pub use self::steps::Instruction;
 
 /// The most ids one request may take: plenty for a split or bootstrap, far too few to exhaust the sequence.
 pub const IDS_PER_REQUEST_MAX: u64 = 1 << 20;
-
-/// An answer that may be sent once its changes, if any, are durable and installed.
-#[derive(Debug, PartialEq)]
-#[must_use]
-pub struct Decision<T> {
-    pub answer: T,
-    /// Must be written first, in one batch.
-    pub changes: Vec<Change>,
-}
 
 /// The result of a store heartbeat.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,6 +171,9 @@ pub struct Cluster {
     range_deletions: BTreeMap<u64, RangeDeletion>,
     keyspaces: Keyspaces,
     etcd_keys: EtcdKeys,
+    records: Records,
+    /// The timeline that this leader has begun ([`ownership`]). Not persisted.
+    own_timeline: Option<u64>,
     etcd_tenants: EtcdTenants,
     /// Empty for a scheduler that has always been the only one.
     member_list: MemberList,
@@ -225,6 +225,8 @@ impl Cluster {
             range_deletions: BTreeMap::new(),
             keyspaces: Keyspaces::default(),
             etcd_keys: EtcdKeys::default(),
+            records: Records::default(),
+            own_timeline: None,
             etcd_tenants: EtcdTenants::default(),
             member_list: MemberList::default(),
             corruptions: BTreeMap::new(),
@@ -292,6 +294,7 @@ impl Cluster {
                 Change::RangeDeletion(it) => drop(self.range_deletions.insert(it.ts, it)),
                 Change::RangeDeletionGone(ts) => drop(self.range_deletions.remove(&ts)),
                 Change::Keyspace(keyspace) => self.keyspaces.install(keyspace),
+                Change::Record(record) => self.records.install(record),
                 Change::EtcdKey(pair) => self.etcd_keys.install(pair),
                 Change::EtcdKeyGone(key) => self.etcd_keys.remove(&key),
                 Change::EtcdRevision(revision) => self.etcd_keys.install_revision(revision),
@@ -317,6 +320,10 @@ impl Cluster {
     /// When this process started.
     pub fn began(&self) -> Moment {
         self.began
+    }
+
+    pub(crate) fn event_log(&self) -> &EventLog {
+        &self.records.events
     }
 
     /// When silent stores count as disconnected and down.
@@ -466,7 +473,10 @@ impl Cluster {
         }
         let known = self.stores.get(StoreId::new(store.id));
         let unchanged = known.is_some_and(|record| record.store == store);
-        let changes = if unchanged { vec![] } else { vec![Change::Store(store)] };
+        let mut changes: Vec<Change> = self.note_rolled_back_store(&store).into_iter().collect();
+        if !unchanged {
+            changes.push(Change::Store(store));
+        }
         Ok(Decision { answer: (), changes })
     }
 

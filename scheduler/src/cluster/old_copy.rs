@@ -105,13 +105,14 @@ impl Cluster {
         if report.safe_point > self.collection.marks.txn() {
             changes.push(Change::TxnSafePoint(report.safe_point));
         }
+        changes.push(self.note_forgotten_stamps(self.timestamp_floor_ms(report)));
         changes.extend(self.raise_alarm(&alarm).changes);
         Ok(Decision { answer: Some(alarm), changes })
     }
 
     /// Whether there may be keyspaces that this scheduler has forgotten.
     pub(super) fn may_lack_keyspaces(&self) -> bool {
-        self.has_keyspaces() && self.alarms().iter().any(|alarm| alarm.name == ALARM)
+        self.has_keyspaces() && self.records.alarms.contains_key(ALARM)
     }
 
     /// Returns the row of the next forgotten keyspace. Its regions were split off when it was created.

@@ -1,33 +1,21 @@
 //! The settings of stores that an operator has changed while the cluster runs (`kv/server/src/config/online.rs`).
 //!
-//! They are one etcd key, like the quotas. The scheduler passes them on unread: a store may be of a newer release, and
-//! only the store knows the file that they must agree with.
+//! The scheduler passes them on unread: a store may be of a newer release, and only the store knows the file that they
+//! must agree with.
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use skerry_proto::types::StoreId;
 
 use super::{Cluster, Decision, invalid};
 use crate::error::Result;
 use crate::state::moment::Moment;
-
-pub const KEY: &str = "/skerry/overrides";
+use crate::state::records::Record;
+pub use crate::state::records::{Overrides, Values};
 
 /// The limit for the names and values of one list. Every heartbeat and its response carry two lists.
 const BYTES_MAX: usize = 8 << 10;
-
-/// Values as they are typed, by `section.key`.
-pub type Values = BTreeMap<String, String>;
-
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Overrides {
-    pub all: Values,
-    /// By store id. These win.
-    pub stores: BTreeMap<u64, Values>,
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -60,11 +48,6 @@ pub struct StoreSettings {
 }
 
 impl Overrides {
-    /// Parses the value of [`KEY`].
-    pub fn parse(value: Option<Bytes>) -> Overrides {
-        value.and_then(|value| serde_json::from_slice(&value).ok()).unwrap_or_default()
-    }
-
     pub fn of_store(&self, id: u64) -> Values {
         self.all
             .clone()
@@ -88,7 +71,7 @@ impl Overrides {
 
 impl Cluster {
     pub fn overrides(&self) -> Overrides {
-        Overrides::parse(self.etcd_value(KEY))
+        self.records.overrides.clone()
     }
 
     pub fn change_overrides(&self, change: &OverridesChange) -> Result<Decision<()>> {
@@ -103,7 +86,7 @@ impl Cluster {
             return Err(invalid(format!("the settings would be longer than {BYTES_MAX} bytes")));
         }
         overrides.stores.retain(|id, values| exists(id) && !values.is_empty());
-        Ok(self.etcd_put_json(KEY.to_string(), &overrides))
+        Ok(Decision::saving(Record::Overrides(overrides)))
     }
 
     pub fn overrides_status(&self, now: Moment) -> OverridesStatus {

@@ -1,7 +1,7 @@
 //! Quotas on the bytes that a keyspace or a limited client stores.
 //!
 //! Each store reports its part of every tenant's usage, and is told whose sum has reached its quota. Only stores know
-//! the limited clients. The quotas are one etcd key, like the alarms; the usage is not saved.
+//! the limited clients. The usage is not saved.
 //!
 //! The part of a silent store is estimated by those that have the other replicas of its regions.
 
@@ -18,8 +18,8 @@ use super::{Cluster, Decision, invalid};
 use crate::error::Result;
 use crate::state::keyspace::is_living;
 use crate::state::moment::Moment;
+use crate::state::records::Record;
 
-const KEY: &str = "/skerry/quotas";
 /// Begins the name of an etcd tenant, whose quota is in its record and is enforced by its leader.
 pub(crate) const ETCD: &str = "etcd/";
 
@@ -94,7 +94,7 @@ impl Cluster {
             Some(bytes) => quotas.insert(id, bytes),
             None => quotas.remove(&id),
         };
-        Ok(self.etcd_put_json(KEY.to_string(), &quotas))
+        Ok(Decision::saving(Record::Quotas(quotas)))
     }
 
     /// Returns what stores are to enforce, unless this scheduler is too new to know the usage.
@@ -121,10 +121,28 @@ impl Cluster {
         })
     }
 
+    /// Returns the quotas by the names that operators use, which also hold in another cluster.
+    pub(super) fn quotas_by_name(&self) -> BTreeMap<String, u64> {
+        let quotas = &self.records.quotas;
+        let names = self.tenant_names(quotas, &ByTenant::new());
+        names.into_iter().filter_map(|(name, id)| Some((name, *quotas.get(&id)?))).collect()
+    }
+
+    /// Adds quotas from [`Cluster::quotas_by_name`]. Those that are set here stay as they are.
+    pub(super) fn with_missing_quotas(&self, by_name: BTreeMap<String, u64>) -> Record {
+        // A limited client has the same name in heartbeats, and need not be configured yet.
+        let mut ids = self.tenant_names(&by_name, &ByTenant::new());
+        let mut quotas = self.quotas();
+        for (name, bytes) in by_name {
+            if let Some(id) = ids.remove(&name) {
+                quotas.entry(id).or_insert(bytes);
+            }
+        }
+        Record::Quotas(quotas)
+    }
+
     fn quotas(&self) -> ByTenant {
-        self.etcd_value(KEY)
-            .and_then(|value| serde_json::from_slice(&value).ok())
-            .unwrap_or_default()
+        self.records.quotas.clone()
     }
 
     fn usage(&self, now: Moment) -> ByTenant {

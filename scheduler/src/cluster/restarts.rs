@@ -5,7 +5,7 @@
 //! 2. After its start, it asks whether a region still waits for it ([`Cluster::finish_start`]). If none does, the store
 //!    is ready, and the lock is released.
 //!
-//! The lock is an etcd key, so it outlives the leader. It names an address, because a store may return with a new disk
+//! The lock is durable, so it outlives the leader. It names an address, because a store may return with a new disk
 //! and id. It expires when its holder would count as down. A store that has crashed has no lock, so step 2 also
 //! records its start time: a store that has registered with another one is still starting.
 //!
@@ -13,9 +13,6 @@
 //!
 //! What it does not do: it cannot keep a store from stopping, and knows nothing of the scheduler's members.
 
-use std::collections::BTreeMap;
-
-use serde::{Deserialize, Serialize};
 use skerry_proto::metapb::{Peer, Store};
 use skerry_proto::types::{RegionId, StoreId};
 
@@ -23,19 +20,11 @@ use super::{Cluster, Decision};
 use crate::Result;
 use crate::persist::Change;
 use crate::state::moment::Moment;
+use crate::state::records::{Record, RestartLock};
 use crate::state::region_tree::RegionRecord;
 
-const LOCK_KEY: &str = "/skerry/restart-lock";
-/// For each address, the `start_timestamp` of the last process that became ready there.
-const READY_KEY: &str = "/skerry/ready-stores";
 /// The fewest voters of which one may stop.
 const VOTERS_MIN: usize = 3;
-
-#[derive(Serialize, Deserialize)]
-struct Lock {
-    address: String,
-    since_ms: u64,
-}
 
 /// The reason to ask again later, or `None` to go on.
 pub type Wait = Option<String>;
@@ -59,8 +48,11 @@ impl Cluster {
         if let Some(reason) = regions.find_map(|record| self.delays_stop(record, id, now)) {
             return Ok(unchanged(Some(reason)));
         }
-        let put = self.etcd_put_json(LOCK_KEY.into(), &Lock { address, since_ms: now.wall_ms });
-        Ok(Decision { answer: None, changes: put.changes })
+        let lock = RestartLock { address, since_ms: now.wall_ms };
+        Ok(Decision {
+            answer: None,
+            changes: vec![Change::Record(Record::RestartLock(Some(lock)))],
+        })
     }
 
     /// Step 2. Ignores the health of other stores, so that the loss of one does not keep the rest unready.
@@ -80,18 +72,19 @@ impl Cluster {
             let reason = format!("region {} waits for its replica on this store", record.region.id);
             return Ok(unchanged(Some(reason)));
         }
-        let held = self.restart_lock().filter(|lock| lock.address == *address);
-        let mut ready = self.ready_stores();
+        let held = self.records.restart_lock.clone().filter(|lock| lock.address == *address);
+        let mut ready = self.records.ready_stores.clone();
         ready.retain(|address, _| self.stores.iter().any(|it| it.store.address == *address));
         ready.insert(address.clone(), *start_timestamp);
-        let mut changes = self.etcd_put_json(READY_KEY.into(), &ready).changes;
-        changes.extend(held.map(|_| Change::EtcdKeyGone(LOCK_KEY.into())));
+        let mut changes = vec![Change::Record(Record::ReadyStores(ready))];
+        changes.extend(held.map(|_| Change::Record(Record::RestartLock(None))));
         Ok(Decision { answer: None, changes })
     }
 
     /// Returns the addresses of the lock's holder, and of the stores that are still starting.
     fn restarting(&self, now: Moment) -> impl Iterator<Item = String> {
-        let (ready, expiry_ms) = (self.ready_stores(), self.patience().down.as_millis());
+        let (ready, expiry_ms) =
+            (self.records.ready_stores.clone(), self.patience().down.as_millis());
         let running = self
             .stores
             .iter()
@@ -100,9 +93,9 @@ impl Cluster {
             let Store { address, start_timestamp, .. } = &record.store;
             let since_ms = start_timestamp.unsigned_abs().saturating_mul(1_000);
             (ready.get(address)? != start_timestamp)
-                .then(|| Lock { address: address.clone(), since_ms })
+                .then(|| RestartLock { address: address.clone(), since_ms })
         });
-        let all = self.restart_lock().into_iter().chain(starting);
+        let all = self.records.restart_lock.clone().into_iter().chain(starting);
         all.filter(move |it| u128::from(now.wall_ms.abs_diff(it.since_ms)) < expiry_ms)
             .map(|it| it.address)
     }
@@ -133,16 +126,6 @@ impl Cluster {
     /// Whether `count` replicas are fewer than the region should have, and too few to lose one.
     fn is_too_few(&self, record: &RegionRecord, count: usize) -> bool {
         count < VOTERS_MIN && count < self.rules.replicas_at(&record.region.start_key)
-    }
-
-    fn ready_stores(&self) -> BTreeMap<String, i64> {
-        self.etcd_value(READY_KEY)
-            .and_then(|it| serde_json::from_slice(&it).ok())
-            .unwrap_or_default()
-    }
-
-    fn restart_lock(&self) -> Option<Lock> {
-        serde_json::from_slice(&self.etcd_value(LOCK_KEY)?).ok()
     }
 }
 

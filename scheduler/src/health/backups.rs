@@ -1,145 +1,170 @@
-//! The schedule of backups and the outcome of the last one, as two etcd keys. The program makes the backups
-//! (`kv/cli/src/backup/schedule.rs`); this file says when one is due, and when they are in trouble.
-//!
-//! All times are the cluster's, in Unix milliseconds. One in the future was written under a wrong clock.
+//! The findings about backups, restores and standbys. `ctl backup status` shows them too.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
-use bytes::Bytes;
-use serde::{Deserialize, Serialize};
-use skerry_base::time::CLOCK_TOLERANCE_MS;
-
-use crate::cluster::Cluster;
+use super::{Finding, Level, command};
 use crate::cluster::explain::short;
-use crate::health::Level;
-
-pub const SCHEDULE_KEY: &str = "/skerry/backup/schedule";
-pub const STATUS_KEY: &str = "/skerry/backup/status";
+use crate::state::backup::{
+    BackupState, LogStatus, RETRY_INTERVAL, STANDBY_RESTORE, Schedule, Status,
+};
 
 /// Begins the name of a schedule's GC barrier.
 pub(crate) const BARRIER_PREFIX: &str = "scheduled-backup";
 
-/// The longest wait after a failure.
-const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The longest time for which a cluster stays healthy after its recovery point was lost.
+pub const DETECTION_TIME: Duration = Duration::from_secs(120);
 /// A backup that has not ended this long after it was due may hang, or be unable to record its failure.
 const LATE_AFTER: Duration = Duration::from_secs(3_600);
+/// Outlasts an election, and the lock of a client that has died.
+const LAG_MAX: Duration = Duration::from_secs(60);
+/// How long a repair is reported.
+const REPAIR_SHOWN_MS: u64 = 86_400_000;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Schedule {
-    pub url: String,
-    /// The file with the key, on every scheduler's machine.
-    pub key_file: Option<PathBuf>,
-    pub interval_seconds: u64,
-    /// `None` keeps all backups.
-    pub keep_seconds: Option<u64>,
-    pub bytes_per_second: u64,
-    pub set_ms: u64,
-    /// Whether all changes between the backups are copied too.
-    #[serde(default)]
-    pub has_log: bool,
-}
-
-/// The last attempt at a scheduled backup.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-pub struct Status {
-    pub url: String,
-    /// That of its schedule. An older release records none.
-    pub set_ms: Option<u64>,
-    pub began_ms: u64,
-    pub ended_ms: u64,
-    pub error: Option<String>,
-    /// The number and timestamp of the last backup that was completed, and when it began.
-    pub last_backup: Option<(u64, u64)>,
-    pub last_backup_ms: Option<u64>,
-    /// When a backup last found earlier ones corrupted or gone.
-    pub repaired_ms: Option<u64>,
-}
-
-impl Cluster {
-    /// Returns the schedule, with its status once there has been an attempt.
-    pub fn backup_schedule(&self) -> Option<(Schedule, Option<Status>)> {
-        Schedule::parse(self.etcd_value(SCHEDULE_KEY), self.etcd_value(STATUS_KEY))
+/// `leading_since_ms` is when this scheduler began to lead.
+pub fn findings(state: &BackupState, leading_since_ms: u64, now_ms: u64) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(schedule) = &state.schedule {
+        findings.extend(of_schedule(state, schedule, leading_since_ms, now_ms));
     }
-}
-
-impl Status {
-    /// The age of the last backup that was completed.
-    pub fn age(&self, now_ms: u64) -> Option<Duration> {
-        Some(since(self.last_backup_ms?, now_ms))
+    if let Some(standby) = &state.standby {
+        let finding = lag("This standby of the backups in", &standby.log, now_ms);
+        findings.extend(finding.map(|finding| finding.of("standby")));
     }
-}
-
-impl Schedule {
-    /// Parses the values of the two keys. A status about another place is left out.
-    pub fn parse(
-        schedule: Option<Bytes>,
-        status: Option<Bytes>,
-    ) -> Option<(Schedule, Option<Status>)> {
-        let schedule: Schedule = serde_json::from_slice(&schedule?).ok()?;
-        let status = status.and_then(|it| serde_json::from_slice::<Status>(&it).ok());
-        let status = status.filter(|status| status.url == schedule.url);
-        Some((schedule, status))
+    for finding in &mut findings {
+        finding.command = Some(command("Show the backups", "backup status"));
     }
 
-    pub fn interval(&self) -> Duration {
-        Duration::from_secs(self.interval_seconds)
+    if let Some(replaced) = &state.replaced {
+        let advice = format!(
+            "Cluster {}, a standby of {}, was promoted. Point all clients at it. This cluster still serves reads, so \
+             that writes which the standby lacks can be exported. If the promotion was a mistake, stop the other \
+             cluster, and run `skerry ctl backup allow-writes` here.",
+            replaced.by_cluster_id, replaced.url
+        );
+        findings.push(Finding::new(
+            Level::Fault,
+            "This cluster was replaced, and refuses writes",
+            advice,
+        ));
     }
 
-    pub fn retry_interval(&self) -> Duration {
-        self.interval().min(RETRY_INTERVAL)
-    }
-
-    /// Returns when the next backup should begin.
-    pub fn due_ms(&self, status: Option<&Status>, now_ms: u64) -> u64 {
-        // A schedule that was set again may have another key, so it is tried at once.
-        let status = status.filter(|it| it.set_ms.is_none_or(|set_ms| set_ms == self.set_ms));
-        let Some(status) =
-            status.filter(|it| it.began_ms.max(it.ended_ms) <= now_ms + CLOCK_TOLERANCE_MS)
-        else {
-            return 0;
-        };
-        let (from_ms, pause) = match status.error {
-            None => (status.began_ms, self.interval()),
-            Some(_) => (status.ended_ms, self.retry_interval()),
-        };
-        from_ms.saturating_add(pause.as_secs().saturating_mul(1_000))
-    }
-
-    /// Returns the level, title and advice of a finding, if there is one.
-    pub fn trouble(&self, status: Option<&Status>, now_ms: u64) -> Option<(Level, String, String)> {
-        let (url, none) = (&self.url, Status::default());
-        let last = status.unwrap_or(&none);
-        let age = last.age(now_ms).map_or("None has succeeded yet.".into(), |age| {
-            format!("The last good one is {} old.", short(age))
-        });
-        // A fault at once: the attempt may have failed because the earlier backups are gone, too.
-        if let Some(error) = &last.error {
-            return Some((
-                Level::Fault,
-                format!("The backup to {url} failed"),
-                format!("{age} The error: {error}"),
-            ));
+    for (name, restore) in &state.restores {
+        if name != STANDBY_RESTORE && restore.is_running(now_ms) {
+            let title = format!("The {} has not ended", restore.describe());
+            let advice = "Keep applications away from its keys until it has.";
+            findings.push(Finding::new(Level::Warning, title, advice));
         }
-        let late = since(self.due_ms(status, now_ms).max(self.set_ms), now_ms);
-        let usual = self.interval().max(since(last.began_ms, last.ended_ms));
-        let is_stale = status.is_some() && late > usual.saturating_mul(2).max(RETRY_INTERVAL / 2);
-        if is_stale || late > LATE_AFTER {
-            let level = if is_stale { Level::Fault } else { Level::Warning };
-            return Some((
-                level,
-                format!("The backup to {url} has not ended"),
-                format!("{age} Check the place and the rate."),
-            ));
-        }
-        let advice = "The newest is whole again. `skerry ctl backup list` shows which are not. Find out what deletes or \
-            changes files there.";
-        let is_recent = last.repaired_ms.is_some_and(|at| at.abs_diff(now_ms) < 86_400_000);
-        is_recent.then(|| {
-            (Level::Warning, format!("Earlier backups in {url} are corrupted"), advice.into())
-        })
     }
+    findings
+}
+
+fn of_schedule(
+    state: &BackupState,
+    schedule: &Schedule,
+    leading_since_ms: u64,
+    now_ms: u64,
+) -> Vec<Finding> {
+    let url = &schedule.url;
+
+    // The other findings would only repeat these two.
+    if state.replaced.as_ref().is_some_and(|replaced| replaced.url == *url) {
+        return Vec::new();
+    }
+    if let Some(refusal) = state.window.as_ref().and_then(|window| window.refusal.as_ref()) {
+        let advice = format!("New writes are in no backup, because {refusal}.");
+        return vec![Finding::new(Level::Fault, format!("Backups to {url} have stopped"), advice)];
+    }
+
+    let of_log = state.log.as_ref().and_then(|log| lag("The continuous backup to", log, now_ms));
+    let by_subject = [
+        ("schedule", of_last_attempt(schedule, state.status.as_ref(), now_ms)),
+        ("log", of_log),
+        ("location", of_location(state, schedule, leading_since_ms, now_ms)),
+    ];
+    by_subject.into_iter().filter_map(|(subject, finding)| Some(finding?.of(subject))).collect()
+}
+
+fn of_last_attempt(schedule: &Schedule, status: Option<&Status>, now_ms: u64) -> Option<Finding> {
+    let url = &schedule.url;
+    let last = status.cloned().unwrap_or_default();
+    let age = match last.age(now_ms) {
+        Some(age) => format!("The last good one is {} old.", short(age)),
+        None => "None has succeeded yet.".to_string(),
+    };
+
+    // A fault at once: the attempt may have failed because the earlier backups are gone, too.
+    if let Some(error) = &last.error {
+        let advice = format!("{age} The error: {error}");
+        return Some(Finding::new(Level::Fault, format!("The backup to {url} failed"), advice));
+    }
+
+    let late = since(schedule.due_ms(status, now_ms).max(schedule.set_ms), now_ms);
+    let usual = schedule.interval().max(since(last.began_ms, last.ended_ms));
+    let is_stale = status.is_some() && late > usual.saturating_mul(2).max(RETRY_INTERVAL / 2);
+    if is_stale || late > LATE_AFTER {
+        let level = if is_stale { Level::Fault } else { Level::Warning };
+        let advice = format!("{age} Check the location and the rate.");
+        return Some(Finding::new(level, format!("The backup to {url} has not ended"), advice));
+    }
+
+    last.repaired_ms.filter(|repaired_ms| repaired_ms.abs_diff(now_ms) < REPAIR_SHOWN_MS)?;
+    let advice = "The newest is whole again. `skerry ctl backup list` shows what can be restored. Find out what \
+                  deletes or changes files there.";
+    Some(Finding::new(Level::Warning, format!("Earlier backups in {url} are corrupted"), advice))
+}
+
+fn of_location(
+    state: &BackupState,
+    schedule: &Schedule,
+    leading_since_ms: u64,
+    now_ms: u64,
+) -> Option<Finding> {
+    let url = &schedule.url;
+    let window = state.window.clone().unwrap_or_default();
+
+    if let Some(damage) = &window.damage {
+        let restorable = match window.recovery_point {
+            Some(point) => {
+                format!("The recovery point is {} old", short(since(point.time_ms, now_ms)))
+            }
+            None => "Nothing can be restored".to_string(),
+        };
+        let advice =
+            format!("{restorable}, because {}. A new backup closes the gap.", damage.reason);
+        return Some(Finding::new(
+            Level::Fault,
+            format!("The backups in {url} have a gap"),
+            advice,
+        ));
+    }
+
+    // A schedule that version 0.1.0 has set was never inspected.
+    let checked_ms = match window.checked_ms {
+        0 => schedule.set_ms.max(leading_since_ms),
+        checked_ms => checked_ms,
+    };
+    let unchecked = Duration::from_millis(now_ms.abs_diff(checked_ms));
+    (unchecked > DETECTION_TIME).then(|| {
+        let advice = format!(
+            "The location could not be inspected for {}.{}",
+            short(unchecked),
+            error_sentence(window.error.as_deref())
+        );
+        Finding::new(Level::Fault, format!("The recovery point in {url} is unknown"), advice)
+    })
+}
+
+fn lag(subject: &str, log: &LogStatus, now_ms: u64) -> Option<Finding> {
+    let lag = log.lag(now_ms);
+    (lag > LAG_MAX).then(|| {
+        let error = error_sentence(log.error.as_deref());
+        let advice = format!("It lacks the changes of the last {}.{error}", short(lag));
+        Finding::new(Level::Fault, format!("{subject} {} is behind", log.url), advice)
+    })
+}
+
+fn error_sentence(error: Option<&str>) -> String {
+    error.map(|error| format!(" The error: {error}")).unwrap_or_default()
 }
 
 fn since(earlier_ms: u64, now_ms: u64) -> Duration {
@@ -149,32 +174,34 @@ fn since(earlier_ms: u64, now_ms: u64) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::backup::RecoveryWindow;
 
     #[test]
-    fn a_backup_is_due_at_once_then_after_its_interval_and_sooner_after_a_failure() {
-        let schedule =
-            Schedule { url: "s3://bucket".into(), interval_seconds: 300, ..Schedule::default() };
+    fn a_backup_that_fails_or_is_overdue_is_a_fault() {
+        let schedule = Schedule { interval_seconds: 300, ..Schedule::default() };
+        let level =
+            |status, now_ms| of_last_attempt(&schedule, status, now_ms).map(|found| found.level);
         let made = Status { began_ms: 1_000, ended_ms: 9_000, ..Status::default() };
         let failed = Status { error: Some("no".to_string()), ..made.clone() };
-        let in_future = Status { began_ms: 900_000, ..made.clone() };
-        let of_another = Status { set_ms: Some(7), ..made.clone() };
-        let due = [None, Some(&made), Some(&failed), Some(&in_future), Some(&of_another)]
-            .map(|status| schedule.due_ms(status, 10_000));
-        assert_eq!(due, [0, 301_000, 69_000, 0, 0]);
-        let cases = [
-            (Some(&failed), 0),
-            (None, 4_000_000),
-            (Some(&made), 400_000),
-            (Some(&made), 1_000_000),
-        ];
-        let levels = cases.map(|(status, now_ms)| schedule.trouble(status, now_ms).map(|it| it.0));
-        assert_eq!(levels, [Some(Level::Fault), Some(Level::Warning), None, Some(Level::Fault)]);
-        let [stored, made] = [serde_json::to_vec(&schedule), serde_json::to_vec(&made)]
-            .map(|it| it.ok().map(Bytes::from));
-        assert_eq!(
-            Schedule::parse(stored, made),
-            Some((schedule, None)),
-            "it is about another place"
-        );
+
+        assert_eq!(level(Some(&failed), 0), Some(Level::Fault));
+        assert_eq!(level(None, 4_000_000), Some(Level::Warning));
+        assert_eq!(level(Some(&made), 400_000), None);
+        assert_eq!(level(Some(&made), 1_000_000), Some(Level::Fault));
+    }
+
+    #[test]
+    fn a_log_is_behind_a_minute_from_its_time_in_either_direction() {
+        let log = LogStatus { reached_ms: 100_000, ..LogStatus::default() };
+        let is_late = [30_000, 160_000, 161_000].map(|now_ms| lag("", &log, now_ms).is_some());
+        assert_eq!(is_late, [true, false, true]);
+    }
+
+    #[test]
+    fn a_new_leader_does_not_hide_that_the_location_was_not_inspected() {
+        let window = Some(RecoveryWindow { checked_ms: 1_000, ..RecoveryWindow::default() });
+        let state = BackupState { window, ..BackupState::default() };
+        let is_fault = |now_ms| of_location(&state, &Schedule::default(), now_ms, now_ms).is_some();
+        assert!(!is_fault(121_000) && is_fault(121_001));
     }
 }

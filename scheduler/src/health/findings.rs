@@ -13,7 +13,7 @@ use crate::cluster::quotas::{ETCD, TenantUsage};
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::watches::named_watches;
 use crate::gc::Phase;
-use crate::health::backups::BARRIER_PREFIX;
+use crate::health::backups::{self, BARRIER_PREFIX};
 use crate::state::stores::{Liveness, SLOW};
 
 /// The most regions that a finding names.
@@ -43,7 +43,9 @@ pub(super) const CHECKS: [Check; 13] = [
     ("replicas", |facts| degraded(facts).into_iter().chain(stuck(facts)).collect()),
     ("schedulers", schedulers),
     ("clocks", clocks),
-    ("backups", |facts| backups(facts).into_iter().chain(backup_logs(facts)).collect()),
+    ("backups", |facts| {
+        backups::findings(&facts.backups, facts.leading_since_ms, facts.now.wall_ms)
+    }),
     ("certificates", certificates),
     ("gc", |facts| Vec::from_iter(collection(facts))),
     ("watches", watches),
@@ -52,7 +54,11 @@ pub(super) const CHECKS: [Check; 13] = [
 ];
 
 impl Finding {
-    fn new(level: Level, title: impl Into<String>, advice: impl Into<String>) -> Finding {
+    pub(super) fn new(
+        level: Level,
+        title: impl Into<String>,
+        advice: impl Into<String>,
+    ) -> Finding {
         let (title, advice) = (title.into(), advice.into());
         Finding {
             check: "",
@@ -69,7 +75,7 @@ impl Finding {
         Finding { command: Some(command), ..self }
     }
 
-    fn of(self, subject: impl ToString) -> Finding {
+    pub(super) fn of(self, subject: impl ToString) -> Finding {
         Finding { subject: Some(subject.to_string()), ..self }
     }
 
@@ -194,29 +200,6 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         findings.push(Finding::new(Level::Warning, "Timestamps are ahead of the clock", advice));
     }
     findings
-}
-
-fn backups(facts: &Facts) -> Option<Finding> {
-    let (schedule, status) = facts.backups.as_ref()?;
-    let (level, title, advice) = schedule.trouble(status.as_ref(), facts.now.wall_ms)?;
-    Some(
-        Finding::new(level, title, advice)
-            .of("schedule")
-            .with(command("Show the schedule", "backup status")),
-    )
-}
-
-fn backup_logs(facts: &Facts) -> impl Iterator<Item = Finding> {
-    let logs = [
-        ("log", "The continuous backup to", &facts.backup_log),
-        ("standby", "This standby of the backups in", &facts.standby),
-    ];
-    logs.into_iter().filter_map(|(subject, words, log)| {
-        let log = log.as_ref()?;
-        let title = format!("{words} {} is behind", log.url);
-        let finding = Finding::new(Level::Fault, title, log.trouble(facts.now.wall_ms)?);
-        Some(finding.of(subject).with(command("Show its progress", "backup status")))
-    })
 }
 
 fn certificates(facts: &Facts) -> Vec<Finding> {

@@ -12,7 +12,6 @@
 //!
 //! What it does not do: it probes nothing, and so does not know whether a client can reach the stores.
 
-pub mod backup_log;
 pub mod backups;
 mod findings;
 mod survey;
@@ -24,8 +23,6 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use skerry_proto::nodepb::NodeReport;
 
-use self::backup_log::LogStatus;
-use self::backups::{Schedule, Status};
 pub use self::findings::CERTIFICATE_DAYS_MIN;
 pub use self::survey::{Condition, Survey};
 use crate::cluster::alarms::Alarm;
@@ -34,6 +31,7 @@ use crate::cluster::corruption::Corruption;
 use crate::cluster::quotas::TenantUsage;
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::{Cluster, StuckRepairs};
+use crate::state::backup::BackupState;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, StoreTimeouts};
@@ -96,9 +94,8 @@ pub struct Facts {
     pub nodes: Vec<(String, NodeReport)>,
     pub knows_time: bool,
     pub is_time_disputed: bool,
-    pub backups: Option<(Schedule, Option<Status>)>,
-    pub(crate) backup_log: Option<LogStatus>,
-    pub(crate) standby: Option<LogStatus>,
+    pub backups: BackupState,
+    leading_since_ms: u64,
     pub(crate) now: Moment,
     /// Without tombstones.
     pub(crate) stores: Vec<StoreSummary>,
@@ -130,9 +127,8 @@ impl Facts {
             nodes: Vec::new(),
             knows_time: true,
             is_time_disputed: false,
-            backups: cluster.backup_schedule(),
-            backup_log: cluster.backup_log(),
-            standby: cluster.standby().map(|standby| standby.log),
+            backups: cluster.backup_state(),
+            leading_since_ms: cluster.began().wall_ms,
             now,
             stores,
             collection: cluster.gc_status(now).ok(),
@@ -144,7 +140,7 @@ impl Facts {
             timestamp_limit_ms: cluster.timestamp_limit_ms(),
             stuck: cluster.stuck_repairs(now),
             corruptions: cluster.corruptions(now).collect(),
-            alarms: cluster.alarms(),
+            alarms: cluster.alarms(now),
         }
     }
 

@@ -34,7 +34,11 @@ async fn sync(leader_state: &Arc<LeaderState>, request: SyncRequest) -> Result<S
         |cluster: &mut Cluster, _| Ok(cluster.report_etcd_tenants(StoreId::new(store_id), reports));
     let report_again = leader_state.decide(report).await?;
     let mut default_refusal = String::new();
-    if wants_default {
+    // A restore may be about to create that tenant, and a health probe must not take its name.
+    let now = leader_state.now();
+    if wants_default && leader_state.cluster().is_restoring(now) {
+        default_refusal = "a backup is being restored; try again when that has ended".to_string();
+    } else if wants_default {
         let new = NewEtcdTenant { name: DEFAULT_NAME.to_string(), ..NewEtcdTenant::default() };
         match leader_state.decide(|cluster, _| cluster.create_etcd_tenant(new, entropy())).await {
             Ok(tenant) => drop(leader_state.split_for_etcd_tenant(TenantId(tenant.id))),

@@ -51,9 +51,9 @@ pub(crate) struct Observation {
 /// By subject. `None` means that the subject exists, but its state is not known now.
 pub(crate) type Observations = BTreeMap<String, Option<Observation>>;
 
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct EventLog {
+pub struct EventLog {
     /// The last recorded first.
     events: VecDeque<Event>,
     /// The state and the ending of each subject.

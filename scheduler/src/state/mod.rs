@@ -9,12 +9,15 @@
 //! | `activity`, `events` | the requests of the last day, and what has happened to the cluster; for display |
 
 pub mod activity;
+pub mod backup;
 pub mod etcd_tenants;
 pub mod events;
+pub mod history;
 pub mod host;
 pub(crate) mod ids;
 pub mod keyspace;
 pub mod member_list;
 pub mod moment;
+pub mod records;
 pub mod region_tree;
 pub mod stores;

@@ -2,6 +2,7 @@
 //!
 //! A year has ten million. So they are found by binary search, and no listing covers more than one folder.
 
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -10,11 +11,11 @@ use object_store::path::Path;
 use prost::Message as _;
 use skerry_proto::types::Ts;
 
-use super::segment::{Entry, FORMAT, Head, Stored, TenantChange};
+use super::segment::{Entry, FORMAT, Head, Stored, files_of};
 use crate::error::{Error, Result};
-use crate::etcd::parts_of;
+use crate::history::Origin;
 use crate::meter::Meter;
-use crate::repository::{Repository, decompressed};
+use crate::repository::{Listed, Repository, decompressed};
 
 const LOG: &str = "log";
 /// An object store lists this many in one response.
@@ -25,7 +26,7 @@ const DELETE_PARALLEL: usize = 16;
 /// A check names no further corrupted segments.
 const CORRUPTED_MAX: usize = 100;
 
-pub(super) type Segment = (Head, Vec<Entry>);
+pub(crate) type Segment = (Head, Vec<Entry>);
 
 /// An hour, as a difference of timestamps. Segments stay for that long before the oldest backup, for a standby.
 pub(super) fn margin() -> u64 {
@@ -49,26 +50,36 @@ impl Repository {
         }
     }
 
-    /// Takes a new segment back, and fails, unless it lies after its predecessor. A folder that is unmounted or
-    /// replaced takes new files without an error, and the log would have a gap or a fork once it is back.
-    ///
-    /// Returns its entity tag. With that as `known`, the next check need not read it.
-    pub(super) async fn check_appended(
-        &self,
-        head: &Head,
-        known: Option<String>,
-    ) -> Result<Option<String>> {
-        let (tag, before) = (self.entity_tag(&path_of(head.number)).await?, head.number - 1);
+    /// Fails unless the segment before `head` is in its place. If its file is as `known`, it need not be read.
+    pub(super) async fn check_predecessor(&self, head: &Head, known: Option<Listed>) -> Result<()> {
         let begins_run = head.opened_ts == head.since;
-        if begins_run || known.is_some() && self.entity_tag(&path_of(before)).await? == known {
-            return Ok(tag);
+        let before = head.number - 1;
+        if begins_run || known.is_some() && self.stat(&path_of(before)).await? == known {
+            return Ok(());
         }
-        let found = self.log_head(before).await;
-        let checked = found.and_then(|it| self.check_follows(head, Some(it.closed_ts)));
-        if let Err(Error::Corrupted { .. } | Error::Refused(_)) = checked {
-            self.delete(&path_of(head.number)).await?;
+        self.check_follows(head, Some(self.log_head(before).await?.closed_ts))
+    }
+
+    /// Takes a new segment back, and fails, if it has landed in an empty location. A folder that was unmounted a moment
+    /// ago takes new files without an error, and the log would have a gap once it is back. Otherwise returns its file.
+    pub(super) async fn check_appended(&self, number: u64) -> Result<Option<Listed>> {
+        let path = path_of(number);
+        let file = self.stat(&path).await?;
+
+        // A standby may have read the segment, so one response of a failing gateway is not enough to delete it.
+        if number > 1
+            && self.stat(&path_of(number - 1)).await?.is_none()
+            && self.whole_owner().await?.is_none()
+            && self.listed_after(0).await? == Some(number)
+        {
+            self.delete(&path).await?;
+            return Err(self.missing(number - 1));
         }
-        checked.map(|()| tag)
+        Ok(file)
+    }
+
+    pub(crate) async fn has_segment(&self, number: u64) -> Result<bool> {
+        Ok(self.get(&path_of(number)).await?.is_some())
     }
 
     pub(super) async fn segment(&self, number: u64) -> Result<Option<Segment>> {
@@ -88,7 +99,7 @@ impl Repository {
         self.compute(decode).await
     }
 
-    pub(super) async fn needed_segment(&self, number: u64) -> Result<Segment> {
+    pub(crate) async fn needed_segment(&self, number: u64) -> Result<Segment> {
         self.segment(number).await?.ok_or_else(|| self.missing(number))
     }
 
@@ -96,19 +107,19 @@ impl Repository {
         Ok(self.needed_segment(number).await?.0)
     }
 
-    pub(super) fn segments(
+    pub(crate) fn segments(
         &self,
         numbers: RangeInclusive<u64>,
     ) -> impl Stream<Item = Result<Segment>> {
         stream::iter(numbers).map(|number| self.needed_segment(number)).buffered(READ_PARALLEL)
     }
 
-    pub(super) fn missing(&self, number: u64) -> Error {
+    pub(crate) fn missing(&self, number: u64) -> Error {
         self.corrupted(&path_of(number), "it is missing")
     }
 
     /// Fails unless `head` is the successor of the segment with this `closed_ts`, if one is given.
-    pub(super) fn check_follows(&self, head: &Head, closed_ts: Option<u64>) -> Result<()> {
+    pub(crate) fn check_follows(&self, head: &Head, closed_ts: Option<u64>) -> Result<()> {
         match closed_ts {
             Some(ts) if ts < head.since => Err(Error::Refused(format!(
                 "the log in {} lacks the changes before segment {}",
@@ -133,6 +144,45 @@ impl Repository {
             last += 1;
         }
         Ok(last)
+    }
+
+    /// Returns the head of the newest segment that is not corrupted.
+    pub(crate) async fn last_whole_head(&self) -> Result<Option<Head>> {
+        match self.log_head(self.last_segment().await?).await {
+            Err(Error::Corrupted { .. }) => Ok(self.search_log(|_| false).await?[0].take()),
+            head => head.map(Some),
+        }
+    }
+
+    /// Returns the first and last timestamp of each period that the log restores, as far as listings show. `backups`
+    /// are the timestamps of the backups that can be restored, in order.
+    pub async fn log_periods(&self, backups: &[u64]) -> Result<Vec<[u64; 2]>> {
+        let mut periods: Vec<[u64; 2]> = Vec::new();
+        for &backup_ts in backups {
+            if periods.last().is_some_and(|[_, end]| backup_ts <= *end) {
+                continue;
+            }
+            match self.end_of_log_after(backup_ts).await {
+                Ok(Some(end)) if end >= backup_ts => periods.push([backup_ts, end]),
+                Ok(_) | Err(Error::Corrupted { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(periods)
+    }
+
+    async fn end_of_log_after(&self, backup_ts: u64) -> Result<Option<u64>> {
+        let Some(replay) = super::Replay::find(self, backup_ts, None).await? else {
+            return Ok(None);
+        };
+        let listing = self.list_segments(replay.from.first..=replay.last).await?;
+        let mut last = replay.from.first;
+        while last < replay.last
+            && (listing.contains_key(&(last + 1)) || self.has_segment(last + 1).await?)
+        {
+            last += 1;
+        }
+        Ok(Some(self.log_head(last).await?.ts))
     }
 
     /// Returns the last whole segment for which `is_late` is false, and the first for which it is true.
@@ -187,9 +237,11 @@ impl Repository {
     }
 
     /// Reads the segments after the timestamp of the oldest backup, and the files that they name. Returns their number.
+    /// `backups` are in order.
     pub(crate) async fn verify_log(
         &self,
         ts: u64,
+        backups: &[Origin],
         corrupted: &mut Vec<Error>,
         meter: &Meter<'_>,
     ) -> Result<usize> {
@@ -209,16 +261,20 @@ impl Repository {
             let check = async {
                 let (head, entries) = segment?;
                 closed_ts = Some(head.closed_ts);
-                for change in entries.into_iter().filter_map(|entry| entry.tenant?.change) {
-                    let TenantChange::Export(json) = change else { continue };
-                    for part in parts_of(&json)? {
-                        self.checked(&part.file).await?;
-                    }
+                for file in files_of(&entries)? {
+                    self.checked(&file).await?;
+                }
+                // Stamps know only the recent timelines, so compare with the backups just before and after.
+                let next = backups.partition_point(|backup| backup.ts < head.closed_ts);
+                for backup in backups.iter().skip(next.saturating_sub(1)).take(2) {
+                    head.origin().check_same_history(backup)?;
                 }
                 self.check_follows(&head, before.filter(|_| head.opened_ts != head.since))
             };
             match check.await {
-                Err(error @ Error::Corrupted { .. }) => corrupted.push(error),
+                Err(error @ (Error::Corrupted { .. } | Error::MixedHistories { .. })) => {
+                    corrupted.push(error)
+                }
                 checked => checked?,
             }
             meter.step();
@@ -237,9 +293,23 @@ impl Repository {
     }
 
     async fn numbers_in(&self, folder: u64) -> Result<Vec<u64>> {
-        let names = self.list(&format!("{LOG}/{folder:06}")).await?;
-        let places = names.keys().filter(|it| it.len() == 3).filter_map(|it| it.parse().ok());
-        Ok(places.map(|place: u64| folder * FOLDER_SEGMENTS + place).collect())
+        let first = folder * FOLDER_SEGMENTS;
+        Ok(self.list_segments(first..=first + FOLDER_SEGMENTS - 1).await?.into_keys().collect())
+    }
+
+    pub(crate) async fn list_segments(
+        &self,
+        numbers: RangeInclusive<u64>,
+    ) -> Result<BTreeMap<u64, Listed>> {
+        let mut segments = BTreeMap::new();
+        for folder in numbers.start() / FOLDER_SEGMENTS..=numbers.end() / FOLDER_SEGMENTS {
+            for (name, listed) in self.list(&format!("{LOG}/{folder:06}")).await? {
+                let place = name.parse::<u64>().ok().filter(|_| name.len() == 3);
+                segments.extend(place.map(|place| (folder * FOLDER_SEGMENTS + place, listed)));
+            }
+        }
+        segments.retain(|number, _| numbers.contains(number));
+        Ok(segments)
     }
 }
 

@@ -19,11 +19,11 @@
 //! 2. The barrier never passes the checkpoint of the last stored segment.
 //! 3. A number is written once, and a segment names the one before it. So a deposed scheduler cannot fork the log, and
 //!    no replay passes a segment that is lost or replaced.
-//! 4. A segment stays only if the one before it is still in its place.
+//! 4. A segment is written only while the one before it is in its place, and only by the [owner](crate::owner).
 //! 5. A replay that was interrupted may be repeated, to the same moment or a later one.
 //!
 //! Checked by `backup_seeds_hold`, `no_replay_passes_a_lost_or_foreign_segment`,
-//! `a_segment_is_taken_back_if_its_predecessor_is_gone_or_replaced` and
+//! `no_segment_follows_one_that_is_gone_or_replaced` and
 //! `every_moment_is_replayed_in_any_memory_and_twice`.
 //!
 //! What it does not do: it does not spread the work. One process carries all changes.
@@ -38,5 +38,6 @@ mod tests;
 
 pub use self::recorder::{BARRIER, Pace, record};
 pub use self::replay::{MEMORY_BYTES, Position, Replay, Replayed, Write};
+pub(crate) use self::segment::{Entry, files_of};
 pub use self::segment::{Erased, Head, Tenant, TenantChange, TenantEntry};
 pub use self::tenants::TenantFilter;

@@ -9,14 +9,17 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use skerry_client::Error::{Invalid, TooOld};
 use skerry_client::{Change, Event, Start, Watch, WatchOptions};
 use skerry_proto::backuppb::{Record, Space};
+use skerry_proto::types::Ts;
 
 use super::segment::{Entry, Erased, Head, Tenant, TenantEntry};
 use super::tenants::{self, Backlog, Read};
-use crate::cluster::{Cluster, Reported};
+use crate::cluster::Cluster;
 use crate::error::{Error, Result};
+use crate::etcd::{Reported, reported_revisions};
 use crate::manifest::{About, is_raw, spaces};
+use crate::owner::Owner;
 use crate::planted::planted;
-use crate::repository::Repository;
+use crate::repository::{Listed, Repository};
 
 pub const BARRIER: &str = "scheduled-backup-log";
 /// A log whose checkpoint stands for this long gives up its versions, or their garbage would fill the stores.
@@ -39,6 +42,17 @@ impl Default for Pace {
     }
 }
 
+impl Pace {
+    /// Returns the longest time for which a working recorder waits after this segment.
+    pub(crate) fn pause_after(&self, head: &Head) -> Duration {
+        self.interval * idle_intervals(head).max(1) as u32
+    }
+}
+
+fn idle_intervals(head: &Head) -> usize {
+    (serde_json::json!(head).to_string().len() / IDLE_HEAD_BYTES).min(IDLE_INTERVALS_MAX)
+}
+
 enum Input {
     Event(Space, Box<Watch>, skerry_client::Result<Event>),
     Listed(Result<(u64, Vec<Reported>)>),
@@ -49,11 +63,12 @@ enum Input {
 struct Recorder<'a> {
     cluster: &'a dyn Cluster,
     repository: &'a Repository,
+    owner: Owner<'a>,
     inputs: FuturesUnordered<LocalBoxFuture<'a, Input>>,
     /// That of the last segment, but with the checkpoints, tokens and tenants after `entries`.
     head: Head,
-    /// That of the last segment, if this recorder has written it.
-    entity_tag: Option<String>,
+    /// The file of the last segment, if this recorder has written it.
+    last_file: Option<Listed>,
     entries: Vec<Entry>,
     bytes: usize,
     raw_checkpoints: BTreeMap<Space, u64>,
@@ -85,25 +100,27 @@ pub async fn record(
 
 impl<'a> Recorder<'a> {
     async fn open(cluster: &'a dyn Cluster, repository: &'a Repository) -> Result<Recorder<'a>> {
-        // The backups first: they may be of another cluster, or have another key.
-        let newest = repository.newest_whole(u64::MAX).await?;
-        repository.check_cluster(newest.map(|it| it.cluster_id), cluster.id())?;
+        let owner = Owner::claim(cluster, repository).await?;
         let number = repository.last_segment().await?;
         let last = match repository.log_head(number).await {
             Err(Error::Corrupted { .. }) => None,
             head => Some(head?),
         };
-        repository.check_cluster(last.as_ref().map(|it| it.cluster_id), cluster.id())?;
-        if let Some(head) = last {
+        if let Some(mut head) = last {
+            // The stores may lack the last raw changes of that segment, so their keys are copied anew. The scheduler
+            // makes the watch of transactional keys reload.
+            if Ts::from(head.closed_ts).physical_ms() < owner.uncertain_until_ms {
+                head.tokens.clear();
+            }
             match watch_all(cluster, Some(&head)).await {
-                Ok(watches) => return Ok(Recorder::new(cluster, repository, head, watches)),
+                Ok(watches) => return Ok(Recorder::new(cluster, repository, owner, head, watches)),
                 // The barrier has lapsed, or a token is of no use.
                 Err(TooOld(_) | Invalid(_)) => {}
                 Err(error) => return Err(error.into()),
             }
         }
         // Before the run's timestamp, so that each of its backups has these revisions.
-        let tenants = cluster.etcd_revisions().await?.into_iter().map(|(it, revision)| {
+        let tenants = reported_revisions(cluster).await?.into_iter().map(|(it, revision)| {
             let revision = revision.unwrap_or(0);
             (it.id, Tenant { name: it.name, settings: it.settings, revision, fingerprint: 0 })
         });
@@ -112,12 +129,13 @@ impl<'a> Recorder<'a> {
         let (cluster_id, tenants) = (cluster.id(), tenants.collect());
         let mut head = Head { number, cluster_id, since, tenants, ..Head::default() };
         [head.closed_ts, head.ts, head.raw_ts, head.etcd_ts] = [since; 4];
-        Ok(Recorder { barrier_ts: 0, ..Recorder::new(cluster, repository, head, watches) })
+        Ok(Recorder { barrier_ts: 0, ..Recorder::new(cluster, repository, owner, head, watches) })
     }
 
     fn new(
         cluster: &'a dyn Cluster,
         repository: &'a Repository,
+        owner: Owner<'a>,
         head: Head,
         watches: Vec<(Space, Watch)>,
     ) -> Recorder<'a> {
@@ -127,7 +145,8 @@ impl<'a> Recorder<'a> {
             inputs: FuturesUnordered::new(),
             barrier_ts: head.ts.min(head.raw_ts),
             head,
-            entity_tag: None,
+            owner,
+            last_file: None,
             entries: Vec::new(),
             bytes: 0,
             raw_checkpoints: BTreeMap::new(),
@@ -231,6 +250,8 @@ impl<'a> Recorder<'a> {
         // Asked last, so that it lists every keyspace that has changes in the segment.
         head.cluster = About { settings: serde_json::Value::Null, ..cluster.about().await? };
         let now = cluster.client().timestamp().await?.get();
+        // After all else was read, so that a cluster which knows the stamp has the whole segment.
+        head.stamp = Some(self.owner.stamp_segment(head.number, head.origin()).await?);
         (head.number, head.opened_ts, head.closed_ts) = (head.number + 1, head.closed_ts, now);
         head.newest_ts = head.newest_ts.max(now);
         head.raw_ts = head.raw_ts.max(self.raw_checkpoints.values().copied().fold(now, u64::min));
@@ -240,12 +261,12 @@ impl<'a> Recorder<'a> {
             BarrierBeforeSegment,
             cluster.set_barrier(BARRIER.into(), ts, BARRIER_LIFE).await?
         );
+        self.repository.check_predecessor(head, self.last_file).await?;
         self.repository.append(head, std::mem::take(&mut self.entries)).await?;
-        self.entity_tag = self.repository.check_appended(head, self.entity_tag.take()).await?;
-        let idle_ticks = serde_json::json!(head).to_string().len() / IDLE_HEAD_BYTES;
+        self.last_file = self.repository.check_appended(head.number).await?;
         // The checkpoint of the last changes comes with the next segment, which therefore must not wait.
         let was_idle = std::mem::take(&mut self.bytes) == 0;
-        self.idle_ticks_left = if was_idle { idle_ticks.min(IDLE_INTERVALS_MAX) } else { 0 };
+        self.idle_ticks_left = if was_idle { idle_intervals(head) } else { 0 };
         if std::mem::replace(&mut self.barrier_ts, ts) < ts {
             // If collection has passed it, a watch fails as soon as it needs old versions.
             cluster.set_barrier(BARRIER.into(), ts, BARRIER_LIFE).await?;
@@ -273,7 +294,7 @@ impl<'a> Recorder<'a> {
         let (cluster, client) = (self.cluster, self.cluster.client());
         let list = async move {
             client.transport().sleep(time).await;
-            Ok((client.timestamp().await?.get(), cluster.etcd_revisions().await?))
+            Ok((client.timestamp().await?.get(), reported_revisions(cluster).await?))
         };
         self.inputs.push(Box::pin(async { Input::Listed(list.await) }));
     }

@@ -15,7 +15,7 @@ use skerry_proto::region::KeyBounds;
 
 use super::segment::{Entry, Erased, Head, TenantEntry};
 use crate::error::Result;
-use crate::manifest::is_raw;
+use crate::manifest::{Manifest, is_raw};
 use crate::meter::Meter;
 use crate::repository::{Repository, size_of_record};
 
@@ -98,6 +98,19 @@ impl Position {
 }
 
 impl Replay {
+    /// Like [`Replay::find`], but fails if the log is of another history than the backup.
+    pub(crate) async fn after(
+        repository: &Repository,
+        backup: &Manifest,
+        at: Option<u64>,
+    ) -> Result<Option<Replay>> {
+        let Some(replay) = Replay::find(repository, backup.ts, at).await? else { return Ok(None) };
+        for number in [replay.from.first, replay.last] {
+            repository.log_head(number).await?.origin().check_same_history(&backup.origin())?;
+        }
+        Ok(Some(replay))
+    }
+
     /// Returns the way from the backup at `backup_ts` to a later moment, or to the end of its run, if the log has one.
     pub async fn find(
         repository: &Repository,
@@ -176,6 +189,9 @@ impl Replay {
             && let Some((head, entries)) = segments.try_next().await?
         {
             repository.check_follows(&head, Some(last.closed_ts))?;
+            if last.number > 0 {
+                head.origin().check_same_history(&last.origin())?;
+            }
             for entry in entries {
                 let space = entry.space();
                 bytes += entry.bytes();

@@ -9,8 +9,13 @@ use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::etcdpb::Load;
 use skerry_proto::types::Ts;
+use skerry_scheduler::state::backup::LogStatus;
+use skerry_scheduler::state::history::Stamp;
 
-use crate::manifest::{About, Gap};
+use crate::error::Result;
+use crate::etcd::parts_of;
+use crate::history::Origin;
+use crate::manifest::{About, File, Gap};
 
 /// A segment with a higher number is refused.
 pub(super) const FORMAT: u32 = 1;
@@ -21,6 +26,8 @@ pub struct Head {
     /// Segments are numbered from 1, without gaps.
     pub number: u64,
     pub cluster_id: u64,
+    /// Its place in the history of that cluster. Version 0.1.0 writes none.
+    pub stamp: Option<Stamp>,
     /// The timestamp at which its run began.
     pub since: u64,
     /// The `closed_ts` of the segment before, or `since`.
@@ -61,6 +68,27 @@ impl Head {
     pub fn checkpoint_ms(&self) -> u64 {
         Ts::from(self.checkpoint()).physical_ms().saturating_sub(self.cluster.clock_lead_ms)
     }
+
+    pub(crate) fn origin(&self) -> Origin {
+        Origin {
+            name: format!("segment {} of the log", self.number),
+            cluster_id: self.cluster_id,
+            stamp: self.stamp.clone(),
+            ts: self.closed_ts,
+        }
+    }
+
+    /// Notes that a log, or a standby, has reached this segment.
+    pub(crate) fn note_in(&self, status: &mut LogStatus) {
+        // While timestamps are ahead of the clock, the time of a checkpoint that has stopped would seem to move.
+        if status.ts != self.checkpoint() {
+            status.ts = self.checkpoint();
+            status.reached_ms = self.checkpoint_ms();
+        }
+        status.since = self.since;
+        status.segment = self.number;
+        status.error = None;
+    }
 }
 
 #[derive(Message)]
@@ -77,15 +105,15 @@ pub(super) struct Stored {
 
 /// Changes of keys, a range deletion, a reload (which is both), or a change of a tenant.
 #[derive(Clone, Message)]
-pub(super) struct Entry {
+pub(crate) struct Entry {
     #[prost(enumeration = "Space", tag = 1)]
-    pub(super) space: i32,
+    pub(crate) space: i32,
     #[prost(message, optional, boxed, tag = 2)]
-    pub(super) erased: Option<Box<Erased>>,
+    pub(crate) erased: Option<Box<Erased>>,
     #[prost(message, repeated, tag = 3)]
-    pub(super) records: Vec<Record>,
+    pub(crate) records: Vec<Record>,
     #[prost(message, optional, boxed, tag = 4)]
-    pub(super) tenant: Option<Box<TenantEntry>>,
+    pub(crate) tenant: Option<Box<TenantEntry>>,
 }
 
 impl Entry {
@@ -98,6 +126,17 @@ impl Entry {
     pub(super) fn bytes(&self) -> usize {
         size_of::<Entry>() + size_of_val(&self.records[..]) + self.encoded_len()
     }
+}
+
+/// Returns the data files that the entries of a segment name.
+pub(crate) fn files_of(entries: &[Entry]) -> Result<Vec<File>> {
+    let mut files = Vec::new();
+    for tenant in entries.iter().filter_map(|entry| entry.tenant.as_ref()) {
+        if let Some(TenantChange::Export(json)) = &tenant.change {
+            files.extend(parts_of(json)?.into_iter().map(|part| part.file));
+        }
+    }
+    Ok(files)
 }
 
 /// A range that has lost all its keys.

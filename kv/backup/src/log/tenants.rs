@@ -24,9 +24,9 @@ use skerry_proto::etcdpb::ChangesRequest;
 
 use super::files::margin;
 use super::segment::{Head, Tenant, TenantChange, TenantEntry};
-use crate::cluster::{Cluster, Reported};
+use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::etcd::EtcdExporter;
+use crate::etcd::{EtcdExporter, Reported};
 use crate::manifest::EtcdTenant;
 use crate::meter::Meter;
 use crate::repository::Repository;

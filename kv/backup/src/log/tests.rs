@@ -132,22 +132,40 @@ fn no_replay_passes_a_lost_or_foreign_segment() {
             assert!(error.to_string().contains(words), "{error}");
         }
         let mut errors = Vec::new();
-        block_on(at.verify_log(12, &mut errors, &Meter::silent())).unwrap();
+        block_on(at.verify_log(12, &[], &mut errors, &Meter::silent())).unwrap();
         assert_eq!(errors.len(), corrupted);
     }
 }
 
 #[test]
-fn a_segment_is_taken_back_if_its_predecessor_is_gone_or_replaced() {
+fn no_segment_follows_one_that_is_gone_or_replaced() {
     let foreign = Head { closed_ts: 49, ..head(4) };
-    for (fourth, stays) in [(Some(head(4)), true), (Some(foreign), false), (None, false)] {
-        let at = example();
-        let tag = block_on(at.check_appended(&head(4), None)).unwrap();
-        block_on(at.delete(&path_of(4))).unwrap();
-        fourth.iter().chain([&head(5)]).for_each(|it| block_on(at.append(it, vec![])).unwrap());
-        assert_eq!(block_on(at.check_appended(&head(5), tag)).is_ok(), stays);
-        assert_eq!(block_on(at.segment(5)).unwrap().is_some(), stays);
+    for (fourth, may_follow) in [(Some(head(4)), true), (Some(foreign), false), (None, false)] {
+        let repository = example();
+        let file = block_on(repository.check_appended(4)).unwrap();
+        block_on(repository.delete(&path_of(4))).unwrap();
+        if let Some(fourth) = fourth {
+            block_on(repository.append(&fourth, vec![])).unwrap();
+        }
+        assert_eq!(block_on(repository.check_predecessor(&head(5), file)).is_ok(), may_follow);
     }
+}
+
+#[test]
+fn a_segment_is_taken_back_only_from_an_empty_location() {
+    for (repository, stays) in [(example(), true), (Repository::in_memory(), false)] {
+        block_on(repository.append(&head(6), vec![])).unwrap();
+        assert_eq!(block_on(repository.check_appended(6)).is_ok(), stays);
+        assert_eq!(block_on(repository.has_segment(6)).unwrap(), stays);
+    }
+}
+
+#[test]
+fn a_lost_segment_ends_the_period_that_the_log_restores() {
+    let repository = example();
+    assert_eq!(block_on(repository.log_periods(&[12, 42])).unwrap(), [[12, 48]]);
+    block_on(repository.delete(&path_of(3))).unwrap();
+    assert_eq!(block_on(repository.log_periods(&[12, 42])).unwrap(), [[12, 28], [42, 48]]);
 }
 
 #[test]

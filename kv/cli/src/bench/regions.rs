@@ -13,7 +13,7 @@ use super::keys::key_at;
 use super::servers::check_replicated;
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
-use crate::http::{Http, WithJson};
+use crate::http::{WithJson, http_client};
 use crate::security::dialer;
 
 /// Maximum split keys per scheduler request.
@@ -59,7 +59,7 @@ pub async fn cut(
 
 /// Splits at each of `cuts` that is no boundary yet.
 async fn split_at(schedulers: &[String], cuts: &[String], began: Duration) -> Result<()> {
-    let http = Http::new(schedulers.to_vec());
+    let http = http_client(schedulers.to_vec());
     for part in cuts.chunks(CUTS_MAX) {
         loop {
             let WithJson { shape, json: done } = http.split_regions(part.to_vec()).await?;

@@ -6,37 +6,36 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use humantime::{format_duration, parse_duration};
+use humantime::parse_duration;
 use serde_json::{Value, json};
+use skerry_admin::{Connected, open_or_create_location};
+use skerry_backup::cluster::Admin as _;
 use skerry_backup::create::{Created, Options, create};
 use skerry_backup::encryption::Key;
-use skerry_backup::expire::{Expired, expire};
+use skerry_backup::expire::{Expired, verify_and_expire};
 use skerry_backup::manifest::Gap;
+use skerry_backup::restore::refuse_if_standby;
+use skerry_backup::service::set_schedule;
+use skerry_backup::text::{some_of, time_of};
 use skerry_backup::verify::verify;
 use skerry_backup::{Manifest, Repository};
 use skerry_base::size::size;
 use skerry_base::time::{Clock, SystemClock};
-use skerry_proto::types::Ts;
-use skerry_raftstore::engine::format;
-use skerry_scheduler::api::calendar;
-use skerry_scheduler::health::backup_log::{LOG_KEY, LogStatus};
-use skerry_scheduler::health::backups::Schedule;
+use skerry_scheduler::cluster::backups::BackupChange;
+use skerry_scheduler::state::backup::Schedule;
 
-use self::place::{Place, keys_of, some_of, with_jobs};
+use self::place::{Place, keys_of, with_jobs};
+use self::status::status;
 use super::answer::{Answer, passed_through, titled};
 use super::gauge::{MIB, with_gauge};
-use crate::backup::{Connected, on_blocking_thread, schedule, time_of, ts_before};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 use crate::text::table;
 
-mod etcd;
-mod log;
-mod mirror;
 mod place;
-mod prepare;
 mod restore;
 mod standby;
+mod status;
 
 /// Each old file is verified once in this many backups by hand.
 const VERIFIED_WITHIN: u64 = 7;
@@ -76,7 +75,7 @@ pub(super) enum Command {
         /// The backup's number; default: all
         number: Option<u64>,
     },
-    /// Delete old backups, but never the newest
+    /// Verify the newest backup, and then delete old ones
     Expire {
         #[command(flatten)]
         place: Place,
@@ -100,10 +99,14 @@ pub(super) enum Command {
         #[arg(long)]
         log: bool,
     },
-    /// Show the cluster's schedule, how its last backup went, and the lag of its log or of a standby
+    /// Show the cluster's schedule, its last backup, its recovery point, and the lag of its log or of a standby
     Status,
     /// End the cluster's schedule; the backups stay
     Stop,
+    /// Go on with backups after all stores were moved to other hosts or directories; never run this on a copy
+    ConfirmMove,
+    /// Accept writes again although a standby of this cluster was promoted; stop that standby first
+    AllowWrites,
     /// Create a key for encrypted backups
     Keygen {
         /// The file to create
@@ -138,17 +141,18 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
             make(&cluster().await?, place, rate, options, is_json).await
         }
         Command::Restore(arguments) => restore::run(*arguments, schedulers, is_json).await,
-        Command::Promote(promotion) => standby::promote(cluster().await?, promotion, is_json).await,
+        Command::Promote(promotion) => {
+            standby::promote(&cluster().await?, promotion, is_json).await
+        }
         Command::List(place) => list(&place.open()?).await,
         Command::Describe { place, number } => Ok(described(&place.open()?.find(number).await?)),
         Command::Verify { place, number } => check(&place.open()?, number, is_json).await,
         Command::Expire { place, keep } => {
             let repository = place.open()?;
-            // Either clock may be wrong, so take the one that deletes less.
-            let newest = Ts::from(repository.newest_whole(u64::MAX).await?.map_or(0, |it| it.ts));
-            let now_ms = SystemClock.wall_ms().min(newest.physical_ms());
-            let Expired { backups, files, oldest } =
-                expire(&repository, ts_before(now_ms, keep), 1).await?;
+            let expired = with_gauge(is_json, async |meter| {
+                verify_and_expire(&repository, keep, SystemClock.wall_ms(), &meter).await
+            });
+            let Expired { backups, files, oldest } = expired.await?;
             Ok(Answer {
                 text: format!(
                     "deleted {backups} backups and {files} files; the oldest is now backup {oldest}\n"
@@ -158,7 +162,9 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
         }
         Command::Every { interval, place, rate, keep, log } => {
             let schedule = schedule_of(interval, place, &rate, keep, log)?;
-            every(&cluster().await?, schedule).await
+            let cluster = cluster().await?;
+            set_schedule(&cluster, schedule).await?;
+            status(&cluster).await
         }
         Command::Keygen { file } => {
             let key = Key::create(&file)?;
@@ -168,10 +174,28 @@ pub(super) async fn run(command: Command, schedulers: &[String], is_json: bool) 
         }
         Command::Status => status(&cluster().await?).await,
         Command::Stop => {
-            schedule::set(&cluster().await?.scheduler, None).await?;
+            cluster().await?.change_backups(BackupChange::StopSchedule).await?;
             Ok(passed_through("the cluster makes no more backups".into()))
         }
+        Command::ConfirmMove => confirm_move(&cluster().await?).await,
+        Command::AllowWrites => allow_writes(&cluster().await?).await,
     }
+}
+
+async fn confirm_move(cluster: &Connected) -> Result<Answer> {
+    if !cluster.change_backups(BackupChange::ConfirmMove).await? {
+        return Err(Error("no backup of this cluster has noticed a move".to_string()));
+    }
+    Ok(passed_through(
+        "the cluster goes on with its backups, unless another copy of it has done so first".into(),
+    ))
+}
+
+async fn allow_writes(cluster: &Connected) -> Result<Answer> {
+    if !cluster.change_backups(BackupChange::AllowWrites).await? {
+        return Err(Error("no standby has replaced this cluster".to_string()));
+    }
+    Ok(passed_through("the stores accept writes again within seconds; the old location stays closed, so back up to a new one".into()))
 }
 
 async fn make(
@@ -181,19 +205,16 @@ async fn make(
     options: Options,
     is_json: bool,
 ) -> Result<Answer> {
-    standby::refuse_if_standby(cluster).await?;
-    let (repository, began) = (
-        Repository::open_or_create(&place.url)?
-            .with_key(place.key()?)
-            .with_threads(on_blocking_thread),
-        SystemClock.monotonic(),
-    );
+    refuse_if_standby(cluster).await?;
+    let repository = open_or_create_location(&place.url, place.key_file.as_deref())?;
+    let began = SystemClock.monotonic();
     let workers = cluster.workers(&repository).await?;
     let created = with_gauge(is_json, async |meter| {
         let meter = meter.limited(cluster.client.transport(), rate.bytes_per_second());
         create(cluster, &repository, &workers, options, &meter).await
     });
     let Created { manifest, is_resumed, read_bytes, new_bytes, raw_pause } = created.await?;
+    manifest.check_has_all_tenants()?;
     let (seconds, pause_ms) =
         ((SystemClock.monotonic() - began).as_secs_f64(), raw_pause.as_secs_f64() * 1e3);
     let Answer { mut text, mut json } = described(&manifest);
@@ -251,6 +272,7 @@ fn restorable(manifest: &Manifest) -> String {
 fn described(manifest: &Manifest) -> Answer {
     let keyspaces = Vec::from_iter(manifest.cluster.keyspaces.keys().map(String::as_str));
     let (transactional, raw) = (manifest.pairs(false), manifest.pairs(true));
+    let quotas = manifest.cluster.online_settings.quotas.iter();
     let tenants = || manifest.etcd_tenants.iter();
     let rows = [
         ("backup", format!("{} of cluster {}", manifest.number, manifest.cluster_id)),
@@ -259,6 +281,11 @@ fn described(manifest: &Manifest) -> Answer {
         ("keys", format!("{transactional} transactional, {raw} raw")),
         ("keyspaces", keyspaces.join(", ")),
         ("etcd", some_of(tenants().map(|it| format!("{} with {} keys", it.name, it.keys)))),
+        (
+            "NOT READ",
+            some_of(manifest.unread_tenants.keys().map(|name| format!("the etcd tenant {name}"))),
+        ),
+        ("quotas", some_of(quotas.map(|(name, bytes)| format!("{name} {}", size(*bytes))))),
         ("files", format!("{}, {}", manifest.files().count(), size(stored_bytes(manifest)))),
     ];
     let rows = rows.into_iter().filter(|(_, is)| !is.is_empty());
@@ -266,6 +293,8 @@ fn described(manifest: &Manifest) -> Answer {
     json["etcd_tenants"] = tenants()
         .map(|it| json!({ "name": it.name, "revision": it.revision, "keys": it.keys }))
         .collect();
+    json["keyspace_ids"] = json!(manifest.cluster.keyspaces);
+    json["online_settings"] = json!(manifest.cluster.online_settings);
     (json["keyspaces"], json["settings"]) = (keyspaces.into(), manifest.cluster.settings.clone());
     Answer { text: table(&Vec::from_iter(rows.map(|(what, is)| vec![what.to_string(), is]))), json }
 }
@@ -308,9 +337,22 @@ async fn list(repository: &Repository) -> Result<Answer> {
     rows.push(titled(&["backup", "taken", "keys", "size", "restores"]));
     rows.reverse();
     all.reverse();
-    let backups = Vec::from_iter(all.iter().filter_map(|it| it["ts"].as_u64()));
-    let (log, runs) = log::list(repository, &backups).await?;
-    Ok(Answer { text: table(&rows) + &log, json: [all, runs].concat().into() })
+
+    let whole = all.iter().filter(|backup| backup["error"].is_null());
+    let timestamps: Vec<u64> = whole.filter_map(|backup| backup["ts"].as_u64()).collect();
+    let mut text = table(&rows);
+    for [first, last] in repository.log_periods(&timestamps).await? {
+        text +=
+            &format!("The log restores any moment from {} to {}.\n", time_of(first), time_of(last));
+        all.push(json!({ "log": true, "earliest_ts": first, "ts": last }));
+    }
+    if let Ok(Some(promotion)) = repository.promotion().await {
+        text += &format!(
+            "The location is closed: its standby, cluster {}, was promoted.\n",
+            promotion.new_cluster_id
+        );
+    }
+    Ok(Answer { text, json: all.into() })
 }
 
 async fn check(repository: &Repository, number: Option<u64>, is_json: bool) -> Result<Answer> {
@@ -356,60 +398,5 @@ fn schedule_of(
         bytes_per_second: rate.bytes_per_second(),
         set_ms: 0,
         has_log,
-    })
-}
-
-/// Sets the schedule. Only a scheduler has the credentials that count, so its first attempt is their test.
-async fn every(cluster: &Connected, schedule: Schedule) -> Result<Answer> {
-    standby::refuse_if_standby(cluster).await?;
-    if schedule.key_file.is_some() && cluster.format < format::HISTORY {
-        let reason =
-            "an older scheduler would ignore the key; run `skerry ctl upgrade finish` first";
-        return Err(Error(reason.to_string()));
-    }
-    if schedule.has_log && cluster.format < format::LOG {
-        let reason = "an older scheduler would ignore --log; run `skerry ctl upgrade finish` first";
-        return Err(Error(reason.to_string()));
-    }
-    let schedule = Schedule { set_ms: cluster.clock.wall_ms(), ..schedule };
-    schedule::set(&cluster.scheduler, Some(&schedule)).await?;
-    match schedule::early_failure(&cluster.scheduler, &schedule).await {
-        None => status(cluster).await,
-        Some(error) => Err(Error(format!(
-            "the first backup failed: {error}. The schedule is saved, and the scheduler keeps trying with its own \
-             credentials and files; `skerry ctl backup stop` ends that"
-        ))),
-    }
-}
-
-async fn status(cluster: &Connected) -> Result<Answer> {
-    let now_ms = cluster.clock.wall_ms();
-    if let Some(log) = standby::get(&cluster.scheduler).await?.map(|standby| standby.log) {
-        let text = format!("standby of {}: {}\n", log.url, log::progress(&log, now_ms));
-        return Ok(Answer { text, json: json!({ "standby": log }) });
-    }
-    let Some((schedule, status)) = schedule::get(&cluster.scheduler).await? else {
-        let text = "the cluster makes no backups; `skerry ctl backup every` sets a schedule\n";
-        return Ok(Answer { text: text.to_string(), json: json!({ "schedule": null }) });
-    };
-    let length = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
-    let last = status.as_ref().and_then(|status| status.last_backup);
-    let log = LogStatus::parse(&schedule, cluster.scheduler.etcd_get(LOG_KEY).await?.as_deref());
-    let trouble = schedule.trouble(status.as_ref(), now_ms);
-    let due_ms = schedule.due_ms(status.as_ref(), now_ms);
-    let rows = [
-        ("to", Some(schedule.url.clone())),
-        ("key file", schedule.key_file.as_ref().map(|it| it.display().to_string())),
-        ("every", Some(length(schedule.interval_seconds))),
-        ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
-        ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),
-        ("log", log.as_ref().map(|log| log::progress(log, now_ms))),
-        ("FAILED", trouble.map(|(_, title, advice)| format!("{title}. {advice}"))),
-        ("next", Some(if due_ms <= now_ms { "now".into() } else { calendar(due_ms) })),
-    ];
-    let rows = rows.into_iter().filter_map(|(what, is)| Some(vec![what.to_string(), is?]));
-    Ok(Answer {
-        text: table(&Vec::from_iter(rows)),
-        json: json!({ "schedule": schedule, "status": status, "log": log }),
     })
 }

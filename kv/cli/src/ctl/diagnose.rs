@@ -126,9 +126,11 @@ fn texts(cluster: &BTreeMap<&str, Result<Value>>, processes: &[Process]) -> Text
     }
 }
 
-async fn in_time<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
+async fn in_time<T, E: Into<Error>>(
+    request: impl Future<Output = std::result::Result<T, E>>,
+) -> Result<T> {
     let late = |_| Error(format!("no response in {} s", TIMEOUT.as_secs()));
-    tokio::time::timeout(TIMEOUT, request).await.map_err(late)?
+    tokio::time::timeout(TIMEOUT, request).await.map_err(late)?.map_err(Into::into)
 }
 
 struct Process {
@@ -146,7 +148,12 @@ impl Process {
         let status = async { if is_store { Some(json("/status").await) } else { None } };
         let (diagnostics, metrics, status) =
             tokio::join!(json(paths::DIAGNOSTICS), text("/metrics"), status);
-        Process { address, diagnostics: diagnostics.and_then(decoded), metrics, status }
+        Process {
+            address,
+            diagnostics: diagnostics.and_then(|json| Ok(decoded(json)?)),
+            metrics,
+            status,
+        }
     }
 }
 

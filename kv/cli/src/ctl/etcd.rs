@@ -22,10 +22,11 @@ use self::clients::Certificate;
 use super::answer::{Answer, titled};
 use crate::cert::DAYS;
 use crate::error::{Error, Result};
-use crate::etcd::{EtcdAdmin, parse_name};
-use crate::http::{Http, decoded};
+use crate::http::{Http, decoded, http_client};
 use crate::security::dialer;
+use crate::text::parse_tenant_name;
 use crate::text::table;
+use skerry_admin::etcd::EtcdAdmin;
 
 mod clients;
 mod import;
@@ -52,7 +53,7 @@ pub(super) enum Command {
         #[command(flatten)]
         tenant: Name,
         /// Names a further certificate, which can be revoked alone
-        #[arg(long, value_name = "NAME", value_parser = parse_name)]
+        #[arg(long, value_name = "NAME", value_parser = parse_tenant_name)]
         holder: Option<String>,
         /// How long it is valid
         #[arg(long, default_value_t = DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
@@ -72,7 +73,7 @@ pub(super) enum Command {
 #[derive(Debug, Args)]
 pub(super) struct Name {
     /// The tenant: lowercase letters, digits and hyphens
-    #[arg(value_parser = parse_name)]
+    #[arg(value_parser = parse_tenant_name)]
     name: String,
 }
 
@@ -120,7 +121,10 @@ pub(super) async fn run(
     is_json: bool,
 ) -> Result<Answer> {
     let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
-    let (admin, folder) = (&EtcdAdmin::new(Arc::new(scheduler), schedulers), certs.map(Folder::at));
+    let (admin, folder) = (
+        &EtcdAdmin::new(Arc::new(scheduler), http_client(schedulers.to_vec())),
+        certs.map(Folder::at),
+    );
     let certificate = |tenant: &_, holder| Some(Certificate::of(folder.clone()?, tenant, holder));
     let created = async |tenant: EtcdTenantShape, text: String| {
         let certificate = certificate(&tenant, None);
@@ -142,7 +146,8 @@ pub(super) async fn run(
             Ok(answer)
         }
         Command::List => {
-            admin.list().await.map(|all| Answer { text: listed(&all), json: json!(all) })
+            let all = admin.list().await?;
+            Ok(Answer { text: listed(&all), json: json!(all) })
         }
         Command::Show(Name { name }) => {
             let tenant = admin.get(&name).await?;

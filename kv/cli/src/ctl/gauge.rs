@@ -53,7 +53,10 @@ impl Gauge {
         }
         self.shown_at = now;
         let rate = bytes as f64 / MIB as f64 / (now - self.stage_began).as_secs_f64();
-        let sentence = format!("{stage}: {} at {rate:.0} MiB/s", size(bytes));
+        let sentence = match bytes {
+            0 => stage.to_string(),
+            _ => format!("{stage}: {} at {rate:.0} MiB/s", size(bytes)),
+        };
         match all {
             0 => self.display.show_line(&sentence),
             _ => self.display.show(Part { done, all }, &sentence),

@@ -45,7 +45,7 @@ pub(super) async fn run(command: Option<Command>, http: &Http) -> Result<Answer>
                 .await
         }
     };
-    answer.map(passed_through)
+    Ok(passed_through(answer?))
 }
 
 async fn list(http: &Http) -> Result<Answer> {

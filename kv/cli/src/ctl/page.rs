@@ -32,7 +32,7 @@ use tokio::net::TcpListener;
 
 use super::answer::Answer;
 use crate::error::{Error, Result};
-use crate::http::Http;
+use crate::http::{Http, http_client};
 use crate::process::{StopSignals, say};
 use crate::ready_file::quoted;
 
@@ -62,7 +62,7 @@ pub(super) async fn run(
     certs: Option<&Path>,
     is_json: bool,
 ) -> Result<Answer> {
-    let http = Http::new(addresses.to_vec());
+    let http = http_client(addresses.to_vec());
     // A wrong address or role is reported here, and not in the browser.
     http.of_page::<Value>(paths::PAGE_OVERVIEW).await?;
     let mut flags = format!("--scheduler-addr {}", quoted(&addresses.join(",")));
@@ -111,7 +111,7 @@ async fn pass_on(State(proxy): State<Arc<Proxy>>, method: Method, uri: Uri) -> R
     match proxy.http.response(&target).await.map(|bytes| proxy.for_browser(&bytes)) {
         Ok(Some(response)) => response,
         Ok(None) => refusal(StatusCode::BAD_GATEWAY, "the scheduler's response is incomplete"),
-        Err(Error(reason)) => refusal(StatusCode::BAD_GATEWAY, &reason),
+        Err(error) => refusal(StatusCode::BAD_GATEWAY, &error.to_string()),
     }
 }
 

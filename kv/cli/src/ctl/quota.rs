@@ -36,7 +36,7 @@ pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
         Command::Set { tenant, size } => (tenant, Some(size.bytes())),
         Command::Unset { tenant } => (tenant, None),
     };
-    http.post(paths::QUOTAS, &Quota { tenant, quota_bytes: bytes }).await.map(passed_through)
+    Ok(passed_through(http.post(paths::QUOTAS, &Quota { tenant, quota_bytes: bytes }).await?))
 }
 
 fn list(WithJson { shape: tenants, json }: WithJson<Vec<TenantUsage>>) -> Answer {

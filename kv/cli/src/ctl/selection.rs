@@ -2,6 +2,7 @@
 
 use clap::Args;
 use skerry_backup::range::Keys;
+use skerry_backup::restore;
 use skerry_proto::codec::next_prefix;
 
 use super::gauge::MIB;
@@ -54,7 +55,18 @@ impl Selection {
         Keys { start, end, ..Keys::default() }
     }
 
-    pub(super) fn keys_into(&self, destination: &Destination) -> Keys {
+    pub(super) fn to(&self, destination: &Destination) -> restore::Destination {
+        restore::Destination {
+            keyspace: self.keyspace.clone(),
+            keys: self.keys_into(destination),
+            into_keyspace: destination.into_keyspace.clone(),
+            overwrite: destination.overwrite,
+            resume: destination.resume,
+            restart: destination.restart,
+        }
+    }
+
+    fn keys_into(&self, destination: &Destination) -> Keys {
         let Some(new_prefix) = destination.into_prefix.as_deref().map(unescape) else {
             return self.keys();
         };

@@ -77,7 +77,7 @@ async fn fetch(
 ) -> Result<(WithJson<Overview>, WithJson<Activity>)> {
     let query = if arguments.show_keys { "?keys=show" } else { "" };
     let activity = format!("{}{query}", paths::PAGE_ACTIVITY);
-    tokio::try_join!(http.of_page(paths::PAGE_OVERVIEW), http.of_page(&activity))
+    Ok(tokio::try_join!(http.of_page(paths::PAGE_OVERVIEW), http.of_page(&activity))?)
 }
 
 struct Screen {

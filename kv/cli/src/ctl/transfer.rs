@@ -7,22 +7,25 @@ use std::time::Duration;
 use clap::Args;
 use futures_util::TryStreamExt as _;
 use serde_json::json;
+use skerry_admin::Connected;
 use skerry_backup::Meter;
+use skerry_backup::cluster::{Admin as _, wall_clock};
 use skerry_backup::import::{self, Running, Source};
 use skerry_backup::manifest::is_raw;
 use skerry_backup::plain::{self, PlainFile};
 use skerry_backup::range::{Keys, boundaries, describe};
+use skerry_backup::repository::canonical;
+use skerry_backup::restore::{self, Run, keyspace_client};
 use skerry_backup::target::Target;
+use skerry_backup::text::time_of;
 use skerry_client::Client;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::KeyBounds;
 use skerry_security::Dialer;
 
 use super::answer::Answer;
-use super::checkpoint::Run;
 use super::gauge::with_gauge;
 use super::selection::{Destination, Selection};
-use crate::backup::{Connected, time_of};
 use crate::error::{Error, Result};
 use crate::security::dialer;
 
@@ -74,16 +77,17 @@ pub(super) async fn import(
     is_json: bool,
 ) -> Result<Answer> {
     let Import { source, kinds, source_certs, selection, destination } = arguments;
-    let (cluster, keys) =
-        (Connected::to(schedulers, dialer()).await?, selection.keys_into(&destination));
+    let cluster = Connected::to(schedulers, dialer()).await?;
+    let destination = selection.to(&destination);
+    let keys = destination.keys.clone();
     // The kinds decide which pairs a checkpoint counts.
     let name = match source.contains("://") {
         true => format!("{source} {:?}", [kinds.txn, kinds.raw, kinds.no_ttl]),
-        false => source.clone(),
+        false => canonical(&source),
     };
-    let run = Run::find(&cluster, &name, &selection, &destination).await?;
+    let run = Run::find(&cluster, &name, &destination).await?;
     let copy = async |source: &dyn Source, has_kind: [bool; 2]| {
-        copy(&run, source, has_kind, &selection, &destination, is_json).await
+        copy(&cluster, &run, source, has_kind, &selection, &destination, is_json).await
     };
     let pairs = match source.strip_prefix("tikv://") {
         None if kinds.raw || kinds.txn || selection.keyspace.is_some() => {
@@ -120,28 +124,28 @@ pub(super) async fn import(
 }
 
 async fn copy(
+    cluster: &Connected,
     run: &Run<'_>,
     source: &dyn Source,
     has_kind: [bool; 2],
     selection: &Selection,
-    destination: &Destination,
+    destination: &restore::Destination,
     is_json: bool,
 ) -> Result<u64> {
-    let (cluster, keys) = (run.cluster, selection.keys_into(destination));
     let name = destination
         .into_keyspace
         .as_ref()
         .or(selection.keyspace.as_ref().filter(|_| cluster.client.keyspace().is_some()));
     let target = Target::new(
-        &cluster.writing_to(name.map(String::as_str)).await?,
-        &keys,
-        cluster.wall_clock(),
+        &keyspace_client(cluster, name.map(String::as_str)).await?,
+        &destination.keys,
+        wall_clock(cluster),
     );
     let kinds = [false, true].into_iter().filter(|it| has_kind[usize::from(*it)]);
     for are_raw in kinds.clone().filter(|_| !destination.overwrite && !destination.resume) {
         target.check_empty(are_raw).await?;
     }
-    run.begin(None, None, destination).await?;
+    run.begin_import(destination).await?;
     let copied = with_gauge(is_json, async |meter| {
         let pairs = import::import(
             source,
@@ -151,18 +155,18 @@ async fn copy(
             &limited(meter, cluster, selection),
         )
         .await?;
-        if run.resumed.is_some_and(|it| it.was_empty) {
+        if run.resumes_in_empty_place() {
             import::check_count(&target, kinds, pairs).await?;
         }
         Ok(pairs)
     });
-    match copied.await {
+    match run.during(copied).await {
         // Resuming would not repair a copy that differs.
         ended @ (Ok(_) | Err(skerry_backup::Error::Refused(_))) => {
             run.end().await?;
             Ok(ended?)
         }
-        Err(error) => Err(run.interrupted(&error, "--overwrite")),
+        Err(error) => Err(run.interrupted(error, "--overwrite").into()),
     }
 }
 
@@ -230,7 +234,7 @@ async fn reading(
         snapshot,
         with_raw: kinds.raw,
         with_ttls: !kinds.no_ttl,
-        now_seconds: cluster.wall_clock(),
+        now_seconds: wall_clock(cluster),
     };
     let Some(ts) = source.snapshot.as_ref().map(|txn| txn.start_ts().get()) else {
         return work(&source).await;

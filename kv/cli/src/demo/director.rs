@@ -19,7 +19,7 @@ use super::frame::{self, Scene};
 use super::screen::Screen;
 use super::stage::DemoCluster;
 use crate::error::{Error, Result};
-use crate::http::{Http, WithJson};
+use crate::http::{Http, WithJson, http_client};
 use crate::process::{StopSignals, say};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -34,6 +34,12 @@ pub(super) enum Stop {
     /// The user quit.
     Quit,
     Failed(Error),
+}
+
+impl From<skerry_admin::Error> for Stop {
+    fn from(error: skerry_admin::Error) -> Stop {
+        Stop::Failed(error.into())
+    }
 }
 
 impl From<Error> for Stop {
@@ -87,7 +93,7 @@ impl Director {
             .map_err(|error| Error(format!("signals cannot be caught: {error}")))?;
         let signals = Signals { stop: StopSignals::catch()?, hangup };
         let stage = DemoCluster::start(schedulers, stores, config, has_tls)?;
-        let http = Http::new(stage.schedulers());
+        let http = http_client(stage.schedulers());
         Ok(Director {
             crowd: None,
             screen,

@@ -14,7 +14,7 @@ use super::balance::begin;
 use super::director::{Director, Stop};
 use super::failover::{LOAD, REGIONS_PER_STORE, WRITING, milliseconds};
 use crate::error::Error;
-use crate::http::{Http, address, missing_members};
+use crate::http::{Http, address, http_client, missing_members};
 use crate::security::dialer;
 
 pub(super) const SCHEDULERS: usize = 3;
@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const POLLS_MAX: u32 = 300;
 
 pub(super) async fn play(director: &mut Director, stores: u16) -> Result<String, Stop> {
-    let (stores, http) = (usize::from(stores), Http::new(director.stage().schedulers()));
+    let (stores, http) = (usize::from(stores), http_client(director.stage().schedulers()));
     begin(director, stores, REGIONS_PER_STORE * stores).await?;
     until_complete(director, &http).await?;
     let client =

@@ -16,7 +16,7 @@ use slog::Logger;
 
 use super::plan::Plan;
 use crate::error::Result;
-use crate::http::{Http, missing_members};
+use crate::http::{http_client, missing_members};
 use crate::security::dialer;
 
 /// Polling interval.
@@ -41,7 +41,8 @@ pub(super) async fn until_ready(
     loop {
         let missing = match missing(&scheduler, nodes, version, replicas).await {
             None if plan.schedulers.len() > 1 => {
-                missing_members(&Http::new(config.server.schedulers()), plan.schedulers.len()).await
+                missing_members(&http_client(config.server.schedulers()), plan.schedulers.len())
+                    .await
             }
             missing => missing,
         };

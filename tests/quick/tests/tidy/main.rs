@@ -256,7 +256,7 @@ fn every_file_is_reached_by_a_mod() {
 }
 
 /// Folders that may speak to the network.
-const EDGE: [&str; 18] = [
+const EDGE: [&str; 19] = [
     "proto/src/grpc.rs",
     "security/",
     "kv/server/src/server/",
@@ -265,6 +265,7 @@ const EDGE: [&str; 18] = [
     "kv/server/src/scheduler_client/",
     "kv/server/src/tasks/",
     "kv/server/src/fixtures.rs",
+    "kv/admin/",
     "kv/cli/",
     "kv/client/src/grpc/",
     "kv/client/src/message.rs",

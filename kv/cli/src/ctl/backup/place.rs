@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use skerry_backup::encryption::Key;
+use skerry_admin::open_location;
 use skerry_backup::jobs::Workers;
 use skerry_backup::manifest::Gap;
 use skerry_backup::range::describe;
@@ -11,7 +11,6 @@ use skerry_backup::repository::{folder_of, url_of};
 use skerry_backup::{Manifest, Repository};
 use skerry_proto::backuppb::Space;
 
-use crate::backup::on_blocking_thread;
 use crate::ctl::answer::Answer;
 use crate::error::Result;
 
@@ -25,10 +24,6 @@ pub(crate) struct Place {
 }
 
 impl Place {
-    pub(super) fn key(&self) -> Result<Option<Key>> {
-        Ok(self.key_file.as_deref().map(Key::read).transpose()?)
-    }
-
     /// Returns it for a process that runs in another directory.
     pub(super) fn absolute(&self) -> Result<Place> {
         let url = match folder_of(&self.url) {
@@ -39,7 +34,7 @@ impl Place {
     }
 
     pub(super) fn open(&self) -> Result<Repository> {
-        Ok(Repository::open(&self.url)?.with_key(self.key()?).with_threads(on_blocking_thread))
+        Ok(open_location(&self.url, self.key_file.as_deref())?)
     }
 }
 
@@ -54,15 +49,4 @@ pub(super) fn with_jobs(Answer { mut text, mut json }: Answer, workers: &Workers
 
 pub(super) fn keys_of(gap: &Gap, manifest: &Manifest) -> String {
     describe(Space::Transactional, gap.bounds(), &manifest.cluster)
-}
-
-/// Joins the first few texts, and counts the rest.
-pub(super) fn some_of(texts: impl Iterator<Item = String>) -> String {
-    let mut texts = Vec::from_iter(texts);
-    texts.dedup();
-    if texts.len() > 6 {
-        let rest = texts.split_off(5);
-        texts.push(format!("and {} more", rest.len()));
-    }
-    texts.join("; ")
 }

@@ -12,8 +12,8 @@ use skerry_server::config::address::{is_loopback, port_of};
 use crate::cert::bare_host;
 use crate::ctl::answer::Answer;
 use crate::error::{Error, Result};
-use crate::etcd::EtcdAdmin;
 use crate::ready_file::quoted;
+use skerry_admin::etcd::EtcdAdmin;
 
 /// Any store serves any tenant, and a client connects to all that it is given.
 const ENDPOINTS_MAX: usize = 3;

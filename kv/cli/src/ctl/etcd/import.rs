@@ -28,7 +28,7 @@ use tonic::{Code, Request, Status};
 use crate::ctl::answer::Answer;
 use crate::ctl::gauge::with_gauge;
 use crate::error::{Error, Result};
-use crate::etcd::{EtcdAdmin, in_time, is, with_retries};
+use skerry_admin::etcd::{EtcdAdmin, in_time, is, with_retries};
 
 /// etcd limits a page only by its keys. Their number follows the size of the page before.
 const PAGE_KEYS_FIRST: i64 = 8;
@@ -69,11 +69,13 @@ pub(super) async fn run(
     let fill = async |id| {
         with_gauge(is_json, async |meter| {
             meter.begin("copying keys", keys as usize);
-            source.copy(revision, leases, &meter, async |load| admin.load(id, load).await).await
+            source
+                .copy(revision, leases, &meter, async |load| Ok(admin.load(id, load).await?))
+                .await
         })
         .await?;
         missed = source.now().await?.0 - revision;
-        Ok(())
+        Ok::<_, Error>(())
     };
     let tenant = admin.create_filled(new, revision, fill).await?;
     let mut text =

@@ -10,7 +10,6 @@ use serde_json::json;
 use skerry_proto::metapb::StoreState;
 use skerry_raftstore::engine::Engine;
 use skerry_scheduler::api::paths;
-use skerry_scheduler::cluster::overrides::{KEY, Overrides};
 use skerry_scheduler::persist::{Change, Layout};
 use slog::info;
 use tokio::task::{block_in_place, spawn_blocking};
@@ -37,8 +36,9 @@ impl Member {
         loop {
             // On another thread, because this task also accepts connections.
             let (layout, engine) = (self.layout(), self.engine.clone());
-            if let Ok(Ok(value)) = spawn_blocking(move || layout.etcd_value(&*engine, KEY)).await {
-                let name = Overrides::parse(value).all.remove(LOG_LEVEL);
+            if let Ok(Ok(mut overrides)) = spawn_blocking(move || layout.overrides(&*engine)).await
+            {
+                let name = overrides.all.remove(LOG_LEVEL);
                 let level = serde_json::from_value(json!(name)).ok();
                 if std::mem::replace(&mut current, level) != level {
                     logging::override_level(None, level);

@@ -39,7 +39,7 @@ const KEYSPACES_TOGETHER: usize = 8;
 const JOB_BYTES_MAX: u64 = 32 << 20;
 
 /// The part of a moment that is to be restored.
-pub struct Restore<'a> {
+pub(crate) struct Restore<'a> {
     moment: &'a Moment<'a>,
     /// `None` for all.
     keyspaces: Option<&'a [Keyspace]>,
@@ -68,19 +68,19 @@ struct Found {
     pair_bytes_max: usize,
 }
 
-pub type Targets<'a> = BTreeMap<Keyspace, Target<'a>>;
+pub(crate) type Targets<'a> = BTreeMap<Keyspace, Target<'a>>;
 
 /// What a restore would write to one keyspace.
 #[derive(Debug, Default)]
-pub struct Contents {
-    pub spaces: BTreeSet<Space>,
+pub(crate) struct Contents {
+    pub(crate) spaces: BTreeSet<Space>,
     /// The longest key, and the largest key with its value.
-    pub key_bytes_max: usize,
-    pub pair_bytes_max: usize,
+    pub(crate) key_bytes_max: usize,
+    pub(crate) pair_bytes_max: usize,
 }
 
 impl Contents {
-    pub fn add(&mut self, space: Space, key_bytes: usize, pair_bytes: usize) {
+    pub(crate) fn add(&mut self, space: Space, key_bytes: usize, pair_bytes: usize) {
         self.spaces.insert(space);
         self.key_bytes_max = self.key_bytes_max.max(key_bytes);
         self.pair_bytes_max = self.pair_bytes_max.max(pair_bytes);
@@ -88,15 +88,15 @@ impl Contents {
 }
 
 #[derive(Debug, Default)]
-pub struct Checked<'a> {
-    pub contents: BTreeMap<Keyspace, Contents>,
+pub(crate) struct Checked<'a> {
+    pub(crate) contents: BTreeMap<Keyspace, Contents>,
     /// These pieces will be left out.
-    pub corrupted: Vec<(&'a Piece, Error)>,
+    pub(crate) corrupted: Vec<(&'a Piece, Error)>,
 }
 
 impl<'a> Restore<'a> {
     /// Selects `keys` of `keyspaces`, or with `None` of all.
-    pub fn new(
+    pub(crate) fn new(
         moment: &'a Moment<'a>,
         keyspaces: Option<&'a [Keyspace]>,
         keys: &'a Keys,
@@ -109,13 +109,13 @@ impl<'a> Restore<'a> {
     }
 
     /// Returns the gaps in the selected keys at `ts`.
-    pub fn gaps_at(&self, ts: u64) -> impl Iterator<Item = &'a Gap> {
+    pub(crate) fn gaps_at(&self, ts: u64) -> impl Iterator<Item = &'a Gap> {
         let all = self.moment.manifest.gaps.iter();
         all.filter(move |gap| gap.contains(ts) && self.touches(Space::Transactional, gap.bounds()))
     }
 
     /// Returns the nearest timestamps before and after the moment at which the selected keys have no gap.
-    pub fn nearest(&self) -> [u64; 2] {
+    pub(crate) fn nearest(&self) -> [u64; 2] {
         let (mut earlier, mut later) = (self.moment.ts, self.moment.ts);
         while let Some(ts) = self.gaps_at(earlier).map(|gap| gap.after).min() {
             earlier = ts;
@@ -127,7 +127,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Step 1, for the pieces after a checkpoint. [`Restore::run`] writes only those that have passed it.
-    pub async fn check(
+    pub(crate) async fn check(
         &mut self,
         from: Checkpoint,
         workers: &Workers,
@@ -177,7 +177,7 @@ impl<'a> Restore<'a> {
     }
 
     /// Steps 2 and 3, for each keyspace that has a target. Returns the number of pairs, with those of the checkpoint.
-    pub fn run<'run>(
+    pub(crate) fn run<'run>(
         &'run self,
         targets: &'run Targets<'_>,
         scheduler: &'run dyn Scheduler,
@@ -206,7 +206,7 @@ impl<'a> Restore<'a> {
                     reached = Checkpoint { done: reached.done + 1, pairs: reached.pairs + pairs };
                     meter.step();
                     if reached.done <= self.first_corrupted {
-                        scheduler.save(reached).await;
+                        scheduler.save(reached);
                     }
                 }
             }
@@ -385,7 +385,7 @@ impl PieceJob {
 }
 
 /// Applies a write of the log to the keyspaces that have a target. Returns the number of keys that it has written.
-pub fn apply<'a>(
+pub(crate) fn apply<'a>(
     write: Write,
     targets: &'a Targets<'_>,
     meter: &'a Meter<'_>,

@@ -4,18 +4,17 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use skerry_backup::jobs::{JOB_TIMEOUT, STORE_JOBS_MAX};
 use skerry_backup::serve::serve;
-use skerry_backup::{Repository, access};
+use skerry_backup::{Error, Repository, Result, access};
 use skerry_client::grpc::{Grpc, GrpcOptions, SchedulerClient};
 use skerry_client::{Client, Options};
 use skerry_proto::backuppb::{JobRequest, JobResponse};
-use skerry_server::server::kv_service::BackupWorker;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::ATTEMPT_TIMEOUT;
-use crate::error::{Error, Result};
+use crate::cluster::ATTEMPT_TIMEOUT;
 
 /// A repository, with its secrets, stays in memory for this long after a job, so that the next has its connections.
 const KEPT_FOR: Duration = Duration::from_secs(5);
@@ -27,7 +26,10 @@ struct Worker {
     last: Mutex<Weak<(Bytes, Repository)>>,
 }
 
-pub(crate) fn start(scheduler: Arc<SchedulerClient>) -> BackupWorker {
+/// Runs one job.
+pub type RunJob = Box<dyn Fn(JobRequest) -> BoxFuture<'static, JobResponse> + Send + Sync>;
+
+pub fn start(scheduler: Arc<SchedulerClient>) -> RunJob {
     let client = Client::new(Arc::new(Grpc::new(scheduler, GrpcOptions::CALLS)), None);
     let client =
         client.with_options(Options { attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() });
@@ -39,10 +41,12 @@ pub(crate) fn start(scheduler: Arc<SchedulerClient>) -> BackupWorker {
     Box::new(move |request| {
         let job = tokio::time::timeout(JOB_TIMEOUT, Arc::clone(&worker).run(request));
         Box::pin(async {
-            match job.await.unwrap_or_else(|_| Err(Error("the job has taken too long".to_string())))
+            match job
+                .await
+                .unwrap_or_else(|_| Err(Error::Storage("the job has taken too long".to_string())))
             {
                 Ok(output) => JobResponse { output, ..Default::default() },
-                Err(Error(error)) => JobResponse { error, ..Default::default() },
+                Err(error) => JobResponse { error: error.to_string(), ..Default::default() },
             }
         })
     })
@@ -64,7 +68,7 @@ impl Worker {
                     tokio::time::sleep(KEPT_FOR).await;
                     drop(opened);
                 });
-                Ok(output?)
+                output
             };
             Handle::current().block_on(async {
                 tokio::select! {
@@ -75,7 +79,7 @@ impl Worker {
             });
         });
         // The client of an object store panics on some settings.
-        receiver.await.map_err(|_| Error("the job has panicked".to_string()))?
+        receiver.await.map_err(|_| Error::Storage("the job has panicked".to_string()))?
     }
 
     fn open(&self, access: Bytes) -> Result<Arc<(Bytes, Repository)>> {

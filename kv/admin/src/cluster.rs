@@ -1,0 +1,452 @@
+//! A running cluster as `skerry-backup` needs it.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, LocalBoxFuture, try_join_all};
+use futures_util::stream::{LocalBoxStream, TryStreamExt as _};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use skerry_backup::Repository;
+use skerry_backup::cluster::{Admin, Call, Cluster, KeyspaceChange};
+use skerry_backup::encryption::Key;
+use skerry_backup::jobs::Workers;
+use skerry_backup::manifest::{About, KeyspaceSettings};
+use skerry_base::time::{Clock, ClusterClock, SystemClock, entropy};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient};
+use skerry_client::{Client, Options};
+use skerry_proto::etcd::{TenantId, is_reserved};
+use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse, Load};
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::pdpb::StoreStats;
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{KeyspaceId, StoreId};
+use skerry_raftstore::engine::format;
+use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::api::paths;
+use skerry_scheduler::api::requests::{KeyspaceConfig, NewKeyspace, NewName, NewState, ResetTs};
+use skerry_scheduler::api::shapes::{KeyspaceShape, KeyspacesShape, StatusShape};
+use skerry_scheduler::cluster::backups::BackupChange;
+use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
+use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
+use skerry_scheduler::leader_state::LeaderState;
+use skerry_scheduler::state::backup::BackupState;
+use skerry_security::Dialer;
+use tokio::time::{sleep, timeout};
+
+use crate::error::{Error, Result};
+use crate::etcd::EtcdAdmin;
+use crate::http::{Http, decoded};
+
+/// Long enough for a store to restart. A backup would rather wait than begin again.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// A restore keeps the disks busy, and sending its large writes again would not help them.
+pub(crate) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a call to the scheduler is repeated, which outlasts an election, and the pause in between.
+const RETRY_TIME: Duration = Duration::from_secs(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// How long to wait for splits and moves, and how often to look. Later ones have data to copy, but do no harm.
+const SCATTER_TIMEOUT: Duration = Duration::from_secs(20);
+const SCATTER_PAUSE: Duration = Duration::from_millis(100);
+/// A region that was just split may not be ready to move. One that has no other store to go to never is.
+const SCATTER_TRIES: usize = 5;
+
+pub struct Connected {
+    pub client: Client,
+    pub scheduler: Arc<SchedulerClient>,
+    http: Http,
+    etcd: EtcdAdmin,
+    id: u64,
+    /// The data format in use; 0 if the scheduler is too old to say.
+    format: Cell<u32>,
+    clock: Arc<ClusterClock>,
+    /// Set in the process of the leading scheduler, whose records and time are then read without a request.
+    local: Option<Weak<LeaderState>>,
+}
+
+impl Connected {
+    pub async fn to(schedulers: &[String], dialer: Dialer) -> Result<Connected> {
+        let http = Http::new(schedulers.to_vec(), dialer.clone());
+        let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer).await?);
+        let options =
+            Options { timeout: TIMEOUT, attempt_timeout: ATTEMPT_TIMEOUT, ..Options::default() };
+        let client = Client::over_grpc(Arc::clone(&scheduler), GrpcOptions::CALLS).await?;
+
+        let connected = Connected {
+            client: client.with_options(options),
+            etcd: EtcdAdmin::new(Arc::clone(&scheduler), http.clone()),
+            id: scheduler.cluster_id().await?,
+            scheduler,
+            http,
+            format: Cell::new(0),
+            clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),
+            local: None,
+        };
+        connected.refresh_status().await?;
+        Ok(connected)
+    }
+
+    /// Connects the leading scheduler at `address` to its own cluster. Its node may not reach every store directly.
+    pub(crate) async fn on_leader(
+        address: String,
+        dialer: Dialer,
+        leader: Weak<LeaderState>,
+    ) -> Result<Connected> {
+        let connected = Connected::to(&[address], dialer).await?;
+        Ok(Connected {
+            client: connected.client.with_forwarding(),
+            local: Some(leader),
+            ..connected
+        })
+    }
+
+    /// Returns a client of the keyspace with this name.
+    pub async fn in_keyspace(&self, name: &str) -> Result<Client> {
+        let found: KeyspaceShape =
+            self.http.of_keyspaces(&paths::with(paths::KEYSPACE, name)).await?;
+        let id = keyspace_id(found.id)
+            .ok_or_else(|| Error::Refused(format!("there is no keyspace {name}")))?;
+        Ok(self.client.in_keyspace(Some(id)))
+    }
+
+    /// A log and a standby run for months, in which the clock drifts and the cluster is upgraded.
+    async fn refresh_status(&self) -> Result<StatusShape> {
+        let status: StatusShape = self.http.get(paths::STATUS).await?;
+        self.format.set(status.format);
+        // A PD does not tell the time.
+        if let Some(now_ms) = status.now_ms {
+            self.clock.set(now_ms);
+        }
+        Ok(status)
+    }
+
+    /// Makes a change that is safe to repeat.
+    async fn post<T: DeserializeOwned>(&self, path: &str, body: impl Serialize) -> Result<T> {
+        let body = json!(body);
+        decoded(with_retries(&|| Box::pin(self.http.post(path, &body))).await?)
+    }
+
+    async fn prepare_regions(&self, mut boundaries: Vec<Bytes>) -> Result<()> {
+        let scheduler = &self.scheduler;
+        boundaries.sort();
+        boundaries.dedup();
+        while !scheduler.split_regions(boundaries.clone()).await? {
+            sleep(SCATTER_PAUSE).await;
+        }
+        if scheduler.stores().await?.len() == 1 {
+            return Ok(());
+        }
+
+        let mut regions = Vec::new();
+        for boundary in &boundaries {
+            regions.push(self.client.look_up_region(boundary).await?.id);
+        }
+        let mut unmoved = regions.clone();
+        for _ in 0..SCATTER_TRIES {
+            unmoved = scheduler.scatter_regions("restore".to_string(), unmoved).await?;
+            if unmoved.is_empty() {
+                break;
+            }
+            sleep(SCATTER_PAUSE).await;
+        }
+
+        for region in regions {
+            while scheduler.has_operator(region).await.unwrap_or(false) {
+                sleep(SCATTER_PAUSE).await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn list_keyspaces(&self) -> Result<About> {
+        let mut about = About::default();
+        if self.client.keyspace().is_none() {
+            return Ok(about);
+        }
+
+        let listed: KeyspacesShape = self.http.of_keyspaces(paths::KEYSPACES).await?;
+        for KeyspaceShape { id, name, state, config, .. } in listed.keyspaces {
+            let Some(id) = keyspace_id(id) else { continue };
+            about.keyspaces.insert(name.clone(), id.get());
+            about.keyspace_settings.insert(name, KeyspaceSettings { state, config });
+        }
+        Ok(about)
+    }
+}
+
+impl Cluster for Connected {
+    fn client(&self) -> &Client {
+        &self.client
+    }
+
+    fn id(&self) -> u64 {
+        self.id
+    }
+
+    fn random(&self) -> u64 {
+        entropy()
+    }
+
+    fn check_owner(&self, check: OwnerCheck) -> Call<'_, OwnerVerdict> {
+        call(self.post(paths::BACKUP_OWNER, check))
+    }
+
+    fn set_barrier(&self, name: String, ts: u64, time: Duration) -> Call<'_, bool> {
+        let seconds = i64::try_from(time.as_secs()).unwrap_or(i64::MAX);
+        call(async move { Ok(self.scheduler.set_barrier(&name, ts, seconds).await? <= ts) })
+    }
+
+    fn range_deletions<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        ts: u64,
+    ) -> Call<'a, Vec<RangeDeletion>> {
+        call(async move { Ok(self.scheduler.range_deletions(range, ts).await?) })
+    }
+
+    fn about(&self) -> Call<'_, About> {
+        call(async {
+            let config: Value = self.http.get(paths::CONFIG).await?;
+            let rules: Value = self.http.get(paths::RULES).await?;
+            let status = self.refresh_status().await?;
+            let now = self.client.timestamp().await?;
+            Ok(About {
+                clock_lead_ms: now.physical_ms().saturating_sub(self.clock.wall_ms()),
+                lacks_deletion_records: status.format < format::HISTORY,
+                timestamp_lead: status.timestamp_lead,
+                settings: json!({ "config": config, "rules": rules }),
+                online_settings: self.http.get(paths::BACKUP_SETTINGS).await?,
+                ..self.list_keyspaces().await?
+            })
+        })
+    }
+
+    fn etcd_tenants(&self) -> Call<'_, Vec<EtcdTenantShape>> {
+        call(async {
+            // A cluster of an old format has none. But a rebuilt scheduler also has an old format, until it finds one.
+            if self.format.get() < format::ETCD {
+                let last = self.scheduler.region(&TenantId::END.start_key()).await?.region;
+                if last.is_some_and(|region| !is_reserved(&region.start_key)) {
+                    return Ok(Vec::new());
+                }
+            }
+            self.etcd.list().await
+        })
+    }
+
+    fn etcd_changes(&self, request: ChangesRequest) -> Call<'_, ChangesResponse> {
+        call(self.etcd.changes(request))
+    }
+
+    fn export_etcd(
+        &self,
+        request: ExportRequest,
+    ) -> LocalBoxStream<'_, skerry_backup::Result<ExportResponse>> {
+        Box::pin(self.etcd.export(request).err_into())
+    }
+}
+
+impl Admin for Connected {
+    fn clock(&self) -> Arc<dyn Clock> {
+        self.clock.clone()
+    }
+
+    fn knows_time(&self) -> bool {
+        let Some(local) = &self.local else { return true };
+        local.upgrade().is_some_and(|leader| leader.knows_time())
+    }
+
+    fn format(&self) -> u32 {
+        self.format.get()
+    }
+
+    fn as_standby_writer(&self, writer: u64) -> Box<dyn Admin> {
+        let http = self.http.as_standby_writer(writer);
+        Box::new(Connected {
+            client: self.client.as_standby_writer(writer),
+            scheduler: Arc::clone(&self.scheduler),
+            etcd: EtcdAdmin::new(Arc::clone(&self.scheduler), http.clone()),
+            http,
+            id: self.id,
+            format: self.format.clone(),
+            clock: Arc::clone(&self.clock),
+            local: self.local.clone(),
+        })
+    }
+
+    fn backup_state(&self) -> Call<'_, BackupState> {
+        call(async {
+            let Some(local) = &self.local else {
+                return decoded(with_retries(&|| Box::pin(self.http.get(paths::BACKUP))).await?);
+            };
+            let leader = local
+                .upgrade()
+                .ok_or_else(|| Error::Unavailable("this scheduler no longer leads".into()))?;
+            self.clock.set(leader.now().wall_ms);
+            Ok(leader.cluster().backup_state())
+        })
+    }
+
+    fn change_backups(&self, change: BackupChange) -> Call<'_, bool> {
+        call(self.post(paths::BACKUP, change))
+    }
+
+    fn stores(&self) -> Call<'_, Vec<StoreStats>> {
+        call(async {
+            let stats_of = async |store_id| {
+                let stats = self.scheduler.store_and_stats(StoreId::new(store_id)).await?.stats;
+                Ok(StoreStats { store_id, ..stats.unwrap_or_default() })
+            };
+            try_join_all(self.scheduler.stores().await?.iter().map(|store| stats_of(store.id)))
+                .await
+        })
+    }
+
+    fn workers<'a>(&'a self, repository: &'a Repository) -> Call<'a, Workers> {
+        call(async {
+            let mut stores = self.scheduler.stores().await?;
+            stores
+                .retain(|store| may_get_secrets(&store.address, self.scheduler.dialer().is_tls()));
+            let ids: Vec<StoreId> = stores.iter().map(|store| StoreId::new(store.id)).collect();
+            Ok(Workers::new(repository, &self.client, self.id, &ids))
+        })
+    }
+
+    fn split_and_scatter(&self, boundaries: Vec<Bytes>) -> LocalBoxFuture<'_, ()> {
+        Box::pin(async {
+            if !boundaries.is_empty() {
+                let _ = timeout(SCATTER_TIMEOUT, self.prepare_regions(boundaries)).await;
+            }
+        })
+    }
+
+    fn raise_timestamps(&self, ts: u64) -> Call<'_, ()> {
+        let body = ResetTs { tso: ts.to_string(), force_use_larger: true };
+        call(async { self.post::<Value>(paths::RESET_TS, body).await.map(drop) })
+    }
+
+    fn record_deletion_of_all_keys(&self) -> Call<'_, ()> {
+        call(async {
+            self.scheduler.record_range_deletion(KeyBounds::ALL).await?;
+            Ok(())
+        })
+    }
+
+    fn keyspaces(&self) -> Call<'_, About> {
+        call(self.list_keyspaces())
+    }
+
+    fn change_keyspace<'a>(&'a self, name: &'a str, change: KeyspaceChange) -> Call<'a, ()> {
+        let (method, path, body) = match change {
+            KeyspaceChange::Create(config) => (
+                "POST",
+                paths::KEYSPACES.to_string(),
+                json!(NewKeyspace { name: name.into(), config: Some(config) }),
+            ),
+            KeyspaceChange::Configure(config) => (
+                "PATCH",
+                paths::with(paths::KEYSPACE_CONFIG, name),
+                json!(KeyspaceConfig { config }),
+            ),
+            KeyspaceChange::SetState(state) => (
+                "PUT",
+                paths::with(paths::KEYSPACE_STATE, name),
+                json!(NewState { state: state.into() }),
+            ),
+            KeyspaceChange::Rename(new_name) => {
+                ("PUT", paths::with(paths::KEYSPACE_NAME, name), json!(NewName { name: new_name }))
+            }
+        };
+        call(async move { self.http.change_keyspace(method, &path, &body).await })
+    }
+
+    fn create_tenant(&self, new: NewEtcdTenant) -> Call<'_, EtcdTenantShape> {
+        call(self.etcd.create(new))
+    }
+
+    fn configure_tenant<'a>(&'a self, name: &'a str, settings: EtcdSettings) -> Call<'a, ()> {
+        call(async move {
+            self.post::<Value>(&paths::with(paths::ETCD_TENANT, name), settings).await.map(drop)
+        })
+    }
+
+    fn delete_tenant<'a>(&'a self, name: &'a str) -> Call<'a, ()> {
+        call(async { self.etcd.delete(name).await.map(drop) })
+    }
+
+    fn is_tenant_loading(&self, tenant_id: u32) -> Call<'_, bool> {
+        call(self.etcd.is_loading(tenant_id))
+    }
+
+    fn count_tenant_keys(&self, tenant_id: u32) -> Call<'_, u64> {
+        call(self.etcd.count_keys(tenant_id))
+    }
+
+    fn load_tenant(&self, tenant_id: u32, load: Load) -> Call<'_, ()> {
+        call(self.etcd.load(tenant_id, load))
+    }
+}
+
+/// Opens a folder or a bucket. Its files are compressed and hashed on the runtime's blocking threads.
+pub fn open_location(url: &str, key_file: Option<&Path>) -> skerry_backup::Result<Repository> {
+    let key = key_file.map(Key::read).transpose()?;
+    Ok(Repository::open(url)?.with_key(key).with_threads(on_blocking_thread))
+}
+
+/// Like [`open_location`], but creates a missing folder.
+pub fn open_or_create_location(
+    url: &str,
+    key_file: Option<&Path>,
+) -> skerry_backup::Result<Repository> {
+    let key = key_file.map(Key::read).transpose()?;
+    Ok(Repository::open_or_create(url)?.with_key(key).with_threads(on_blocking_thread))
+}
+
+fn on_blocking_thread(work: Box<dyn FnOnce() + Send>) -> BoxFuture<'static, ()> {
+    Box::pin(async { drop(tokio::task::spawn_blocking(work).await) })
+}
+
+fn call<'a, T>(work: impl Future<Output = Result<T>> + 'a) -> Call<'a, T> {
+    Box::pin(async { Ok(work.await?) })
+}
+
+async fn with_retries<'a>(
+    attempt: &dyn Fn() -> LocalBoxFuture<'a, Result<Value>>,
+) -> Result<Value> {
+    let deadline = SystemClock.monotonic() + RETRY_TIME;
+    loop {
+        let result = timeout(ATTEMPT_TIMEOUT, attempt()).await;
+        match result
+            .unwrap_or_else(|_| Err(Error::Unavailable("the scheduler is not responding".into())))
+        {
+            Err(error) if error.is_temporary() && SystemClock.monotonic() < deadline => {
+                sleep(RETRY_PAUSE).await
+            }
+            result => return result,
+        }
+    }
+}
+
+fn may_get_secrets(address: &str, is_tls: bool) -> bool {
+    is_tls || address.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback())
+}
+
+fn keyspace_id(id: Option<u32>) -> Option<KeyspaceId> {
+    id?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_leave_the_machine_only_with_tls() {
+        assert!(may_get_secrets("127.0.0.1:1", false) && may_get_secrets("10.0.0.1:1", true));
+        assert!(!may_get_secrets("10.0.0.1:1", false) && !may_get_secrets("store:1", false));
+    }
+}

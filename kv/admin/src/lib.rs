@@ -1,0 +1,24 @@
+//! The admin's client of a running cluster. It gives `skerry-backup` its sockets, clock and threads, for the command
+//! line and for an embedded cluster alike.
+//!
+//! Layers, from the bottom:
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `error` | why a call has failed |
+//! | `http` | the client of the scheduler's JSON interface |
+//! | `etcd` | the tenants of etcd's API, as an admin reaches them |
+//! | `cluster` | all of these as the interface that backups, restores and standbys use |
+//! | `service`, `worker` | run the backup schedule in a scheduler; run its jobs in a store |
+//!
+//! What it does not do: it decides nothing about backups, so that the simulator can run every decision.
+
+mod cluster;
+mod error;
+pub mod etcd;
+pub mod http;
+pub mod service;
+pub mod worker;
+
+pub use cluster::{Connected, open_location, open_or_create_location};
+pub use error::{Error, Result};

@@ -1,0 +1,309 @@
+//! The part of a restore for etcd's tenants. Each becomes a new tenant, and none that was ever written is overwritten.
+
+use std::collections::BTreeMap;
+
+use skerry_proto::etcdpb::Load;
+use skerry_raftstore::engine::format;
+use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
+
+use super::choose::with_log_advice;
+use super::request::{Destination, Restored, TenantSelection};
+use crate::cluster::Admin;
+use crate::error::{Error, Result};
+use crate::etcd::{
+    is_unused_default, living_tenants, load_parts, open_tenant, parts_of, read_part, settings_of,
+};
+use crate::log::{MEMORY_BYTES, Replay, TenantChange, TenantFilter, Write};
+use crate::manifest::EtcdTenant;
+use crate::meter::Meter;
+use crate::moment::Moment;
+use crate::repository::Repository;
+
+/// The tenants to restore.
+#[derive(Default)]
+pub(super) struct EtcdRestore {
+    backup: u64,
+    /// With their new names, and with their revisions after the log.
+    tenants: Vec<EtcdTenant>,
+    is_renamed: bool,
+    log: Option<(Replay, TenantFilter)>,
+    /// The ids of the tenants that an interrupted restore has left in the cluster.
+    unfinished: Vec<u32>,
+    /// Describes what the backup could not read.
+    pub(super) unread: Vec<String>,
+}
+
+impl EtcdRestore {
+    pub(super) async fn select(
+        moment: &Moment<'_>,
+        replay: Option<Replay>,
+        selection: Option<&TenantSelection>,
+    ) -> Result<EtcdRestore> {
+        let repository = moment.repository;
+
+        // Only the log has tenants between backups, and the later backup may have the mistake that is to be undone.
+        let mut earlier = None;
+        if moment.ts < moment.manifest.ts {
+            earlier = repository.newest_whole(moment.manifest.number - 1).await?;
+        }
+        let manifest = earlier.as_ref().unwrap_or(moment.manifest);
+        manifest.origin().check_same_history(&moment.manifest.origin())?;
+
+        let backup = manifest.number;
+        let unread = (manifest.unread_tenants.keys())
+            .filter(|name| selection.is_none_or(|selection| selection.name == **name))
+            .map(|name| format!("the last changes of the etcd tenant {name}, which backup {backup} could not read"))
+            .collect();
+        let mut restore = EtcdRestore {
+            backup,
+            tenants: manifest.etcd_tenants.clone(),
+            unread,
+            ..EtcdRestore::default()
+        };
+        if let Some(replay) = replay.filter(|replay| replay.etcd_last > replay.from.last) {
+            with_log_advice(repository, restore.add_log(repository, replay, selection).await)
+                .await?;
+        }
+
+        let Some(TenantSelection { name, new_name, revision }) = selection else {
+            return Ok(restore);
+        };
+        restore.tenants.retain(|tenant| tenant.name == *name);
+        let Some(tenant) = restore.tenants.first_mut() else {
+            let source = replay.map_or(format!("backup {backup}"), |_| "that moment".into());
+            return Err(Error::Refused(format!("{source} has no etcd tenant {name}")));
+        };
+        if let Some(wanted) = revision.filter(|wanted| *wanted != tenant.revision) {
+            return Err(Error::Refused(format!(
+                "the log lacks revision {wanted} of {name}; the nearest before it is {}",
+                tenant.revision
+            )));
+        }
+        if let Some(new_name) = new_name {
+            tenant.name = new_name.clone();
+            restore.is_renamed = true;
+        }
+        Ok(restore)
+    }
+
+    /// Reads the log without writing, to learn which tenants exist at its end.
+    async fn add_log(
+        &mut self,
+        repository: &Repository,
+        replay: Replay,
+        selection: Option<&TenantSelection>,
+    ) -> Result<()> {
+        let replay = Replay { ts: replay.from.ts, last: replay.etcd_last, raw_last: 0, ..replay };
+        let listed = repository.log_head(replay.last).await?.tenants;
+        if listed.is_empty() && self.tenants.is_empty() {
+            return Ok(());
+        }
+
+        let mut filter =
+            TenantFilter::new(&self.tenants, selection.and_then(|selection| selection.revision));
+        self.log = Some((replay, filter.clone()));
+        let check = async |write| {
+            if let Write::Tenant(entry) = write
+                && selection.is_none_or(|selection| selection.name == entry.name)
+                && let Some(TenantChange::Export(json)) =
+                    filter.admit(entry).and_then(|entry| entry.change)
+            {
+                for part in parts_of(&json)? {
+                    read_part(repository, &part).await?;
+                }
+            }
+            Ok(())
+        };
+        replay.run(repository, MEMORY_BYTES, &Meter::silent(), check).await?;
+
+        let mut in_backup: BTreeMap<u32, EtcdTenant> =
+            self.tenants.drain(..).map(|tenant| (tenant.id, tenant)).collect();
+        for (name, (id, revision)) in filter.tenants {
+            let old = in_backup.remove(&id).unwrap_or_default();
+            let settings = listed.get(&id).map_or(old.settings, |tenant| tenant.settings.clone());
+            self.tenants.push(EtcdTenant { id, name, revision, settings, ..old });
+        }
+        self.tenants.sort_by_key(|tenant| tenant.id);
+        Ok(())
+    }
+
+    /// Checks that the names are free. Returns what it has left out.
+    pub(super) async fn check_names(
+        &mut self,
+        cluster: &dyn Admin,
+        destination: &Destination,
+    ) -> Result<Vec<String>> {
+        let mut left_out = Vec::new();
+        if self.tenants.is_empty() {
+            return Ok(left_out);
+        }
+        if cluster.format() < self.log.as_ref().map_or(format::ETCD, |_| format::LOG) {
+            return Err(Error::refused(
+                "etcd tenants can be restored after `skerry ctl upgrade finish`",
+            ));
+        }
+
+        for found in living_tenants(cluster).await? {
+            let name = &found.name;
+            if !self.has(name) || is_unused_default(cluster, &found).await? {
+                continue;
+            }
+            if cluster.is_tenant_loading(found.id).await? {
+                if !destination.resume && !destination.restart {
+                    return Err(Error::Refused(format!(
+                        "an earlier restore or import of the etcd tenant {name} has not ended; add --restart"
+                    )));
+                }
+                self.unfinished.push(found.id);
+            } else if destination.resume || destination.overwrite {
+                self.tenants.retain(|tenant| tenant.name != *name);
+                left_out.push(format!("the etcd tenant {name}, which exists already"));
+            } else {
+                return Err(Error::Refused(format!(
+                    "the etcd tenant {name} exists already; restore it under another name, with --etcd-tenant and \
+                     --into-etcd-tenant"
+                )));
+            }
+        }
+        Ok(left_out)
+    }
+
+    /// Leaves out the tenants with a corrupted file, and returns the reasons.
+    pub(super) async fn check_files(
+        &mut self,
+        repository: &Repository,
+        meter: &Meter<'_>,
+    ) -> Result<Vec<String>> {
+        meter.begin("checking etcd tenants", self.parts());
+        let mut corrupted = Vec::new();
+        'tenants: for tenant in std::mem::take(&mut self.tenants) {
+            for part in &tenant.parts {
+                match read_part(repository, part).await {
+                    Ok(_) => meter.count(part.file.bytes),
+                    Err(error @ Error::Corrupted { .. }) => {
+                        corrupted.push(format!("the etcd tenant {}, because {error}", tenant.name));
+                        continue 'tenants;
+                    }
+                    Err(error) => return Err(error),
+                }
+                meter.step();
+            }
+            self.tenants.push(tenant);
+        }
+        Ok(corrupted)
+    }
+
+    pub(super) async fn run(
+        &self,
+        cluster: &dyn Admin,
+        repository: &Repository,
+        restored: &mut Restored,
+        meter: &Meter<'_>,
+    ) -> Result<()> {
+        if self.tenants.is_empty() {
+            return Ok(());
+        }
+        self.free_names(cluster).await?;
+
+        meter.begin("writing etcd tenants", self.parts());
+        let mut new_ids = BTreeMap::new();
+        for tenant in &self.tenants {
+            let preferred_id = if self.is_renamed { 0 } else { tenant.id };
+            let settings = settings_of(&tenant.settings)?;
+            let new = NewEtcdTenant {
+                name: tenant.name.clone(),
+                preferred_id,
+                settings,
+                needs_load: true,
+            };
+            let id = cluster.create_tenant(new).await?.id;
+            load_parts(cluster, repository, id, &tenant.parts, meter).await?;
+
+            new_ids.insert(tenant.id, id);
+            if id != preferred_id {
+                restored.renumbered_tenants.push(tenant.name.clone());
+            }
+            // At once, so that a restore which resumes need not write it again.
+            if self.log.is_none() {
+                self.open(cluster, tenant, id, restored).await?;
+            }
+        }
+
+        let Some((replay, mut filter)) = self.log.clone() else { return Ok(()) };
+        let write = async |write| {
+            if let Write::Tenant(entry) = write
+                && let Some(entry) = filter.admit(entry)
+                && let Some((id, change)) = new_ids.get(&entry.id).zip(entry.change)
+            {
+                load_change(cluster, repository, *id, change).await?;
+            }
+            Ok(())
+        };
+        meter.begin("replaying etcd tenants", replay.segments());
+        replay.run(repository, MEMORY_BYTES, meter, write).await?;
+
+        for tenant in &self.tenants {
+            self.open(cluster, tenant, new_ids[&tenant.id], restored).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the tenants that hold a name and no data of a client. Each is asked again, because reading the backup
+    /// may have taken hours. An unfinished one may be of another backup, so it is not continued.
+    async fn free_names(&self, cluster: &dyn Admin) -> Result<()> {
+        for found in living_tenants(cluster).await?.iter().filter(|found| self.has(&found.name)) {
+            let is_unfinished =
+                self.unfinished.contains(&found.id) && cluster.is_tenant_loading(found.id).await?;
+            if is_unfinished || is_unused_default(cluster, found).await? {
+                cluster.delete_tenant(&found.name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn open(
+        &self,
+        cluster: &dyn Admin,
+        tenant: &EtcdTenant,
+        id: u32,
+        restored: &mut Restored,
+    ) -> Result<()> {
+        open_tenant(cluster, id, tenant.revision).await?;
+        restored.pairs +=
+            if self.log.is_some() { cluster.count_tenant_keys(id).await? } else { tenant.keys };
+
+        let and_log = if self.log.is_some() { " and the log" } else { "" };
+        restored.notes.push(format!(
+            "The etcd tenant {} is as of backup {}{and_log}, revision {}.",
+            tenant.name, self.backup, tenant.revision
+        ));
+        Ok(())
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.tenants.iter().any(|tenant| tenant.name == name)
+    }
+
+    fn parts(&self) -> usize {
+        self.tenants.iter().map(|tenant| tenant.parts.len()).sum()
+    }
+}
+
+/// Applies a change of the log to a tenant that is not yet open.
+async fn load_change(
+    cluster: &dyn Admin,
+    repository: &Repository,
+    tenant_id: u32,
+    change: TenantChange,
+) -> Result<()> {
+    match change {
+        TenantChange::Revisions(load) if !load.changes.is_empty() => {
+            cluster.load_tenant(tenant_id, load).await
+        }
+        TenantChange::Export(json) => {
+            cluster.load_tenant(tenant_id, Load { clear: true, ..Load::default() }).await?;
+            load_parts(cluster, repository, tenant_id, &parts_of(&json)?, &Meter::silent()).await
+        }
+        TenantChange::Revisions(_) | TenantChange::Deleted(()) => Ok(()),
+    }
+}

@@ -1,0 +1,195 @@
+//! Prepares a cluster for the keys of another: its limits, keyspaces, timestamps and settings. Restores and standbys
+//! use it.
+
+use std::collections::BTreeMap;
+
+use skerry_client::Client;
+use skerry_proto::backuppb::Space;
+use skerry_proto::types::Ts;
+use skerry_raftstore::engine::format;
+use skerry_scheduler::cluster::backups::{BackupChange, STANDBY_REFUSAL};
+use skerry_scheduler::state::backup::OnlineSettings;
+
+use super::pieces::Contents;
+use crate::cluster::{Admin, KeyspaceChange, wall_clock};
+use crate::error::{Error, Result};
+use crate::etcd::{is_unused_default, living_tenants};
+use crate::manifest::KeyspaceSettings;
+use crate::range::{Keys, Keyspace, PREFIX_BYTES, keyspace_of};
+use crate::target::Target;
+use crate::text::some_of;
+
+/// A scheduler's timestamps lead its clock by up to a window, which is 3 seconds by default.
+const LEAD_MS_MAX: u64 = 5_000;
+
+/// Fails for a standby, which would refuse the command only later and less clearly.
+pub async fn refuse_if_standby(cluster: &dyn Admin) -> Result<()> {
+    if cluster.backup_state().await.is_ok_and(|state| state.standby.is_some()) {
+        return Err(Error::refused(STANDBY_REFUSAL));
+    }
+    Ok(())
+}
+
+/// Whether the cluster has no key, and no etcd tenant that is in use.
+pub(crate) async fn is_empty(cluster: &dyn Admin) -> Result<bool> {
+    let all = Keys::default();
+    for (keyspace, _) in cluster.keyspaces().await?.all_keyspaces() {
+        let target =
+            Target::new(&cluster.client().in_keyspace(keyspace), &all, wall_clock(cluster));
+        for are_raw in [false, true] {
+            match target.check_empty(are_raw).await {
+                Err(Error::Refused(_)) => return Ok(false),
+                checked => checked?,
+            }
+        }
+    }
+
+    for tenant in living_tenants(cluster).await? {
+        if !is_unused_default(cluster, &tenant).await? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+/// Checks that no store has a limit that these keys exceed.
+pub(crate) async fn check_fit(
+    cluster: &dyn Admin,
+    contents: &BTreeMap<Keyspace, Contents>,
+) -> Result<()> {
+    let has_keyspaces = cluster.client().keyspace().is_some();
+    let mut spaces = contents.values().flat_map(|contents| &contents.spaces);
+    if has_keyspaces && spaces.any(|space| matches!(space, Space::RawLock | Space::RawWrite)) {
+        return Err(Error::refused(
+            "the backup has raw keys in the column families lock or write, which only API version 1 has",
+        ));
+    }
+
+    let prefix_bytes = if has_keyspaces { PREFIX_BYTES } else { 0 };
+    let key_bytes =
+        contents.values().map(|contents| contents.key_bytes_max).fold(0, usize::max) + prefix_bytes;
+    let pair_bytes = contents.values().map(|contents| contents.pair_bytes_max).fold(0, usize::max)
+        + prefix_bytes;
+    for store in cluster.stores().await? {
+        for (name, bytes, limit) in
+            [("key", key_bytes, store.key_size_max), ("entry", pair_bytes, store.entry_size_max)]
+        {
+            // A limit of 0 has not been reported.
+            if limit > 0 && limit < bytes as u64 {
+                return Err(Error::Refused(format!(
+                    "the backup needs a storage.{name}-size-max of {bytes} bytes or more, and store {} has {limit}",
+                    store.store_id
+                )));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns a client of the keyspace with this name, which is created if need be. Without a name, that is DEFAULT, or no
+/// keyspace in a cluster of API V1.
+pub async fn keyspace_client(cluster: &dyn Admin, name: Option<&str>) -> Result<Client> {
+    let client = cluster.client();
+    let Some(name) = name else { return Ok(client.clone()) };
+    if client.keyspace().is_none() {
+        return Err(Error::Refused(format!("this cluster has API V1, and so no keyspace {name}")));
+    }
+
+    let mut ids = cluster.keyspaces().await?.keyspaces;
+    if !ids.contains_key(name) {
+        cluster.change_keyspace(name, KeyspaceChange::Create(BTreeMap::new())).await?;
+        ids = cluster.keyspaces().await?.keyspaces;
+    }
+    let id = keyspace_of(ids.remove(name))
+        .ok_or_else(|| Error::Refused(format!("there is no keyspace {name}")))?;
+    Ok(client.in_keyspace(Some(id)))
+}
+
+/// Creates a keyspace as it was. One that is `found` may be in use, so it keeps its state, and gets the old
+/// configuration only in a successor. Returns a note if it then differs.
+pub(crate) async fn restore_keyspace(
+    cluster: &dyn Admin,
+    name: &str,
+    wanted: &KeyspaceSettings,
+    found: Option<&KeyspaceSettings>,
+    is_successor: bool,
+) -> Result<Option<String>> {
+    let KeyspaceSettings { state, config } = wanted.clone();
+    let Some(found) = found else {
+        cluster.change_keyspace(name, KeyspaceChange::Create(config)).await?;
+        change_state(cluster, name, KeyspaceSettings::STATES[0], &state).await?;
+        return Ok(None);
+    };
+
+    if is_successor && !found.is_archived() {
+        let config = config.into_iter().map(|(key, value)| (key, Some(value))).collect();
+        cluster.change_keyspace(name, KeyspaceChange::Configure(config)).await?;
+    }
+    Ok((found.state != state)
+        .then(|| format!("Keyspace {name} stays {}, and not {state}.", found.state)))
+}
+
+/// Takes a keyspace through all states on the way.
+pub(crate) async fn change_state(
+    cluster: &dyn Admin,
+    name: &str,
+    from: &str,
+    to: &str,
+) -> Result<()> {
+    let states = KeyspaceSettings::STATES;
+    let index_of = |wanted| states.iter().position(|state| *state == wanted).unwrap_or(0);
+    let from = index_of(from);
+    let to = index_of(to);
+    if from == to {
+        return Ok(());
+    }
+
+    for state in &states[to.min(from + 1)..=to] {
+        cluster.change_keyspace(name, KeyspaceChange::SetState(state)).await?;
+    }
+    Ok(())
+}
+
+/// Makes a cluster the successor of the one that was backed up: its timestamps go on above all that clients of the old
+/// one can have seen, even after the backup. Their watches must reload, since they may have seen writes that are lost.
+pub(crate) async fn succeed(cluster: &dyn Admin, ts: u64, clock_lead_ms: u64) -> Result<()> {
+    let old_clock_ms = (cluster.clock().wall_ms() + LEAD_MS_MAX).saturating_add(clock_lead_ms);
+    if old_clock_ms > Ts::PHYSICAL_MS_MAX {
+        return Err(Error::refused(
+            "the clock of this cluster or of the backup is beyond all timestamps",
+        ));
+    }
+    cluster.raise_timestamps(Ts::compose(old_clock_ms, 0).get().max(ts)).await?;
+
+    // An older scheduler would refuse an admin, and has no watches.
+    if cluster.format() >= format::LOG {
+        cluster.record_deletion_of_all_keys().await?;
+    }
+    Ok(())
+}
+
+/// Sets the quotas of the old cluster. Its other settings may not suit these machines, and so are applied only on
+/// request. Returns a note if they are not.
+pub(crate) async fn restore_settings(
+    cluster: &dyn Admin,
+    settings: &OnlineSettings,
+    applies_all: bool,
+) -> Result<Option<String>> {
+    if !settings.quotas.is_empty() {
+        cluster.change_backups(BackupChange::RestoreQuotas(settings.quotas.clone())).await?;
+    }
+    if settings.scheduler.is_empty() && settings.stores.is_empty() {
+        return Ok(None);
+    }
+    if applies_all {
+        cluster.change_backups(BackupChange::RestoreSettings(settings.clone())).await?;
+        return Ok(None);
+    }
+
+    let of_scheduler = settings.scheduler.iter().map(|(name, value)| format!("{name} {value}"));
+    let of_stores = settings.stores.iter().map(|(name, value)| format!("{name} {value}"));
+    Ok(Some(format!(
+        "Without --with-settings, these online settings of the old cluster were not applied: {}.",
+        some_of(of_scheduler.chain(of_stores))
+    )))
+}

@@ -1,0 +1,192 @@
+//! The write-ahead journal of a standby: the changes of one step, stored in the standby itself before any is applied.
+//!
+//! It is a stream of compressed frames, cut into chunks that are raw keys of the default keyspace. So it is replicated
+//! like the data that it protects. No client sees these keys: a standby serves none, and a promotion deletes them.
+
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
+use serde::{Deserialize, Serialize};
+use skerry_client::{Client, Options, Scan};
+use skerry_proto::codec::encode_bytes;
+
+use crate::cluster::Admin;
+use crate::error::{Error, Result};
+use crate::range::Keys;
+use crate::repository::decompressed;
+
+/// The size of a chunk, unless the stores take less.
+const CHUNK_BYTES_MAX: u64 = 512 << 10;
+/// Chunks that are written or read at once.
+const PARALLEL: usize = 8;
+/// A longer journal is deleted as a range. One range deletion for each step would slow the stores' reads.
+const CHUNKS_DELETED_BY_KEY_MAX: u64 = 1_000;
+
+/// Names a journal that is completely stored.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct Journal {
+    /// The version of the standby's record when it was begun. A delayed deletion of older journals spares it.
+    version: u64,
+    /// A delayed write of an earlier attempt does not reach it.
+    nonce: u64,
+    chunks: u64,
+}
+
+/// The keys in which one cluster keeps its journals.
+pub(super) struct JournalSpace {
+    client: Client,
+    cluster_id: u64,
+}
+
+impl JournalSpace {
+    pub(super) fn of(cluster: &dyn Admin) -> JournalSpace {
+        let options = Options { repeat_raw_writes: true, ..cluster.client().options() };
+        JournalSpace { client: cluster.client().with_options(options), cluster_id: cluster.id() }
+    }
+
+    /// Returns the parts of a range of raw keys that lie before and after all journals.
+    pub(super) fn outside(&self, keys: &Keys) -> Vec<Keys> {
+        let start = self.key([0; 3]);
+        let end = self.key([u64::MAX; 3]);
+        let ends_after = |key: &Vec<u8>| keys.end.is_empty() || keys.end > *key;
+
+        let mut parts = Vec::new();
+        if keys.start < start {
+            let end = if ends_after(&start) { start } else { keys.end.clone() };
+            parts.push(Keys { end, ..keys.clone() });
+        }
+        if ends_after(&end) {
+            parts.push(Keys { start: end.max(keys.start.clone()), ..keys.clone() });
+        }
+        parts
+    }
+
+    pub(super) async fn delete(&self, journal: Journal) -> Result<()> {
+        if journal.chunks > CHUNKS_DELETED_BY_KEY_MAX {
+            return self.delete_before(journal.version + 1).await;
+        }
+        Ok(self
+            .client
+            .delete_many((0..journal.chunks).map(|chunk| self.chunk_key(journal, chunk)))
+            .await?)
+    }
+
+    /// Deletes all journals, whole or not, that were begun before this version of the standby's record.
+    pub(super) async fn delete_before(&self, version: u64) -> Result<()> {
+        let range = Scan::range(self.key([0; 3]), self.key([version, 0, 0]));
+        let first = Scan { limit: Some(1), keys_only: true, ..range.clone() };
+        if self.client.stream(&first).try_next().await?.is_some() {
+            self.client.delete_range_in("", &range).await?;
+        }
+        Ok(())
+    }
+
+    fn chunk_key(&self, journal: Journal, chunk: u64) -> Vec<u8> {
+        self.key([journal.version, journal.nonce, chunk])
+    }
+
+    /// The cluster id keeps it apart from all keys of the other cluster. It is encoded like a transactional key, so
+    /// that a region which is split at it has a boundary that all clients can decode.
+    fn key(&self, numbers: [u64; 3]) -> Vec<u8> {
+        let mut key = b"\0standby".to_vec();
+        for number in [self.cluster_id].into_iter().chain(numbers) {
+            key.put_u64(number);
+        }
+        encode_bytes(&key)
+    }
+}
+
+pub(super) struct JournalWriter {
+    space: JournalSpace,
+    journal: Journal,
+    chunk_bytes: usize,
+    buffer: BytesMut,
+}
+
+impl JournalWriter {
+    pub(super) async fn begin(cluster: &dyn Admin, version: u64) -> Result<JournalWriter> {
+        let limits = cluster.stores().await?.into_iter().map(|store| store.entry_size_max / 2);
+        let chunk_bytes = limits.filter(|limit| *limit > 0).fold(CHUNK_BYTES_MAX, u64::min);
+        Ok(JournalWriter {
+            space: JournalSpace::of(cluster),
+            journal: Journal { version, nonce: cluster.random(), chunks: 0 },
+            chunk_bytes: chunk_bytes as usize,
+            buffer: BytesMut::new(),
+        })
+    }
+
+    pub(super) async fn append(&mut self, frame: &[u8]) -> Result<()> {
+        let compressed = lz4_flex::block::compress_prepend_size(frame);
+        self.buffer.put_u64(compressed.len() as u64);
+        self.buffer.put_slice(&compressed);
+        if self.buffer.len() >= PARALLEL * self.chunk_bytes {
+            self.flush().await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn finish(mut self) -> Result<Journal> {
+        self.flush().await?;
+        Ok(self.journal)
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        let buffer = self.buffer.split();
+        let numbered = (self.journal.chunks..).zip(buffer.chunks(self.chunk_bytes));
+        let puts = numbered.map(|(number, chunk)| {
+            self.space.client.put(self.space.chunk_key(self.journal, number), chunk)
+        });
+        stream::iter(puts).buffer_unordered(PARALLEL).try_collect::<()>().await?;
+        self.journal.chunks += buffer.len().div_ceil(self.chunk_bytes) as u64;
+        Ok(())
+    }
+}
+
+pub(super) struct JournalReader {
+    space: JournalSpace,
+    journal: Journal,
+    next_chunk: u64,
+    buffer: BytesMut,
+}
+
+impl JournalReader {
+    pub(super) fn new(cluster: &dyn Admin, journal: Journal) -> JournalReader {
+        JournalReader {
+            space: JournalSpace::of(cluster),
+            journal,
+            next_chunk: 0,
+            buffer: BytesMut::new(),
+        }
+    }
+
+    pub(super) async fn next_frame(&mut self) -> Result<Option<Bytes>> {
+        if self.buffer.is_empty() && self.next_chunk == self.journal.chunks {
+            return Ok(None);
+        }
+        let length = self.take(size_of::<u64>()).await?.get_u64();
+        let compressed = self.take(length as usize).await?;
+        Ok(Some(decompressed(&compressed).map_err(corrupted)?.into()))
+    }
+
+    async fn take(&mut self, bytes: usize) -> Result<BytesMut> {
+        while self.buffer.len() < bytes {
+            let numbers =
+                self.next_chunk..self.journal.chunks.min(self.next_chunk + PARALLEL as u64);
+            if numbers.is_empty() {
+                return Err(corrupted("it ends within a frame"));
+            }
+            self.next_chunk = numbers.end;
+
+            let gets = numbers
+                .map(|number| self.space.client.get(self.space.chunk_key(self.journal, number)));
+            let chunks: Vec<_> = stream::iter(gets).buffered(PARALLEL).try_collect().await?;
+            for chunk in chunks {
+                self.buffer.put_slice(&chunk.ok_or_else(|| corrupted("a chunk is missing"))?);
+            }
+        }
+        Ok(self.buffer.split_to(bytes))
+    }
+}
+
+pub(super) fn corrupted(reason: impl ToString) -> Error {
+    Error::Corrupted { file: "the journal of the standby".to_string(), reason: reason.to_string() }
+}

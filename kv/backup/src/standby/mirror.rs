@@ -1,0 +1,262 @@
+//! Writes the data of a standby: its keyspaces, keys and tenants. Every method may be interrupted and repeated.
+
+use std::collections::BTreeMap;
+
+use prost::Message as _;
+use serde::{Deserialize, Serialize};
+use skerry_proto::backuppb::Space;
+use skerry_proto::etcdpb::Load;
+use skerry_proto::region::KeyBounds;
+use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
+
+use super::journal::{JournalReader, JournalSpace, corrupted};
+use super::progress::Step;
+use crate::cluster::{Admin, KeyspaceChange, wall_clock};
+use crate::error::Result;
+use crate::etcd::{living_tenants, load_parts, settings_of};
+use crate::log::{Entry, TenantChange, TenantEntry, Write};
+use crate::manifest::{About, KeyspaceSettings, Manifest, spaces};
+use crate::meter::Meter;
+use crate::moment::Moment;
+use crate::range::{Keys, keyspace_of};
+use crate::repository::Repository;
+use crate::restore::Run;
+use crate::restore::pieces::{Restore, Targets, apply};
+use crate::restore::prepare::{change_state, check_fit, restore_keyspace};
+use crate::target::Target;
+
+static ALL: Keys =
+    Keys { start: Vec::new(), end: Vec::new(), old_prefix: Vec::new(), new_prefix: Vec::new() };
+
+/// The first frame of a journal. Each further one is an [`Entry`], in which all changes of tenants are loads.
+#[derive(Serialize, Deserialize)]
+pub(super) struct StepHeader {
+    /// For a restart: all data is erased first, and only the tenants of these names keep their ids and certificates.
+    pub(super) erases_all_but: Option<Vec<String>>,
+    /// The old and the new name of each keyspace that was renamed.
+    pub(super) renamed: Vec<(String, String)>,
+    pub(super) keyspaces: BTreeMap<String, KeyspaceSettings>,
+    pub(super) tenants: BTreeMap<String, EtcdSettings>,
+}
+
+pub(super) struct Mirror<'a> {
+    cluster: &'a dyn Admin,
+    /// The standby's keyspaces, and its tenants by name. Their ids may differ from those of the originals.
+    own: About,
+    tenants: BTreeMap<String, EtcdTenantShape>,
+}
+
+impl<'a> Mirror<'a> {
+    pub(super) async fn open(cluster: &'a dyn Admin) -> Result<Mirror<'a>> {
+        let listed = living_tenants(cluster).await?;
+        let tenants = listed.into_iter().map(|tenant| (tenant.name.clone(), tenant)).collect();
+        Ok(Mirror { cluster, own: cluster.about().await?, tenants })
+    }
+
+    /// Writes the first backup. The standby has nothing to lose yet, so this needs no journal.
+    pub(super) async fn restore(
+        &mut self,
+        repository: &Repository,
+        manifest: &Manifest,
+        meter: &Meter<'_>,
+    ) -> Result<()> {
+        let cluster = self.cluster;
+        let run = Run::of_standby(cluster, repository.location()).await?;
+        let workers = cluster.workers(repository).await?;
+        let moment = Moment::new(repository, manifest, manifest.ts)?;
+        let mut pieces = Restore::new(&moment, None, &ALL);
+
+        let mut checked = pieces.check(run.checkpoint(), &workers, meter).await?;
+        if let Some((_, error)) = checked.corrupted.pop() {
+            return Err(error);
+        }
+        check_fit(cluster, &checked.contents).await?;
+
+        let About { keyspaces, keyspace_settings, .. } = &manifest.cluster;
+        self.update_keyspaces(keyspace_settings, keyspaces).await?;
+        let targets = self.targets(keyspaces);
+        run.during(pieces.run(&targets, &run, run.checkpoint(), &workers, meter)).await?;
+
+        meter.begin("writing etcd tenants", 0);
+        for tenant in &manifest.etcd_tenants {
+            let id = self.tenant_id(&tenant.name, tenant.id).await?;
+            self.configure_tenant(&tenant.name, settings_of(&tenant.settings)?).await?;
+            load_parts(cluster, repository, id, &tenant.parts, meter).await?;
+        }
+        run.end().await
+    }
+
+    /// Applies the journal of a step. This needs only the standby itself.
+    pub(super) async fn apply(&mut self, step: &Step, meter: &Meter<'_>) -> Result<()> {
+        let mut journal = JournalReader::new(self.cluster, step.journal);
+        let header = journal.next_frame().await?.unwrap_or_default();
+        let header: StepHeader = serde_json::from_slice(&header).map_err(corrupted)?;
+
+        if let Some(kept_tenants) = &header.erases_all_but {
+            self.erase_all(kept_tenants).await?;
+        }
+        for (old, new) in &header.renamed {
+            self.rename_keyspace(old, new).await?;
+        }
+        self.update_keyspaces(&header.keyspaces, &step.reached.keyspaces).await?;
+
+        let targets = self.targets(&step.reached.keyspaces);
+        while let Some(frame) = journal.next_frame().await? {
+            let entry = Entry::decode(frame).map_err(corrupted)?;
+            let space = entry.space();
+            if let Some(tenant) = entry.tenant {
+                self.change_tenant(*tenant).await?;
+            } else if let Some(erased) = entry.erased {
+                self.erase(&targets, space, KeyBounds::new(&erased.start, &erased.end)).await?;
+            } else {
+                apply(Write::Records(space, entry.records), &targets, meter).await?;
+            }
+        }
+
+        for (name, settings) in header.tenants {
+            self.configure_tenant(&name, settings).await?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn erase_all(&mut self, kept_tenants: &[String]) -> Result<()> {
+        for (name, tenant) in std::mem::take(&mut self.tenants) {
+            if kept_tenants.contains(&name) {
+                self.cluster
+                    .load_tenant(tenant.id, Load { clear: true, ..Load::default() })
+                    .await?;
+                self.tenants.insert(name, tenant);
+            } else {
+                self.cluster.delete_tenant(&name).await?;
+            }
+        }
+
+        let targets = self.targets(&self.own.keyspaces);
+        for space in spaces(!self.own.keyspaces.is_empty()) {
+            self.erase(&targets, *space, KeyBounds::ALL).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes a range of the original's keys, but not the journal.
+    async fn erase(&self, targets: &Targets<'_>, space: Space, range: KeyBounds<'_>) -> Result<()> {
+        for (keyspace, target) in targets {
+            let Some(keys) = ALL.within(space, *keyspace, range) else { continue };
+            let has_journal =
+                space == Space::Raw && target.client.keyspace() == self.cluster.client().keyspace();
+            let parts = if has_journal {
+                JournalSpace::of(self.cluster).outside(&keys)
+            } else {
+                vec![keys]
+            };
+            for part in parts {
+                target.erase(space, &part).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn rename_keyspace(&mut self, old: &str, new: &str) -> Result<()> {
+        // Otherwise an earlier attempt at this step has done it.
+        if self.own.keyspaces.contains_key(old) && !self.own.keyspaces.contains_key(new) {
+            self.cluster.change_keyspace(old, KeyspaceChange::Rename(new.to_string())).await?;
+            self.own = self.cluster.keyspaces().await?;
+        }
+        Ok(())
+    }
+
+    /// Makes the keyspaces equal to those of the original. New ones are created in the order of their `ids`.
+    async fn update_keyspaces(
+        &mut self,
+        wanted: &BTreeMap<String, KeyspaceSettings>,
+        ids: &BTreeMap<String, u32>,
+    ) -> Result<()> {
+        let mut changed: Vec<_> = wanted.iter().collect();
+        changed.retain(|(name, wanted)| self.own.keyspace_settings.get(*name) != Some(wanted));
+        changed.sort_by_key(|(name, _)| ids.get(*name));
+
+        for (name, wanted) in &changed {
+            self.update_keyspace(name, wanted).await?;
+        }
+        if !changed.is_empty() {
+            self.own = self.cluster.keyspaces().await?;
+        }
+        Ok(())
+    }
+
+    async fn update_keyspace(&self, name: &str, wanted: &KeyspaceSettings) -> Result<()> {
+        let Some(found) = self.own.keyspace_settings.get(name) else {
+            return restore_keyspace(self.cluster, name, wanted, None, true).await.map(drop);
+        };
+
+        // An archived keyspace cannot come back. The backup may be newer than the first segments after it.
+        if found.is_archived() && wanted.state != KeyspaceSettings::STATES[3] {
+            return Ok(());
+        }
+        if found.config != wanted.config && !found.is_archived() {
+            let keys = found.config.keys().chain(wanted.config.keys());
+            let config = keys.map(|key| (key.clone(), wanted.config.get(key).cloned())).collect();
+            self.cluster.change_keyspace(name, KeyspaceChange::Configure(config)).await?;
+        }
+        change_state(self.cluster, name, &found.state, &wanted.state).await
+    }
+
+    /// Returns a target for each of the original's keyspaces, given their ids by name.
+    fn targets(&self, ids: &BTreeMap<String, u32>) -> Targets<'static> {
+        let target = |keyspace| {
+            Target::new(
+                &self.cluster.client().in_keyspace(keyspace),
+                &ALL,
+                wall_clock(self.cluster),
+            )
+        };
+        if ids.is_empty() {
+            return Targets::from([(None, target(None))]);
+        }
+
+        let mut targets = Targets::new();
+        for (name, id) in ids {
+            if let Some(own_id) = self.own.keyspaces.get(name) {
+                targets.insert(keyspace_of(Some(*id)), target(keyspace_of(Some(*own_id))));
+            }
+        }
+        targets
+    }
+
+    /// Returns the id of a tenant, which is created if need be.
+    async fn tenant_id(&mut self, name: &str, preferred_id: u32) -> Result<u32> {
+        if !self.tenants.contains_key(name) {
+            let settings = EtcdSettings::default();
+            let new =
+                NewEtcdTenant { name: name.to_string(), preferred_id, needs_load: true, settings };
+            self.tenants.insert(name.to_string(), self.cluster.create_tenant(new).await?);
+        }
+        Ok(self.tenants[name].id)
+    }
+
+    async fn change_tenant(
+        &mut self,
+        TenantEntry { id, name, change, .. }: TenantEntry,
+    ) -> Result<()> {
+        if let Some(TenantChange::Deleted(())) = change {
+            if self.tenants.remove(&name).is_some() {
+                self.cluster.delete_tenant(&name).await?;
+            }
+            return Ok(());
+        }
+
+        let id = self.tenant_id(&name, id).await?;
+        if let Some(TenantChange::Revisions(load)) = change {
+            self.cluster.load_tenant(id, load).await?;
+        }
+        Ok(())
+    }
+
+    async fn configure_tenant(&self, name: &str, wanted: EtcdSettings) -> Result<()> {
+        if self.tenants.get(name).is_some_and(|own| own.settings != wanted) {
+            self.cluster.configure_tenant(name, wanted).await?;
+        }
+        Ok(())
+    }
+}

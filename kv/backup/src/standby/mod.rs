@@ -1,0 +1,36 @@
+//! A standby: a cluster that restores a continuous backup as it grows. `docs/operate/standby.md` is the guide.
+//!
+//! 1. A command becomes the cluster's *writer*: it puts a random id into the scheduler's record. Stores hear of it with
+//!    their next heartbeat, and then refuse every request without that id.
+//! 2. It restores the newest backup, and leaves etcd's tenants closed.
+//! 3. It advances in *steps*, each to the checkpoint of a segment. A step is first read, verified and stored in a
+//!    *journal* inside the standby. The writer then commits the journal in its record, and only then applies it. So any
+//!    later command can finish the step, even if the location is gone.
+//! 4. A restart from a newer backup is one large step, which begins by erasing the old data.
+//! 5. A promotion finishes the last step, closes the location, raises the timestamps, opens the tenants, and deletes
+//!    the record.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | `progress` | the part of the scheduler's record that commands resume from |
+//! | `journal` | stores the changes of a step, and reads them back |
+//! | `mirror` | writes keyspaces, keys and tenants |
+//! | `step` | reads a step from the location |
+//! | `writer` | steps 1 to 4 |
+//! | `follow`, `promote` | the two commands |
+//!
+//! **Invariant.** Once it has restored its first backup, a standby can be promoted without the location, to a state of
+//! one history. Unless forced, that state never gets older. Checked by `disaster_seeds_hold`.
+//!
+//! What it does not do: it has no link to the other cluster, which learns of a promotion only through the location.
+
+mod follow;
+mod journal;
+mod mirror;
+mod progress;
+mod promote;
+mod step;
+mod writer;
+
+pub use self::follow::{FollowOptions, Notice, follow};
+pub use self::promote::{PromoteOptions, Promoted, promote};

@@ -1,0 +1,137 @@
+//! How far a standby has come. It is kept in the scheduler, with all that a promotion needs if the location is gone.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use skerry_scheduler::state::backup::{LogStatus, OnlineSettings, Standby};
+
+use super::journal::Journal;
+use crate::error::{Error, Result};
+use crate::history::Origin;
+use crate::log::{Head, Position};
+use crate::manifest::{About, Manifest};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Stage {
+    /// The stores refuse other clients, which may have written until a moment ago.
+    Claimed,
+    /// The first backup is being written.
+    Restoring,
+    /// The data is a state of the other cluster.
+    AtCheckpoint,
+    /// A step is being applied. Version 0.1.0 keeps no journal of it, so the step is then read again.
+    Replaying,
+    /// Likewise for a restart.
+    Erasing,
+    /// A promotion has passed the point of no return.
+    Opening,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Progress {
+    pub(super) stage: Stage,
+    pub(super) key_file: Option<PathBuf>,
+    #[serde(flatten)]
+    pub(super) reached: Reached,
+    /// The step that is being applied.
+    pub(super) pending: Option<Step>,
+    /// Whether a promotion has closed the location.
+    #[serde(default)]
+    pub(super) has_closed_location: bool,
+}
+
+/// A step whose changes are all in a journal, and the state after it.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) struct Step {
+    pub(super) journal: Journal,
+    pub(super) reached: Reached,
+    pub(super) log: LogStatus,
+}
+
+/// A state of the other cluster.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Reached {
+    /// The number and the timestamp of the backup that the standby began with.
+    pub(super) backup: (u64, u64),
+    pub(super) position: Position,
+    /// Of the last backup or segment. Version 0.1.0 records none.
+    pub(super) origin: Option<Origin>,
+    pub(super) clock_lead_ms: u64,
+    /// The highest revision of any tenant.
+    pub(super) revision: i64,
+    /// The tenants of which the log has only the names. They must not be opened empty.
+    pub(super) unread: Vec<String>,
+    /// The ids and revisions of the tenants that are newer in the backup than in the log so far.
+    #[serde(default)]
+    pub(super) tenants_ahead: Vec<(u32, i64)>,
+    /// The ids of the keyspaces in the other cluster, by name.
+    #[serde(default)]
+    pub(super) keyspaces: BTreeMap<String, u32>,
+    #[serde(default)]
+    pub(super) settings: OnlineSettings,
+}
+
+impl Progress {
+    pub(super) fn of(standby: &Standby) -> Result<Progress> {
+        Progress::deserialize(&standby.progress).map_err(|error| Error::Corrupted {
+            file: "the scheduler's record of the standby".to_string(),
+            reason: error.to_string(),
+        })
+    }
+
+    /// Whether the data is a state of the other cluster, or can be made one without the location.
+    pub(super) fn is_complete(&self) -> bool {
+        self.pending.is_some() || matches!(self.stage, Stage::AtCheckpoint | Stage::Opening)
+    }
+}
+
+impl Reached {
+    /// Returns the state of a backup, which the log continues at `position`.
+    pub(super) fn at_backup(manifest: &Manifest, position: Position) -> Reached {
+        let tenants = &manifest.etcd_tenants;
+        let mut reached = Reached {
+            backup: (manifest.number, manifest.ts),
+            position,
+            revision: tenants.iter().map(|tenant| tenant.revision).fold(1, i64::max),
+            tenants_ahead: tenants.iter().map(|tenant| (tenant.id, tenant.revision)).collect(),
+            ..Reached::default()
+        };
+        reached.note_cluster(manifest.origin(), &manifest.cluster);
+        reached
+    }
+
+    /// Advances to the end of the segment `head`.
+    pub(super) fn advance(&mut self, position: Position, head: &Head) {
+        assert!(position.ts >= self.position.ts, "a step goes back in time");
+        self.position = position;
+        self.note_cluster(head.origin(), &head.cluster);
+
+        // The log may not have heard yet of a tenant that the backup has.
+        self.tenants_ahead.retain(|(id, revision)| {
+            head.tenants.get(id).is_none_or(|tenant| tenant.revision < *revision)
+        });
+        self.revision =
+            head.tenants.values().map(|tenant| tenant.revision).fold(self.revision, i64::max);
+        let unread = head
+            .tenants
+            .iter()
+            .filter(|(id, tenant)| tenant.revision == 0 && self.revision_in_backup(**id).is_none());
+        self.unread = unread.map(|(_, tenant)| tenant.name.clone()).collect();
+    }
+
+    /// Returns the revision of a tenant that is ahead of the log.
+    pub(super) fn revision_in_backup(&self, tenant_id: u32) -> Option<i64> {
+        self.tenants_ahead.iter().find(|(id, _)| *id == tenant_id).map(|(_, revision)| *revision)
+    }
+
+    fn note_cluster(&mut self, origin: Origin, about: &About) {
+        self.origin = Some(Origin { name: "the data of this standby".to_string(), ..origin });
+        self.clock_lead_ms = about.clock_lead_ms;
+        self.settings = about.online_settings.clone();
+
+        // A keyspace that is no longer listed stays: a scheduler from an old copy forgets some for a while.
+        self.keyspaces.retain(|_, id| !about.keyspaces.values().any(|listed| listed == id));
+        self.keyspaces.extend(about.keyspaces.clone());
+    }
+}

@@ -1,0 +1,314 @@
+//! Opens a standby to clients, in place of the cluster that it has followed. It may be interrupted and repeated.
+//!
+//! 1. Watch the location for a few seconds. If the log grows, the other cluster is alive, and nothing is changed.
+//! 2. Take over from the command that follows, finish its step, and apply the rest of the log.
+//! 3. Close the location. The other cluster refuses writes as soon as it sees that, and no second standby is promoted.
+//! 4. Raise the timestamps, open the tenants, and delete the journals and the standby's record.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use skerry_proto::types::Ts;
+use skerry_scheduler::state::backup::Standby;
+
+use super::journal::JournalSpace;
+use super::progress::{Progress, Stage};
+use super::writer::Writer;
+use crate::cluster::{Admin, Call, sleep, until};
+use crate::error::{Error, Result};
+use crate::etcd::{living_tenants, open_tenant};
+use crate::history::Promotion;
+use crate::log::Pace;
+use crate::meter::Meter;
+use crate::planted::planted;
+use crate::repository::Repository;
+use crate::restore::prepare::{restore_settings, succeed};
+use crate::service::Open;
+use crate::text::time_of;
+
+/// A location that needs longer for a few small requests counts as gone. Its own client would retry for minutes.
+const LOCATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long a live cluster may take to write a segment that is due.
+const SEGMENT_WRITE_TIME: Duration = Duration::from_secs(5);
+/// A backup that is so much newer than the end of the log shows that the log had stopped.
+const BACKUP_LEAD_MS_MAX: u64 = 60_000;
+
+#[derive(Clone, Debug, Default)]
+pub struct PromoteOptions {
+    /// By default, the file that the command which follows has named.
+    pub key_file: Option<PathBuf>,
+    /// Does without the rest of the log, and without the location if that is gone.
+    pub as_is: bool,
+    /// Even if the other cluster is alive, or another standby was promoted. With `as_is`, even before the first backup
+    /// is restored.
+    pub force: bool,
+    /// Opens the standby as an independent copy, and leaves the other cluster and the location alone.
+    pub detach: bool,
+    /// Also applies the online settings of the other cluster.
+    pub with_settings: bool,
+}
+
+#[derive(Debug)]
+pub struct Promoted {
+    /// The moment of the transactional keys.
+    pub ts: u64,
+    /// The cluster has all changes up to this timestamp. `None` if it was forced open with a part of its data.
+    pub checkpoint: Option<u64>,
+    pub segment: u64,
+    /// The etcd tenants that were not yet copied.
+    pub closed_tenants: Vec<String>,
+    /// Whether the other cluster can learn that it is replaced.
+    pub has_closed_location: bool,
+    pub notes: Vec<String>,
+}
+
+pub fn promote<'a>(
+    cluster: &'a dyn Admin,
+    open: Open<'a>,
+    options: &'a PromoteOptions,
+    meter: &'a Meter<'_>,
+) -> Call<'a, Promoted> {
+    Box::pin(async move {
+        let choose = |found: Option<&Standby>| {
+            let standby = found.ok_or_else(|| Error::refused("this cluster is no standby"))?;
+            let progress = Progress::of(standby)?;
+            if options.as_is && !options.force && !progress.is_complete() {
+                return Err(Error::refused(
+                    "the standby has no complete copy yet, and may have half a transaction. It needs its location to \
+                     finish; or add --force",
+                ));
+            }
+            Ok((standby.log.clone(), progress))
+        };
+
+        // Before the takeover, so that a refusal leaves the command that follows running.
+        let (log, progress) = choose(cluster.backup_state().await?.standby.as_ref())?;
+        let mut repository = None;
+        if progress.stage != Stage::Opening {
+            let key_file = options.key_file.as_ref().or(progress.key_file.as_ref());
+            let opened = open(&log.url, key_file.map(PathBuf::as_path));
+            repository = check_location(cluster, opened, options, meter).await?;
+        }
+
+        let mut writer = Writer::take_over(cluster, &choose).await?;
+        if writer.progress.stage != Stage::Opening {
+            let caught_up =
+                Box::pin(catch_up(&mut writer, repository.as_ref(), options, meter)).await;
+            caught_up.map_err(|error| {
+                error.with_advice(
+                    "The cluster is still a standby, and no command follows the log any more",
+                )
+            })?;
+        }
+        open_to_clients(&writer, options).await
+    })
+}
+
+/// Step 1. Returns `None` if the location is gone, and the promotion may do without it.
+async fn check_location(
+    cluster: &dyn Admin,
+    opened: Result<Repository>,
+    options: &PromoteOptions,
+    meter: &Meter<'_>,
+) -> Result<Option<Repository>> {
+    let observed = async {
+        let repository = opened?;
+        let promotion = in_time(cluster, &repository, repository.promotion()).await?;
+        let rival = match promotion {
+            _ if options.force || options.detach => None,
+            Some(promotion) => {
+                (promotion.new_cluster_id != cluster.id()).then(|| already_promoted(&repository))
+            }
+            None => is_log_growing(cluster, &repository, meter)
+                .await?
+                .then(|| still_writing(&repository)),
+        };
+        Ok::<_, Error>((repository, rival))
+    };
+    match observed.await {
+        Ok((_, Some(rival))) => Err(rival),
+        Ok((repository, None)) => Ok(Some(repository)),
+        Err(_) if options.as_is => Ok(None),
+        Err(error) => Err(without_the_rest(error)),
+    }
+}
+
+/// Compares no clocks, because those of two sites may differ by any time.
+async fn is_log_growing(
+    cluster: &dyn Admin,
+    repository: &Repository,
+    meter: &Meter<'_>,
+) -> Result<bool> {
+    let last = in_time(cluster, repository, repository.last_segment()).await?;
+    // A head that cannot be read, as without the key, must not hide a live cluster.
+    let head = in_time(cluster, repository, repository.log_head(last)).await.unwrap_or_default();
+    let seconds = (Pace::default().pause_after(&head) + SEGMENT_WRITE_TIME).as_secs();
+
+    meter.begin("checking that the other cluster has stopped", seconds as usize);
+    for _ in 0..seconds {
+        sleep(cluster, Duration::from_secs(1)).await;
+        if in_time(cluster, repository, repository.has_segment(last + 1)).await? {
+            return Ok(true);
+        }
+        meter.step();
+    }
+    Ok(false)
+}
+
+/// Steps 2 and 3.
+async fn catch_up(
+    writer: &mut Writer,
+    repository: Option<&Repository>,
+    options: &PromoteOptions,
+    meter: &Meter<'_>,
+) -> Result<()> {
+    planted!(
+        JournalIgnored,
+        if writer.progress.pending.take().is_some() {
+            writer.progress.stage = Stage::AtCheckpoint
+        }
+    );
+    match writer.finish_step(&meter.without_reports()).await {
+        // The stores will never take this step, or its journal is lost.
+        Err(Error::Corrupted { .. } | Error::Cluster(skerry_client::Error::Invalid(_)))
+            if options.as_is && options.force => {}
+        finished => finished?,
+    }
+
+    if let Some(repository) = repository {
+        // First, because the other cluster must not be stopped for a promotion that then fails.
+        if !options.as_is {
+            apply_rest(writer, repository, meter).await.map_err(without_the_rest)?;
+        }
+        if !options.detach {
+            close_location(writer, repository, options).await?;
+        }
+    }
+
+    if writer.progress.stage != Stage::AtCheckpoint {
+        assert!(options.as_is && options.force, "an incomplete standby would be opened");
+        writer.log.ts = 0;
+    }
+    writer.progress.pending = None;
+    writer.save(Stage::Opening).await
+}
+
+async fn apply_rest(writer: &mut Writer, repository: &Repository, meter: &Meter<'_>) -> Result<()> {
+    // A failing gateway makes the next segment look as if it were not written yet, so the end is found first.
+    let last = repository.last_segment().await?;
+    while writer.advance(repository, meter).await? {}
+
+    let position = writer.progress.reached.position;
+    position.check_end(repository).await?;
+    if position.last < last || writer.progress.stage != Stage::AtCheckpoint {
+        return Err(repository.missing(position.last + 1));
+    }
+
+    let reached_ms = Ts::from(position.closed_ts.max(position.ts)).physical_ms();
+    let newest = repository.newest_whole(u64::MAX).await?.unwrap_or_default();
+    if Ts::from(newest.ts).physical_ms() > reached_ms + BACKUP_LEAD_MS_MAX {
+        return Err(Error::Refused(format!(
+            "the log ends at {}, but backup {} is of {}; a restore into a new cluster would lose less",
+            time_of(position.ts),
+            newest.number,
+            time_of(newest.ts)
+        )));
+    }
+    Ok(())
+}
+
+async fn close_location(
+    writer: &mut Writer,
+    repository: &Repository,
+    options: &PromoteOptions,
+) -> Result<()> {
+    planted!(PromotionUnrecorded, {
+        writer.progress.has_closed_location = true;
+        return Ok(());
+    });
+    let cluster = &*writer.cluster;
+    let record = async {
+        // The location may have been emptied, or given to a cluster that this one does not replace.
+        let owner = match repository.whole_owner().await? {
+            Some(owner) => owner,
+            None => repository.find(None).await?.origin(),
+        };
+        if let Some(origin) = &writer.progress.reached.origin {
+            owner.check_same_history(origin)?;
+        }
+        repository
+            .record_promotion(Promotion {
+                old_cluster_id: owner.cluster_id,
+                new_cluster_id: cluster.id(),
+            })
+            .await
+    };
+
+    writer.progress.has_closed_location = match in_time(cluster, repository, record).await {
+        Ok(false) if !options.force => return Err(already_promoted(repository)),
+        Ok(_) => true,
+        Err(_) if options.as_is => false,
+        Err(error) => {
+            return Err(error.with_advice("--as-is promotes without telling the other cluster"));
+        }
+    };
+    Ok(())
+}
+
+/// Step 4.
+async fn open_to_clients(writer: &Writer, options: &PromoteOptions) -> Result<Promoted> {
+    let cluster = &*writer.cluster;
+    let reached = &writer.progress.reached;
+    let position = reached.position;
+
+    JournalSpace::of(cluster).delete_before(u64::MAX).await?;
+    succeed(cluster, position.closed_ts.max(position.ts), reached.clock_lead_ms).await?;
+    for tenant in living_tenants(cluster).await? {
+        if !reached.unread.contains(&tenant.name) {
+            open_tenant(cluster, tenant.id, reached.revision).await?;
+        }
+    }
+    let note = restore_settings(cluster, &reached.settings, options.with_settings).await?;
+    writer.resign().await?;
+
+    Ok(Promoted {
+        ts: position.ts,
+        checkpoint: (writer.log.ts > 0).then_some(writer.log.ts),
+        segment: position.last,
+        closed_tenants: reached.unread.clone(),
+        has_closed_location: writer.progress.has_closed_location,
+        notes: note.into_iter().collect(),
+    })
+}
+
+async fn in_time<T>(
+    cluster: &dyn Admin,
+    repository: &Repository,
+    call: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let result = until(sleep(cluster, LOCATION_TIMEOUT), call).await;
+    result.unwrap_or_else(|| {
+        Err(Error::Storage(format!("{} does not respond", repository.location())))
+    })
+}
+
+fn without_the_rest(error: Error) -> Error {
+    error.with_advice(
+        "--as-is opens the standby at its last complete step, without the rest of the log",
+    )
+}
+
+fn still_writing(repository: &Repository) -> Error {
+    Error::Refused(format!(
+        "the other cluster is still writing to {}. Stop it first. Or add --force, which makes it read-only and loses \
+         its last writes; or --detach, which opens this standby as a copy and leaves the other cluster alone",
+        repository.location()
+    ))
+}
+
+fn already_promoted(repository: &Repository) -> Error {
+    Error::Refused(format!(
+        "another standby of {} was promoted already; --detach opens this one as a copy",
+        repository.location()
+    ))
+}

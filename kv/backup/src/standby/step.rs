@@ -1,0 +1,301 @@
+//! Reads a step of a standby from the location into a journal. Nothing here changes the standby's data, so any failure
+//! leaves it at its last complete step.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use prost::Message as _;
+use skerry_proto::backuppb::{Record, Space};
+use skerry_proto::etcdpb::Load;
+use skerry_scheduler::state::backup::LogStatus;
+
+use super::journal::JournalWriter;
+use super::mirror::StepHeader;
+use super::progress::{Reached, Step};
+use crate::cluster::{Admin, sleep};
+use crate::error::{Error, Result};
+use crate::etcd::{parts_of, read_part, settings_of};
+use crate::log::{Entry, Head, MEMORY_BYTES, Replay, TenantChange, TenantEntry, Write};
+use crate::manifest::{EtcdPart, Manifest};
+use crate::meter::Meter;
+use crate::moment::Moment;
+use crate::range::{Keyspace, split_key};
+use crate::repository::{Repository, size_of_record};
+use crate::restore::pieces::Contents;
+use crate::restore::prepare::check_fit;
+
+/// A frame of records ends at this size. It is written as a few large batches.
+const FRAME_BYTES: u64 = 24 << 20;
+/// How long the log has to pass the newest backup, and to write its first segment.
+const LOG_WAIT_SECONDS: u32 = 60;
+const FIRST_SEGMENT_WAIT_SECONDS: u32 = 15;
+
+/// A backup, and the log from there to its end.
+pub(super) struct Start {
+    pub(super) manifest: Manifest,
+    pub(super) replay: Replay,
+    /// Of the replay's last segment.
+    pub(super) head: Head,
+}
+
+impl Start {
+    /// Waits until the log has passed the newest backup, which may have ended a moment ago.
+    pub(super) async fn find(cluster: &dyn Admin, repository: &Repository) -> Result<Start> {
+        let mut manifest = newest_with_all_tenants(repository).await?;
+        if cluster.id() == manifest.cluster_id {
+            return Err(Error::refused("a cluster cannot become a standby of itself"));
+        }
+        if cluster.client().keyspace().is_some() != manifest.has_keyspaces() {
+            return Err(Error::refused(
+                "a cluster cannot become a standby of one with another API version",
+            ));
+        }
+
+        for second in 0..LOG_WAIT_SECONDS {
+            match repository.last_whole_head().await? {
+                None if second >= FIRST_SEGMENT_WAIT_SECONDS => break,
+                None => {}
+                // The log has begun anew, and a backup follows.
+                Some(last) if manifest.ts < last.since => {
+                    manifest = newest_with_all_tenants(repository).await?
+                }
+                Some(_) => {
+                    let replay = Replay::after(repository, &manifest, None).await?;
+                    if let Some(replay) = replay.filter(|replay| replay.raw_last > 0) {
+                        let head = repository.log_head(replay.last).await?;
+                        return Ok(Start { manifest, replay, head });
+                    }
+                }
+            }
+            sleep(cluster, Duration::from_secs(1)).await;
+        }
+        Err(Error::Refused(format!(
+            "{} has no log after backup {}; `backup every` needs --log",
+            repository.location(),
+            manifest.number
+        )))
+    }
+}
+
+async fn newest_with_all_tenants(repository: &Repository) -> Result<Manifest> {
+    let mut manifest = repository.find(None).await?;
+    if let Some(number) = manifest.last_with_all_tenants {
+        manifest = repository.find(Some(number)).await?;
+    }
+    manifest.check_has_all_tenants()?;
+    repository.check_is_of_owner(&manifest.origin()).await?;
+    Ok(manifest)
+}
+
+/// Returns the next segments after `reached` with the head of the last, unless there are none yet.
+pub(super) async fn next_segments(
+    repository: &Repository,
+    reached: &Reached,
+) -> Result<Option<(Replay, Head)>> {
+    let Some(mut replay) = reached.position.next(repository, MEMORY_BYTES).await? else {
+        return Ok(None);
+    };
+    let mut head = repository.log_head(replay.last).await?;
+
+    // The first raw changes may be older than the backup. Only the later ones make up for that.
+    let (_, backup_ts) = reached.backup;
+    while head.raw_ts < backup_ts {
+        head = repository.log_head(head.number + 1).await?;
+        let last = head.number;
+        replay =
+            Replay { ts: replay.ts.max(head.ts), last, raw_last: last, etcd_last: last, ..replay };
+    }
+
+    if let Some(origin) = &reached.origin {
+        head.origin().check_same_history(origin)?;
+    }
+    Ok(Some((replay, head)))
+}
+
+pub(super) struct StepReader<'a> {
+    cluster: &'a dyn Admin,
+    repository: &'a Repository,
+    meter: &'a Meter<'a>,
+    journal: JournalWriter,
+    /// The state that the journal leads to so far.
+    reached: Reached,
+    contents: BTreeMap<Keyspace, Contents>,
+}
+
+impl<'a> StepReader<'a> {
+    /// `version` is that of the standby's record, and `reached` the standby's present state.
+    pub(super) async fn new(
+        cluster: &'a dyn Admin,
+        repository: &'a Repository,
+        meter: &'a Meter<'a>,
+        version: u64,
+        reached: Reached,
+    ) -> Result<StepReader<'a>> {
+        let journal = JournalWriter::begin(cluster, version).await?;
+        Ok(StepReader { cluster, repository, meter, journal, reached, contents: BTreeMap::new() })
+    }
+
+    pub(super) async fn read_segments(
+        mut self,
+        replay: Replay,
+        head: &Head,
+        log: LogStatus,
+    ) -> Result<Step> {
+        self.add_header(head, None).await?;
+        self.finish(replay, head, log).await
+    }
+
+    /// Reads the step that replaces all data of the standby.
+    pub(super) async fn read_restart(mut self, start: &Start, log: LogStatus) -> Result<Step> {
+        let manifest = &start.manifest;
+        let kept_tenants = manifest.etcd_tenants.iter().map(|tenant| tenant.name.clone()).collect();
+        self.add_header(&start.head, Some(kept_tenants)).await?;
+        self.reached = Reached::at_backup(manifest, start.replay.from);
+
+        let moment = Moment::new(self.repository, manifest, manifest.ts)?;
+        self.meter.begin("copying the backup", moment.pieces.len());
+        for piece in &moment.pieces {
+            moment
+                .read(piece, async |records| self.add_records(piece.space, records).await)
+                .await?;
+            self.meter.step();
+        }
+        for tenant in &manifest.etcd_tenants {
+            let entry =
+                TenantEntry { id: tenant.id, name: tenant.name.clone(), ..TenantEntry::default() };
+            self.add_whole_tenant(&entry, &tenant.parts).await?;
+        }
+
+        self.meter.begin("copying the log", start.replay.segments());
+        self.finish(start.replay, &start.head, log).await
+    }
+
+    async fn add_header(&mut self, head: &Head, erases_all_but: Option<Vec<String>>) -> Result<()> {
+        let old_names: BTreeMap<&u32, &String> =
+            self.reached.keyspaces.iter().map(|(name, id)| (id, name)).collect();
+        let mut renamed = Vec::new();
+        for (name, id) in &head.cluster.keyspaces {
+            let Some(old) = old_names.get(id).filter(|old| **old != name) else { continue };
+            // A step must be safe to repeat, and two renames in a row are not.
+            if self.reached.keyspaces.contains_key(name) && erases_all_but.is_none() {
+                return Err(Error::Refused(format!(
+                    "keyspace {old} has taken the name of keyspace {name}"
+                )));
+            }
+            renamed.push((old.to_string(), name.clone()));
+        }
+
+        let mut tenants = BTreeMap::new();
+        for tenant in head.tenants.values() {
+            tenants.insert(tenant.name.clone(), settings_of(&tenant.settings)?);
+        }
+        let header = StepHeader {
+            erases_all_but,
+            renamed,
+            keyspaces: head.cluster.keyspace_settings.clone(),
+            tenants,
+        };
+        self.journal.append(serde_json::json!(header).to_string().as_bytes()).await
+    }
+
+    /// Adds the changes of the log, and completes the journal.
+    async fn finish(mut self, replay: Replay, head: &Head, mut log: LogStatus) -> Result<Step> {
+        let StepReader { repository, meter, .. } = self;
+        let add = async |write| match write {
+            Write::Records(space, records) => self.add_records(space, records).await,
+            Write::Erase(space, erased) => {
+                self.add(Entry {
+                    space: space.into(),
+                    erased: Some(erased.into()),
+                    ..Entry::default()
+                })
+                .await
+            }
+            Write::Tenant(entry) => self.add_tenant_change(entry).await,
+        };
+        let position = replay.run(repository, MEMORY_BYTES, meter, add).await?.position;
+
+        // The segments are read several times, and the recorder writes a lost one anew.
+        if position.closed_ts != head.closed_ts || repository.log_head(head.number).await? != *head
+        {
+            return Err(Error::Storage(format!(
+                "segment {} has changed while it was read",
+                head.number
+            )));
+        }
+        // A step that the stores refuse could never be finished.
+        if !self.contents.is_empty() {
+            check_fit(self.cluster, &self.contents).await?;
+        }
+
+        self.reached.advance(position, head);
+        head.note_in(&mut log);
+        Ok(Step { journal: self.journal.finish().await?, reached: self.reached, log })
+    }
+
+    async fn add_records(&mut self, space: Space, records: Vec<Record>) -> Result<()> {
+        let has_keyspaces = self.cluster.client().keyspace().is_some();
+        let mut records = records.into_iter().peekable();
+        while records.peek().is_some() {
+            let mut frame = Entry { space: space.into(), ..Entry::default() };
+            let mut bytes = 0;
+            while let Some(record) = records.next_if(|_| bytes < FRAME_BYTES) {
+                let (keyspace, key) = split_key(&record.key, has_keyspaces);
+                self.contents.entry(keyspace).or_default().add(
+                    space,
+                    key.len(),
+                    key.len() + record.value.len(),
+                );
+                bytes += size_of_record(&record);
+                frame.records.push(record);
+            }
+            self.add(frame).await?;
+            self.meter.count(bytes);
+        }
+        Ok(())
+    }
+
+    async fn add_tenant_change(&mut self, mut entry: TenantEntry) -> Result<()> {
+        let change = entry.change.take();
+        if let Some(TenantChange::Export(_) | TenantChange::Deleted(())) = change {
+            self.reached.tenants_ahead.retain(|(id, _)| *id != entry.id);
+        }
+
+        match change {
+            Some(TenantChange::Export(json)) => {
+                self.add_whole_tenant(&entry, &parts_of(&json)?).await
+            }
+            Some(TenantChange::Revisions(mut load)) => {
+                // An older change would mix two revisions, until the log has caught up with the backup.
+                let known = self.reached.revision_in_backup(entry.id).unwrap_or(0);
+                load.changes.retain(|change| change.mod_revision > known);
+                let change = (!load.changes.is_empty()).then_some(TenantChange::Revisions(load));
+                self.add_tenant(&entry, change).await
+            }
+            other => self.add_tenant(&entry, other).await,
+        }
+    }
+
+    async fn add_whole_tenant(&mut self, tenant: &TenantEntry, parts: &[EtcdPart]) -> Result<()> {
+        let clear = Load { clear: true, ..Load::default() };
+        self.add_tenant(tenant, Some(TenantChange::Revisions(clear))).await?;
+        for part in parts {
+            let load = read_part(self.repository, part).await?;
+            self.add_tenant(tenant, Some(TenantChange::Revisions(load))).await?;
+        }
+        Ok(())
+    }
+
+    async fn add_tenant(
+        &mut self,
+        tenant: &TenantEntry,
+        change: Option<TenantChange>,
+    ) -> Result<()> {
+        let tenant = TenantEntry { change, ..tenant.clone() };
+        self.add(Entry { tenant: Some(tenant.into()), ..Entry::default() }).await
+    }
+
+    async fn add(&mut self, entry: Entry) -> Result<()> {
+        self.journal.append(&entry.encode_to_vec()).await
+    }
+}

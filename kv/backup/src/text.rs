@@ -1,0 +1,31 @@
+//! Times and lists in messages.
+
+use std::time::Duration;
+
+use skerry_proto::types::Ts;
+use skerry_scheduler::api::calendar;
+
+/// How many items of a longer list are shown.
+const ITEMS_SHOWN: usize = 5;
+
+/// Returns the time of a timestamp, in UTC.
+pub fn time_of(ts: u64) -> String {
+    calendar(Ts::from(ts).physical_ms())
+}
+
+/// Returns the first timestamp of the moment that lies `time` before `wall_ms`.
+pub fn ts_before(wall_ms: u64, time: Duration) -> u64 {
+    let time_ms = u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    Ts::compose(wall_ms.saturating_sub(time_ms).min(Ts::PHYSICAL_MS_MAX), 0).get()
+}
+
+/// Joins the first few texts, and counts the rest.
+pub fn some_of(texts: impl IntoIterator<Item = String>) -> String {
+    let mut texts: Vec<String> = texts.into_iter().collect();
+    texts.dedup();
+    if texts.len() > ITEMS_SHOWN + 1 {
+        let rest = texts.split_off(ITEMS_SHOWN);
+        texts.push(format!("and {} more", rest.len()));
+    }
+    texts.join("; ")
+}

@@ -1,0 +1,89 @@
+//! `skerry ctl backup status`: the schedule, its recovery point, a standby's lag, and whatever is wrong with them.
+
+use std::time::Duration;
+
+use humantime::format_duration;
+use serde_json::json;
+use skerry_backup::cluster::Admin;
+use skerry_backup::text::time_of;
+use skerry_scheduler::api::calendar;
+use skerry_scheduler::health::Level;
+use skerry_scheduler::health::backups::findings;
+use skerry_scheduler::state::backup::{
+    BackupState, LogStatus, RecoveryWindow, STANDBY_RESTORE, Schedule,
+};
+
+use crate::ctl::answer::Answer;
+use crate::error::Result;
+use crate::text::table;
+
+pub(super) async fn status(cluster: &dyn Admin) -> Result<Answer> {
+    let mut state = cluster.backup_state().await?;
+    state.restores.remove(STANDBY_RESTORE);
+    let now_ms = cluster.clock().wall_ms();
+
+    if let Some(standby) = &state.standby {
+        let text = format!("standby of {}: {}\n", standby.log.url, progress(&standby.log, now_ms));
+        return Ok(Answer { text, json: json!({ "standby": standby.log }) });
+    }
+
+    let mut text = match &state.schedule {
+        Some(schedule) => of_schedule(&state, schedule, now_ms),
+        None => {
+            "the cluster makes no backups; `skerry ctl backup every` sets a schedule\n".to_string()
+        }
+    };
+    for finding in findings(&state, now_ms, now_ms) {
+        let label = if finding.level == Level::Fault { "FAILED" } else { "warning" };
+        text += &format!("{label}: {}. {}\n", finding.title, finding.advice);
+    }
+    for restore in state.restores.values().filter(|restore| !restore.is_running(now_ms)) {
+        text += &format!("The {} was interrupted; --resume goes on with it.\n", restore.describe());
+    }
+
+    let mut json = json!({
+        "schedule": state.schedule,
+        "replaced": state.replaced,
+        "unfinished_restores": state.restores.values().map(|restore| restore.describe()).collect::<Vec<_>>(),
+    });
+    if state.schedule.is_some() {
+        json["status"] = json!(state.status);
+        json["log"] = json!(state.log);
+        json["recovery_point"] = json!(state.recovery_point());
+    }
+    Ok(Answer { text, json })
+}
+
+fn of_schedule(state: &BackupState, schedule: &Schedule, now_ms: u64) -> String {
+    let length = |seconds| format_duration(Duration::from_secs(seconds)).to_string();
+    let last = state.status.as_ref().and_then(|status| status.last_backup);
+    let due_ms = schedule.due_ms(state.status.as_ref(), now_ms);
+    let rows = [
+        ("to", Some(schedule.url.clone())),
+        ("key file", schedule.key_file.as_ref().map(|file| file.display().to_string())),
+        ("every", Some(length(schedule.interval_seconds))),
+        ("kept for", Some(schedule.keep_seconds.map_or("ever".to_string(), length))),
+        ("last", last.map(|(number, ts)| format!("backup {number}, taken {}", time_of(ts)))),
+        ("log", state.log.as_ref().map(|log| progress(log, now_ms))),
+        ("recovery point", state.window.as_ref().and_then(|window| recovery_point(window, now_ms))),
+        ("next", Some(if due_ms <= now_ms { "now".into() } else { calendar(due_ms) })),
+    ];
+    let rows: Vec<_> =
+        rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_string(), value?])).collect();
+    table(&rows)
+}
+
+fn recovery_point(window: &RecoveryWindow, now_ms: u64) -> Option<String> {
+    let seconds = now_ms.saturating_sub(window.checked_ms) / 1_000;
+    Some(format!("{}, checked {seconds} s ago", calendar(window.recovery_point?.time_ms)))
+}
+
+/// Says how far a log or a standby has come.
+fn progress(log: &LogStatus, now_ms: u64) -> String {
+    let error = log.error.as_ref().map_or(String::new(), |error| format!("; FAILED: {error}"));
+    if log.ts == 0 {
+        return format!("has no segment yet{error}");
+    }
+    let lag = log.lag(now_ms).as_secs();
+    format!("up to {}, {lag} s behind, segment {}{error}", calendar(log.reached_ms), log.segment)
+}

@@ -1,0 +1,244 @@
+//! The admin calls that change the [records of backups, restores and standbys](crate::state::backup).
+//!
+//! Every call is safe to repeat after its response was lost.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::overrides::OverridesChange;
+use super::{Cluster, Decision, invalid};
+use crate::persist::Change;
+use crate::state::backup::{
+    BackupState, LogStatus, OnlineSettings, RecoveryWindow, Replaced, RestoreRecord, Schedule,
+    Standby, Status,
+};
+use crate::state::history::Ownership;
+use crate::state::moment::Moment;
+use crate::state::records::Record;
+use crate::{Error, Result};
+
+/// What a standby tells all but its writer.
+pub const STANDBY_REFUSAL: &str = "this cluster is a standby; `skerry ctl backup promote` opens it";
+
+/// Each restore or import that is abandoned leaves a record.
+const RESTORES_MAX: usize = 1_000;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupChange {
+    SetSchedule(Schedule),
+    StopSchedule,
+    /// These three are ignored unless they are about the location of the present schedule.
+    SaveStatus(Status),
+    SaveLog(LogStatus),
+    SaveWindow(RecoveryWindow),
+    /// The barrier of a stopped log is removed.
+    ForgetLog,
+    /// A command becomes the writer, unless the record has changed from this writer and version.
+    TakeOverStandby {
+        previous: Option<(u64, u64)>,
+        standby: Standby,
+    },
+    /// These two are ignored unless they come from the writer.
+    SaveStandby(Standby),
+    EndStandby {
+        writer: u64,
+    },
+    SaveRestore {
+        name: String,
+        record: RestoreRecord,
+    },
+    EndRestore {
+        name: String,
+    },
+    /// Makes the cluster read-only.
+    MarkReplaced(Replaced),
+    /// Undoes that, and ends the schedule for the location that says so.
+    AllowWrites,
+    /// An operator says that the cluster was moved to other hosts or paths, and not copied.
+    ConfirmMove,
+    /// Sets those of these quotas that the cluster does not have.
+    RestoreQuotas(BTreeMap<String, u64>),
+    /// Applies the settings of the scheduler and the stores.
+    RestoreSettings(OnlineSettings),
+}
+
+impl Cluster {
+    pub fn backup_state(&self) -> BackupState {
+        let records = &self.records;
+        let schedule = records.backup_schedule.clone();
+
+        // A log that has saved no status lags since its schedule was set.
+        let log = schedule.as_ref().filter(|schedule| schedule.has_log).map(|schedule| {
+            let saved = records.backup_log.clone().filter(|log| self.is_scheduled(&log.url));
+            saved.unwrap_or_else(|| LogStatus {
+                url: schedule.url.clone(),
+                reached_ms: schedule.set_ms,
+                ..LogStatus::default()
+            })
+        });
+
+        BackupState {
+            schedule,
+            status: records.backup_status.clone().filter(|status| self.is_scheduled(&status.url)),
+            has_stopped_log: log.is_none() && records.backup_log.is_some(),
+            log,
+            window: records.recovery_window.clone().filter(|window| self.is_scheduled(&window.url)),
+            standby: records.standby.clone(),
+            replaced: records.replaced.clone(),
+            restores: records.restores.clone(),
+        }
+    }
+
+    pub fn online_settings(&self) -> OnlineSettings {
+        OnlineSettings {
+            quotas: self.quotas_by_name(),
+            scheduler: self.schedule.set().clone(),
+            stores: self.records.overrides.all.clone(),
+        }
+    }
+
+    /// Returns `false` if the change was ignored, because its condition does not hold.
+    pub fn change_backups(&self, change: BackupChange, now: Moment) -> Result<Decision<bool>> {
+        if !self.is_applicable(&change) {
+            return Ok(Decision { answer: false, changes: Vec::new() });
+        }
+
+        let records = match change {
+            BackupChange::SetSchedule(schedule) => self.set_backup_schedule(schedule)?,
+            BackupChange::StopSchedule => {
+                vec![Record::BackupSchedule(None), Record::RecoveryWindow(None)]
+            }
+            BackupChange::SaveStatus(status) => vec![Record::BackupStatus(status)],
+            BackupChange::SaveLog(log) => vec![Record::BackupLog(Some(log))],
+            BackupChange::SaveWindow(window) => vec![Record::RecoveryWindow(Some(window))],
+            BackupChange::ForgetLog => vec![Record::BackupLog(None)],
+            BackupChange::TakeOverStandby { standby, .. } | BackupChange::SaveStandby(standby) => {
+                vec![Record::Standby(Some(standby))]
+            }
+            BackupChange::EndStandby { .. } => vec![Record::Standby(None)],
+            BackupChange::SaveRestore { name, record } => self.save_restore(name, record, now)?,
+            BackupChange::EndRestore { name } => vec![Record::Restore(name, None)],
+            BackupChange::MarkReplaced(replaced) => vec![Record::Replaced(Some(replaced))],
+            BackupChange::AllowWrites => self.allow_writes(),
+            BackupChange::ConfirmMove => self.confirm_move(now),
+            BackupChange::RestoreQuotas(quotas) => vec![self.with_missing_quotas(quotas)],
+            BackupChange::RestoreSettings(settings) => return self.restore_settings(settings),
+        };
+        Ok(Decision { answer: true, changes: records.into_iter().map(Change::Record).collect() })
+    }
+
+    pub fn is_restoring(&self, now: Moment) -> bool {
+        let mut restores = self.records.restores.values();
+        restores.any(|restore| restore.moment.is_some() && restore.is_running(now.wall_ms))
+    }
+
+    /// Returns 0 unless the cluster is a standby.
+    pub fn standby_writer(&self) -> u64 {
+        self.records.standby.as_ref().map_or(0, |standby| standby.writer)
+    }
+
+    /// Guards the changes of tenants and keyspaces that a standby's writer would not undo. Others name the writer 0.
+    pub fn check_standby_writer(&self, named: u64) -> Result<()> {
+        let reason = match named {
+            _ if named == self.standby_writer() => return Ok(()),
+            0 => STANDBY_REFUSAL,
+            _ => "this command is not the writer of a standby",
+        };
+        Err(Error::InvalidValue(reason.to_string()))
+    }
+
+    /// Whether a promoted standby has taken this cluster's place.
+    pub fn is_replaced(&self) -> bool {
+        self.records.replaced.is_some()
+    }
+
+    fn is_scheduled(&self, url: &str) -> bool {
+        self.records.backup_schedule.as_ref().is_some_and(|schedule| schedule.url == url)
+    }
+
+    fn is_applicable(&self, change: &BackupChange) -> bool {
+        let saved = self.records.standby.as_ref().map(|saved| (saved.writer, saved.version));
+        let is_from_writer = |new: &Standby| {
+            saved.is_some_and(|(writer, version)| writer == new.writer && version <= new.version)
+        };
+        match change {
+            BackupChange::SaveStatus(Status { url, .. })
+            | BackupChange::SaveLog(LogStatus { url, .. })
+            | BackupChange::SaveWindow(RecoveryWindow { url, .. })
+            | BackupChange::MarkReplaced(Replaced { url, .. }) => self.is_scheduled(url),
+            BackupChange::ForgetLog => self.backup_state().has_stopped_log,
+            BackupChange::TakeOverStandby { previous, standby } => {
+                saved == *previous || is_from_writer(standby)
+            }
+            BackupChange::SaveStandby(standby) => is_from_writer(standby),
+            BackupChange::EndStandby { writer } => {
+                saved.is_none() || self.standby_writer() == *writer
+            }
+            BackupChange::AllowWrites => self.is_replaced(),
+            BackupChange::ConfirmMove => self.records.ownership.moved_after.is_some(),
+            _ => true,
+        }
+    }
+
+    fn set_backup_schedule(&self, schedule: Schedule) -> Result<Vec<Record>> {
+        self.check_standby_writer(0)?;
+        if schedule.interval_seconds == 0 {
+            return Err(invalid("the interval must be at least a second"));
+        }
+        Ok(vec![Record::BackupSchedule(Some(schedule)), Record::RecoveryWindow(None)])
+    }
+
+    fn save_restore(
+        &self,
+        name: String,
+        record: RestoreRecord,
+        now: Moment,
+    ) -> Result<Vec<Record>> {
+        let restores = &self.records.restores;
+        let mut records = Vec::new();
+        if restores.len() >= RESTORES_MAX && !restores.contains_key(&name) {
+            let disarmed = restores.iter().filter(|(_, restore)| restore.is_disarmed);
+            let Some((oldest, _)) = disarmed.min_by_key(|(_, restore)| restore.updated_ms) else {
+                return Err(invalid(
+                    "too many restores have not ended; resume them, or disarm their alarms",
+                ));
+            };
+            records.push(Record::Restore(oldest.clone(), None));
+        }
+        records
+            .push(Record::Restore(name, Some(RestoreRecord { updated_ms: now.wall_ms, ..record })));
+        Ok(records)
+    }
+
+    fn allow_writes(&self) -> Vec<Record> {
+        let mut records = vec![Record::Replaced(None)];
+        // Otherwise the schedule would find the promotion again.
+        if self.records.replaced.as_ref().is_some_and(|replaced| self.is_scheduled(&replaced.url)) {
+            records.extend([Record::BackupSchedule(None), Record::RecoveryWindow(None)]);
+        }
+        records
+    }
+
+    fn confirm_move(&self, now: Moment) -> Vec<Record> {
+        let ownership = Ownership { moved_after: None, ..self.records.ownership.clone() };
+        // A schedule that is set again is tried at once.
+        let schedule = self.records.backup_schedule.clone();
+        let schedule = schedule.map(|schedule| Schedule { set_ms: now.wall_ms, ..schedule });
+        vec![
+            Record::Ownership(ownership),
+            Record::BackupSchedule(schedule),
+            Record::RecoveryWindow(None),
+        ]
+    }
+
+    fn restore_settings(&self, settings: OnlineSettings) -> Result<Decision<bool>> {
+        let values = settings.stores.into_iter().map(|(name, value)| (name, Some(value))).collect();
+        let mut changes = self.change_overrides(&OverridesChange { store: None, values })?.changes;
+        if !settings.scheduler.is_empty() {
+            changes.extend(self.change_settings(&settings.scheduler)?.changes);
+        }
+        Ok(Decision { answer: true, changes })
+    }
+}

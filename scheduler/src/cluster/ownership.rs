@@ -1,0 +1,238 @@
+//! Decides whether this cluster owns a backup location, and issues the [stamps](crate::state::history) of its objects.
+//!
+//! A writer sends the stamps of the newest objects in the location. The cluster is not the owner:
+//!
+//! * if its history lacks one of them. It was rolled back, or a copy of it has written there;
+//! * if the stores were rolled back without the scheduler, which their generations show;
+//! * if all stores are on other hosts or paths than at the last stamp. It may be a copy that has started before the
+//!   original, and only an operator can tell that from a move.
+//!
+//! **Invariant.** A stamp that the history lacks never becomes a part of it, unless the stores prove that only the
+//! scheduler was rolled back. Checked by `a_rolled_back_cluster_never_regains_its_location`.
+
+use serde::{Deserialize, Serialize};
+use skerry_proto::metapb::Store;
+use skerry_proto::types::{StoreId, Ts};
+
+use super::{Cluster, Decision};
+use crate::Result;
+use crate::persist::Change;
+use crate::state::history::{Ownership, Stamp, StoreSite, Timeline};
+use crate::state::records::Record;
+use crate::state::stores::StoreRecord;
+
+/// A location that was last written before so many leaders is no longer recognised.
+const TIMELINES_MAX: usize = 1_000;
+/// Branches can only meet in a location just after their fork, so a stamp needs few timelines.
+const TIMELINES_IN_STAMP: usize = 8;
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct OwnerCheck {
+    /// Empty for a new location.
+    pub found: Vec<StampedObject>,
+    /// Whether the caller is about to write an object.
+    pub wants_stamp: bool,
+    /// A random number, for the id of a new timeline.
+    pub nonce: u64,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct StampedObject {
+    /// Version 0.1.0 writes none.
+    pub stamp: Option<Stamp>,
+    /// A timestamp of when it was written.
+    pub ts: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum OwnerVerdict {
+    Owner(Grant),
+    Diverged,
+    Moved,
+    /// Too few stores have reported to this scheduler to tell whether the cluster has moved.
+    TooEarly,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Grant {
+    /// The newest stamp of the cluster: a new one, if the caller wants one.
+    pub stamp: Stamp,
+    /// The stores may lack a few seconds of the objects up to this Unix millisecond.
+    pub uncertain_until_ms: u64,
+}
+
+impl Cluster {
+    pub fn check_owner(&mut self, check: &OwnerCheck) -> Result<Decision<OwnerVerdict>> {
+        self.settings()?;
+        self.check_standby_writer(0)?;
+
+        let mut ownership = self.records.ownership.clone();
+        if !self.update_sites(&mut ownership, check.wants_stamp) {
+            return Ok(Decision { answer: OwnerVerdict::TooEarly, changes: Vec::new() });
+        }
+
+        let mut history =
+            Stamp { sequence: ownership.sequence, timelines: self.records.timelines.clone() };
+        for object in &check.found {
+            recall_forgotten(&mut history, object, ownership.forgotten_until_ms);
+        }
+
+        // A process that is resumed from a snapshot of its memory keeps its timeline. It must leave that one, or it
+        // would issue the lost stamps again and then take them for its own.
+        let mut stamps = check.found.iter().filter_map(|object| object.stamp.as_ref());
+        let has_lost_own_stamps = stamps.any(|stamp| {
+            stamp.sequence > history.sequence
+                && stamp.timelines.iter().any(|timeline| Some(timeline.id) == self.own_timeline)
+        });
+        let last_timeline = history.timelines.last().map(|timeline| timeline.id);
+        if has_lost_own_stamps || self.own_timeline.is_none() || self.own_timeline != last_timeline
+        {
+            self.begin_timeline(&mut history, check.nonce);
+        }
+
+        let answer = refusal(&history, &ownership, &check.found).unwrap_or_else(|| {
+            history.sequence += u64::from(check.wants_stamp);
+            let uncertain_until_ms = ownership.forgotten_until_ms;
+            OwnerVerdict::Owner(Grant { stamp: shortened(&history), uncertain_until_ms })
+        });
+        ownership.sequence = history.sequence;
+
+        let mut changes = Vec::new();
+        if history.timelines != self.records.timelines {
+            changes.push(Change::Record(Record::Timelines(history.timelines)));
+        }
+        if ownership != self.records.ownership {
+            changes.push(Change::Record(Record::Ownership(ownership)));
+        }
+        Ok(Decision { answer, changes })
+    }
+
+    /// Returns the row that notes a store whose directory is older than at the last stamp.
+    pub(super) fn note_rolled_back_store(&self, store: &Store) -> Option<Change> {
+        let mut ownership = self.records.ownership.clone();
+        let site = ownership.stores.get_mut(&store.id)?;
+        if store.generation >= site.generation {
+            return None;
+        }
+        site.generation = store.generation;
+        ownership.rolled_back_stores.insert(store.id);
+
+        // Raft makes up for a minority of a region's replicas.
+        let replicas = ownership.stores.len().min(self.settings().ok()?.max_peer_count as usize);
+        if 2 * ownership.rolled_back_stores.len() > replicas {
+            ownership.rolled_back_after = Some(ownership.sequence);
+        }
+        Some(Change::Record(Record::Ownership(ownership)))
+    }
+
+    /// Returns the row that lets a scheduler from an old copy recognise its forgotten stamps.
+    pub(super) fn note_forgotten_stamps(&self, forgotten_until_ms: u64) -> Change {
+        Change::Record(Record::Ownership(Ownership {
+            forgotten_until_ms,
+            ..self.records.ownership.clone()
+        }))
+    }
+
+    fn begin_timeline(&mut self, history: &mut Stamp, id: u64) {
+        history.timelines.push(Timeline { id, first_sequence: history.sequence + 1 });
+        history.timelines.drain(..history.timelines.len().saturating_sub(TIMELINES_MAX));
+        self.own_timeline = Some(id);
+    }
+
+    /// Notes where the stores are, and whether they have moved. Returns `false` if that is not yet known.
+    fn update_sites(&self, ownership: &mut Ownership, is_stamping: bool) -> bool {
+        let record_of =
+            |id: u64| self.stores.get(StoreId::new(id)).filter(|record| !record.is_tombstone());
+        ownership.stores.retain(|id, _| record_of(*id).is_some());
+
+        // Until a store has reported, its record may be that of the original.
+        let mut reported = 0;
+        let mut has_any_stayed = ownership.stores.is_empty();
+        for (id, site) in &ownership.stores {
+            if let Some(present) = record_of(*id).and_then(site_of) {
+                reported += 1;
+                has_any_stayed |= site.is_same_place(&present);
+            }
+        }
+        if !has_any_stayed {
+            if 2 * reported <= ownership.stores.len() {
+                return false;
+            }
+            ownership.moved_after = Some(ownership.sequence);
+        }
+        if is_stamping && reported == ownership.stores.len() {
+            ownership.rolled_back_stores.clear();
+        }
+
+        for record in self.stores.iter().filter(|record| !record.is_tombstone()) {
+            let Some(mut site) = site_of(record) else { continue };
+            if !is_stamping {
+                let noted = ownership.stores.get(&record.store.id);
+                site.generation = noted.map_or(0, |noted| noted.generation);
+            }
+            ownership.stores.insert(record.store.id, site);
+        }
+        true
+    }
+}
+
+/// Returns `None` unless the store has sent this scheduler a heartbeat.
+fn site_of(record: &StoreRecord) -> Option<StoreSite> {
+    record.heartbeat.as_ref()?;
+    // Without the port, which a playground may choose anew at each start.
+    let address = &record.store.address;
+    let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
+    Some(StoreSite {
+        host: host.to_string(),
+        data_dir: record.store.deploy_path.clone(),
+        generation: record.report.generation,
+    })
+}
+
+fn refusal(
+    history: &Stamp,
+    ownership: &Ownership,
+    found: &[StampedObject],
+) -> Option<OwnerVerdict> {
+    let sequence_of =
+        |object: &StampedObject| object.stamp.as_ref().map_or(0, |stamp| stamp.sequence);
+    let newest = found.iter().map(sequence_of).max()?;
+
+    // An older stamp may be from before all timelines that are remembered. The writer of the newest has checked it.
+    let is_foreign = |stamp: &Stamp| {
+        history.conflicts_with(stamp) || stamp.sequence == newest && !history.contains(stamp)
+    };
+    let has_foreign = found.iter().filter_map(|object| object.stamp.as_ref()).any(is_foreign);
+    if has_foreign || ownership.rolled_back_after >= Some(newest) {
+        return Some(OwnerVerdict::Diverged);
+    }
+    (ownership.moved_after >= Some(newest)).then_some(OwnerVerdict::Moved)
+}
+
+/// Extends the history up to an object that the stores have lived through, and that only the scheduler has forgotten.
+fn recall_forgotten(history: &mut Stamp, object: &StampedObject, forgotten_until_ms: u64) {
+    let Some(stamp) = &object.stamp else { return };
+    let is_forgotten = stamp.sequence > history.sequence
+        && Ts::from(object.ts).physical_ms() < forgotten_until_ms
+        && !history.conflicts_with(stamp);
+    if !is_forgotten {
+        return;
+    }
+
+    let known = history.sequence;
+    history.timelines.retain(|timeline| timeline.first_sequence <= known);
+    history
+        .timelines
+        .extend(stamp.timelines.iter().filter(|timeline| timeline.first_sequence > known));
+    history.sequence = stamp.sequence;
+}
+
+/// Returns the newest point of `history`, with only the last timelines that have issued stamps.
+fn shortened(history: &Stamp) -> Stamp {
+    let mut timelines: Vec<Timeline> = history.timelines.iter().rev().copied().collect();
+    timelines.dedup_by_key(|timeline| timeline.first_sequence);
+    timelines.truncate(TIMELINES_IN_STAMP);
+    timelines.reverse();
+    Stamp { sequence: history.sequence, timelines }
+}

@@ -1,0 +1,313 @@
+//! What the scheduler records about backups, restores and standbys. The crate `skerry-backup` does the work, and
+//! changes these records through `cluster/backups.rs`.
+//!
+//! All times are the cluster's, in Unix milliseconds. One in the future was written under a wrong clock.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use skerry_base::time::CLOCK_TOLERANCE_MS;
+
+/// The longest wait after a backup has failed.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the first backup waits for the log to start.
+const LOG_START_WAIT: Duration = Duration::from_secs(5);
+/// A restore saves its record this often, to show that it is running.
+pub const RESTORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// The name of the restore with which a standby begins.
+pub const STANDBY_RESTORE: &str = "standby";
+
+/// All these records. Those about the location of an earlier schedule are left out.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupState {
+    pub schedule: Option<Schedule>,
+    pub status: Option<Status>,
+    /// Set if and only if the schedule has a log.
+    pub log: Option<LogStatus>,
+    /// A log that was stopped may still have its GC barrier.
+    pub has_stopped_log: bool,
+    pub window: Option<RecoveryWindow>,
+    pub standby: Option<Standby>,
+    pub replaced: Option<Replaced>,
+    /// The restores and imports that have not ended, by a hash of their source and destination.
+    pub restores: BTreeMap<String, RestoreRecord>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Schedule {
+    pub url: String,
+    /// The file with the key, on every scheduler's machine.
+    pub key_file: Option<PathBuf>,
+    pub interval_seconds: u64,
+    /// `None` keeps all backups.
+    pub keep_seconds: Option<u64>,
+    pub bytes_per_second: u64,
+    pub set_ms: u64,
+    /// Whether all changes between the backups are copied too.
+    #[serde(default)]
+    pub has_log: bool,
+}
+
+/// The last attempt at a scheduled backup.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Status {
+    pub url: String,
+    /// That of its schedule. An older release records none.
+    pub set_ms: Option<u64>,
+    pub began_ms: u64,
+    pub ended_ms: u64,
+    pub error: Option<String>,
+    /// The number and timestamp of the last backup that was completed, and when it began.
+    pub last_backup: Option<(u64, u64)>,
+    pub last_backup_ms: Option<u64>,
+    /// When a backup last made up for files that were corrupted or gone.
+    pub repaired_ms: Option<u64>,
+}
+
+/// How far a continuous backup, or a standby, has come.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogStatus {
+    pub url: String,
+    /// The timestamp since which the log lacks nothing.
+    pub since: u64,
+    pub segment: u64,
+    /// That of the schedule under which this segment was written.
+    pub set_ms: Option<u64>,
+    /// All changes up to this timestamp and time are copied. The timestamp is 0 before the first segment.
+    pub ts: u64,
+    pub reached_ms: u64,
+    pub error: Option<String>,
+}
+
+/// What could be restored from the schedule's location when it was last inspected.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecoveryWindow {
+    pub url: String,
+    /// When the last inspection that ran to its end began.
+    pub checked_ms: u64,
+    /// When the oldest backup was made. The moments between it and the recovery point's backup are not inspected.
+    pub oldest_backup_ms: Option<u64>,
+    pub recovery_point: Option<RecoveryPoint>,
+    /// Why the recovery point is older than what the cluster has written.
+    pub damage: Option<Damage>,
+    /// Why this cluster may not write to the location.
+    pub refusal: Option<String>,
+    /// Why a later inspection has failed.
+    pub error: Option<String>,
+    pub verified: VerifiedObjects,
+}
+
+/// The newest moment that can be restored.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RecoveryPoint {
+    pub ts: u64,
+    pub time_ms: u64,
+    /// The number of the backup that its restore begins with.
+    pub backup: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Damage {
+    pub reason: String,
+    /// Whether a backup is damaged, rather than the log after it.
+    pub is_in_backup: bool,
+    /// The timestamp of the schedule's last backup at the time of the inspection. A later backup repairs the damage.
+    pub last_backup_ts: u64,
+}
+
+/// The objects that an inspection has read. The next one reads them again only if their listing has changed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VerifiedObjects {
+    /// A hash over the listing of the data files that are newer than their manifest.
+    pub files_digest: u64,
+    pub last_segment: u64,
+    /// A hash over the listing of the segments from the backup to `last_segment`.
+    pub segments_digest: u64,
+    /// Those of the segments that name data files.
+    pub segments_with_files: Vec<u64>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Standby {
+    /// The id of the only client that the stores serve. Each command takes a new one.
+    pub writer: u64,
+    /// Rises with each save, so that a delayed request cannot undo a later one.
+    #[serde(default)]
+    pub version: u64,
+    pub log: LogStatus,
+    /// Where the next command resumes. Only that command interprets it.
+    pub progress: Value,
+}
+
+/// A standby of this cluster was promoted, so this cluster accepts no more writes.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Replaced {
+    /// The location that says so.
+    pub url: String,
+    pub by_cluster_id: u64,
+}
+
+/// A restore or an import that has begun to write.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreRecord {
+    pub source: String,
+    /// The number of the backup, and the timestamp in it. An import has none.
+    pub moment: Option<(u64, u64)>,
+    /// When the command last saved this record.
+    pub updated_ms: u64,
+    /// An operator knows that the command was interrupted.
+    pub is_disarmed: bool,
+    /// Where the next command resumes. Only that command interprets it.
+    #[serde(flatten)]
+    pub progress: Map<String, Value>,
+}
+
+/// What operators have changed while the cluster ran. Every backup and log segment has a copy.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct OnlineSettings {
+    /// Bytes, by `keyspace/NAME` or `client/NAME`.
+    pub quotas: BTreeMap<String, u64>,
+    pub scheduler: Map<String, Value>,
+    /// Those for all stores, by `section.key`.
+    pub stores: BTreeMap<String, String>,
+}
+
+impl BackupState {
+    /// Whether a scheduled backup should begin.
+    pub fn is_backup_due(&self, now_ms: u64) -> bool {
+        let Some(schedule) = &self.schedule else { return false };
+
+        // A log is of no use without a backup that is later than its start.
+        if self.log.as_ref().is_some_and(|log| log.since == 0 && log.lag(now_ms) < LOG_START_WAIT) {
+            return false;
+        }
+        let has_succeeded = self.status.as_ref().is_some_and(|status| status.error.is_none());
+        let log_needs_backup =
+            self.log.as_ref().is_some_and(|log| self.last_backup_ts() < log.since);
+        if has_succeeded && (log_needs_backup || self.unrepaired_damage().is_some()) {
+            return true;
+        }
+
+        now_ms >= schedule.due_ms(self.status.as_ref(), now_ms)
+    }
+
+    /// Returns 0 if the schedule has completed no backup.
+    pub fn last_backup_ts(&self) -> u64 {
+        self.status.as_ref().and_then(|status| status.last_backup).map_or(0, |(_, ts)| ts)
+    }
+
+    /// Returns the damage of the location, unless a backup was completed after it was found.
+    pub fn unrepaired_damage(&self) -> Option<&Damage> {
+        let damage = self.window.as_ref()?.damage.as_ref()?;
+        (damage.last_backup_ts >= self.last_backup_ts()).then_some(damage)
+    }
+
+    pub fn recovery_point(&self) -> Option<RecoveryPoint> {
+        self.window.as_ref()?.recovery_point
+    }
+}
+
+impl Schedule {
+    pub fn interval(&self) -> Duration {
+        Duration::from_secs(self.interval_seconds)
+    }
+
+    pub fn retry_interval(&self) -> Duration {
+        self.interval().min(RETRY_INTERVAL)
+    }
+
+    /// Returns when the next regular backup should begin.
+    pub fn due_ms(&self, status: Option<&Status>, now_ms: u64) -> u64 {
+        let Some(status) = status else { return 0 };
+
+        // A schedule that was set again may have another key, so it is tried at once.
+        let is_of_other_schedule = status.set_ms.is_some_and(|set_ms| set_ms != self.set_ms);
+        let is_in_future = status.began_ms.max(status.ended_ms) > now_ms + CLOCK_TOLERANCE_MS;
+        if is_of_other_schedule || is_in_future {
+            return 0;
+        }
+
+        let millis = |time: Duration| time.as_secs().saturating_mul(1_000);
+        match status.error {
+            None => status.began_ms.saturating_add(millis(self.interval())),
+            Some(_) => status.ended_ms.saturating_add(millis(self.retry_interval())),
+        }
+    }
+}
+
+impl Status {
+    /// The age of the last backup that was completed.
+    pub fn age(&self, now_ms: u64) -> Option<Duration> {
+        Some(Duration::from_millis(now_ms.saturating_sub(self.last_backup_ms?)))
+    }
+}
+
+impl LogStatus {
+    /// A time in the future was written under a wrong clock, and must not hide that the copy has stopped.
+    pub fn lag(&self, now_ms: u64) -> Duration {
+        Duration::from_millis(now_ms.abs_diff(self.reached_ms))
+    }
+}
+
+impl RestoreRecord {
+    pub fn is_running(&self, now_ms: u64) -> bool {
+        Duration::from_millis(now_ms.abs_diff(self.updated_ms)) < 6 * RESTORE_HEARTBEAT_INTERVAL
+    }
+
+    /// Returns a phrase such as `restore of backup 3 from s3://bucket`.
+    pub fn describe(&self) -> String {
+        let what = match self.moment {
+            Some((number, _)) => format!("restore of backup {number}"),
+            None => "import".to_string(),
+        };
+        if self.source.is_empty() { what } else { format!("{what} from {}", self.source) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_is_due_at_once_then_after_its_interval_and_sooner_after_a_failure() {
+        let schedule = Schedule { interval_seconds: 300, ..Schedule::default() };
+        let made = Status { began_ms: 1_000, ended_ms: 9_000, ..Status::default() };
+        let failed = Status { error: Some("no".to_string()), ..made.clone() };
+        let in_future = Status { began_ms: 900_000, ..made.clone() };
+        let of_another = Status { set_ms: Some(7), ..made.clone() };
+
+        let due = [None, Some(&made), Some(&failed), Some(&in_future), Some(&of_another)]
+            .map(|status| schedule.due_ms(status, 10_000));
+        assert_eq!(due, [0, 301_000, 69_000, 0, 0]);
+    }
+
+    #[test]
+    fn one_backup_follows_each_start_of_the_log_and_each_damage() {
+        let made = |ts| Some(Status { last_backup: Some((1, ts)), ..Status::default() });
+        let log = |since| Some(LogStatus { since, ..LogStatus::default() });
+        let schedule = Some(Schedule { interval_seconds: 3_600, ..Schedule::default() });
+        let mut state = BackupState { schedule, log: log(0), ..BackupState::default() };
+        assert!(!state.is_backup_due(1_000) && state.is_backup_due(5_000));
+
+        state.log = log(8);
+        state.status = made(7);
+        assert!(state.is_backup_due(9_000));
+        state.status = made(8);
+        assert!(!state.is_backup_due(9_000));
+
+        let damage = Some(Damage { reason: String::new(), is_in_backup: false, last_backup_ts: 8 });
+        state.window = Some(RecoveryWindow { damage, ..RecoveryWindow::default() });
+        assert!(state.is_backup_due(9_000));
+        state.status = made(9);
+        assert!(!state.is_backup_due(9_000));
+    }
+}

@@ -1,0 +1,119 @@
+//! The history of a cluster, as a list of *timelines*. It tells a cluster from its own copies and lost futures, which
+//! all have the same cluster id.
+//!
+//! Each scheduler that leads begins a timeline with a random id. Every manifest and log segment of a backup carries a
+//! [`Stamp`]: the next number of a sequence, with the timeline that has issued it. A copy of the disks, and a cluster
+//! that is rolled back to a snapshot, must start a scheduler, and so issue the same numbers on another timeline:
+//!
+//! ```text
+//!                        snapshot
+//!   timeline A:  1  2  3    │    4  5  6      the original
+//!   timeline B:             └──  4  5         the copy: its history contains A3, but not A4
+//! ```
+//!
+//! A stamp is durable before its object is written, and is issued after the object's data was read. So a cluster whose
+//! history contains a stamp also has all data of that object. `cluster/ownership.rs` issues and checks stamps.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Timeline {
+    pub id: u64,
+    /// It has issued the numbers from this one up to the first of the next timeline, which may be none.
+    pub first_sequence: u64,
+}
+
+/// A point in the history of a cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stamp {
+    pub sequence: u64,
+    /// The last timelines that lead to this point, the oldest first.
+    pub timelines: Vec<Timeline>,
+}
+
+impl Stamp {
+    /// Returns the id of the timeline that has issued `sequence`, if this stamp knows it.
+    fn timeline_at(&self, sequence: u64) -> Option<u64> {
+        if sequence > self.sequence {
+            return None;
+        }
+        let timeline = self.timelines.iter().rfind(|timeline| timeline.first_sequence <= sequence);
+        timeline.map(|timeline| timeline.id)
+    }
+
+    /// Whether `earlier` is known to lie on the way to this point.
+    pub fn contains(&self, earlier: &Stamp) -> bool {
+        let own = self.timeline_at(earlier.sequence);
+        own.is_some() && own == earlier.timeline_at(earlier.sequence)
+    }
+
+    /// Whether the two are known to lie on different branches.
+    pub fn conflicts_with(&self, other: &Stamp) -> bool {
+        let common = self.sequence.min(other.sequence);
+        let timelines = self.timeline_at(common).zip(other.timeline_at(common));
+        timelines.is_some_and(|(own, others)| own != others)
+    }
+}
+
+/// What decides, besides the timelines, whether a cluster may write to a backup location.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ownership {
+    /// The number of the last stamp.
+    pub sequence: u64,
+    /// The stores at the time of that stamp, by id.
+    pub stores: BTreeMap<u64, StoreSite>,
+    /// The last stamp before the stores appeared on other hosts or paths, until an operator confirms the move.
+    pub moved_after: Option<u64>,
+    /// The stores that have since registered with an older directory.
+    pub rolled_back_stores: BTreeSet<u64>,
+    /// The last stamp before enough stores were rolled back to lose writes, although the scheduler was not.
+    pub rolled_back_after: Option<u64>,
+    /// Set when only the scheduler was rolled back: it may have forgotten stamps up to this Unix millisecond.
+    pub forgotten_until_ms: u64,
+}
+
+/// Where a store runs, and how far its directory has come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StoreSite {
+    pub host: String,
+    pub data_dir: String,
+    pub generation: u64,
+}
+
+impl StoreSite {
+    pub fn is_same_place(&self, other: &StoreSite) -> bool {
+        self.host == other.host && self.data_dir == other.data_dir
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stamp(sequence: u64, timelines: &[(u64, u64)]) -> Stamp {
+        let timeline = |&(id, first_sequence)| Timeline { id, first_sequence };
+        Stamp { sequence, timelines: timelines.iter().map(timeline).collect() }
+    }
+
+    #[test]
+    fn a_branch_contains_only_the_stamps_before_its_fork() {
+        let original = |sequence| stamp(sequence, &[(10, 1)]);
+        let copy = stamp(5, &[(10, 1), (20, 4)]);
+
+        assert!(copy.contains(&original(3)) && !copy.conflicts_with(&original(3)));
+        for sequence in 4..=6 {
+            assert!(!copy.contains(&original(sequence)));
+            assert!(copy.conflicts_with(&original(sequence)));
+        }
+        assert!(!original(3).contains(&original(4)), "a rollback forgets later stamps");
+    }
+
+    #[test]
+    fn a_stamp_before_all_known_timelines_is_neither_contained_nor_in_conflict() {
+        let old = stamp(2, &[(10, 1)]);
+        let new = stamp(9, &[(30, 7)]);
+        assert!(!new.contains(&old) && !new.conflicts_with(&old));
+    }
+}

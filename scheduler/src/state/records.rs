@@ -1,0 +1,162 @@
+//! The scheduler's own small records: alarms, quotas, online settings, the restart lock, and all about backups.
+//!
+//! Each is one typed row, which only an admin call or the scheduler itself changes. A row is parsed when it is loaded,
+//! and one that cannot be parsed is corruption. `persist.rs` says where they are stored.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, from_slice, json};
+
+use super::backup::{
+    LogStatus, RecoveryWindow, Replaced, RestoreRecord, Schedule, Standby, Status,
+};
+use super::events::EventLog;
+use super::history::{Ownership, Timeline};
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Alarm {
+    /// Replaces an earlier alarm of this name.
+    pub name: String,
+    pub title: String,
+    pub advice: String,
+}
+
+/// Values of settings as they are typed, by `section.key`.
+pub type Values = BTreeMap<String, String>;
+
+/// The settings of stores that an operator has changed while the cluster runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Overrides {
+    pub all: Values,
+    /// By store id. These win.
+    pub stores: BTreeMap<u64, Values>,
+}
+
+/// Held by the one store that may be restarting.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestartLock {
+    pub address: String,
+    pub since_ms: u64,
+}
+
+/// The new value of one record. `None` removes it.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Record {
+    Alarm(String, Option<Alarm>),
+    Events(EventLog),
+    Overrides(Overrides),
+    Quotas(BTreeMap<String, u64>),
+    RestartLock(Option<RestartLock>),
+    ReadyStores(BTreeMap<String, i64>),
+    Timelines(Vec<Timeline>),
+    Ownership(Ownership),
+    BackupSchedule(Option<Schedule>),
+    BackupStatus(Status),
+    BackupLog(Option<LogStatus>),
+    RecoveryWindow(Option<RecoveryWindow>),
+    Standby(Option<Standby>),
+    Replaced(Option<Replaced>),
+    Restore(String, Option<RestoreRecord>),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Records {
+    pub(crate) alarms: BTreeMap<String, Alarm>,
+    pub(crate) events: EventLog,
+    pub(crate) overrides: Overrides,
+    /// Bytes, by the name that a keyspace or a limited client has in heartbeats.
+    pub(crate) quotas: BTreeMap<String, u64>,
+    pub(crate) restart_lock: Option<RestartLock>,
+    /// For each address, the `start_timestamp` of the last store that became ready there.
+    pub(crate) ready_stores: BTreeMap<String, i64>,
+    /// The oldest first.
+    pub(crate) timelines: Vec<Timeline>,
+    pub(crate) ownership: Ownership,
+    pub(crate) backup_schedule: Option<Schedule>,
+    pub(crate) backup_status: Option<Status>,
+    pub(crate) backup_log: Option<LogStatus>,
+    pub(crate) recovery_window: Option<RecoveryWindow>,
+    pub(crate) standby: Option<Standby>,
+    pub(crate) replaced: Option<Replaced>,
+    pub(crate) restores: BTreeMap<String, RestoreRecord>,
+}
+
+impl Record {
+    /// Returns its name, and its value. Null removes the row.
+    pub(crate) fn encode(&self) -> (String, Value) {
+        match self {
+            Record::Alarm(name, alarm) => (format!("alarms/{name}"), json!(alarm)),
+            Record::Events(events) => ("events".into(), json!(events)),
+            Record::Overrides(overrides) => ("overrides".into(), json!(overrides)),
+            Record::Quotas(quotas) => ("quotas".into(), json!(quotas)),
+            Record::RestartLock(lock) => ("restart-lock".into(), json!(lock)),
+            Record::ReadyStores(stores) => ("ready-stores".into(), json!(stores)),
+            Record::Timelines(timelines) => ("timelines".into(), json!(timelines)),
+            Record::Ownership(ownership) => ("backup/ownership".into(), json!(ownership)),
+            Record::BackupSchedule(schedule) => ("backup/schedule".into(), json!(schedule)),
+            Record::BackupStatus(status) => ("backup/status".into(), json!(status)),
+            Record::BackupLog(log) => ("backup/log".into(), json!(log)),
+            Record::RecoveryWindow(window) => ("backup/window".into(), json!(window)),
+            Record::Standby(standby) => ("backup/standby".into(), json!(standby)),
+            Record::Replaced(replaced) => ("backup/replaced".into(), json!(replaced)),
+            Record::Restore(name, restore) => (format!("restore/{name}"), json!(restore)),
+        }
+    }
+
+    /// Returns `None` if no record has this name.
+    pub(crate) fn decode(name: &str, json: &[u8]) -> serde_json::Result<Option<Record>> {
+        let record = match name {
+            "events" => Record::Events(from_slice(json)?),
+            "overrides" => Record::Overrides(from_slice(json)?),
+            "quotas" => Record::Quotas(from_slice(json)?),
+            "restart-lock" => Record::RestartLock(Some(from_slice(json)?)),
+            "ready-stores" => Record::ReadyStores(from_slice(json)?),
+            "timelines" => Record::Timelines(from_slice(json)?),
+            "backup/ownership" => Record::Ownership(from_slice(json)?),
+            // Version 0.1.0 ends a schedule by writing null.
+            "backup/schedule" => Record::BackupSchedule(from_slice(json)?),
+            "backup/status" => Record::BackupStatus(from_slice(json)?),
+            "backup/log" => Record::BackupLog(Some(from_slice(json)?)),
+            "backup/window" => Record::RecoveryWindow(Some(from_slice(json)?)),
+            "backup/standby" => Record::Standby(Some(from_slice(json)?)),
+            "backup/replaced" => Record::Replaced(Some(from_slice(json)?)),
+            _ => match name.split_once('/') {
+                Some(("alarms", name)) => Record::Alarm(name.into(), Some(from_slice(json)?)),
+                Some(("restore", name)) => Record::Restore(name.into(), Some(from_slice(json)?)),
+                _ => return Ok(None),
+            },
+        };
+        Ok(Some(record))
+    }
+}
+
+impl Records {
+    pub(crate) fn install(&mut self, record: Record) {
+        match record {
+            Record::Alarm(name, alarm) => set(&mut self.alarms, name, alarm),
+            Record::Events(events) => self.events = events,
+            Record::Overrides(overrides) => self.overrides = overrides,
+            Record::Quotas(quotas) => self.quotas = quotas,
+            Record::RestartLock(lock) => self.restart_lock = lock,
+            Record::ReadyStores(stores) => self.ready_stores = stores,
+            Record::Timelines(timelines) => self.timelines = timelines,
+            Record::Ownership(ownership) => self.ownership = ownership,
+            Record::BackupSchedule(schedule) => self.backup_schedule = schedule,
+            Record::BackupStatus(status) => self.backup_status = Some(status),
+            Record::BackupLog(log) => self.backup_log = log,
+            Record::RecoveryWindow(window) => self.recovery_window = window,
+            Record::Standby(standby) => self.standby = standby,
+            Record::Replaced(replaced) => self.replaced = replaced,
+            Record::Restore(name, restore) => set(&mut self.restores, name, restore),
+        }
+    }
+}
+
+fn set<T>(map: &mut BTreeMap<String, T>, name: String, value: Option<T>) {
+    match value {
+        Some(value) => map.insert(name, value),
+        None => map.remove(&name),
+    };
+}
