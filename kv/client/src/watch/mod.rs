@@ -337,9 +337,14 @@ impl Watch {
             let is_unchanged = !self.subject.options.is_raw()
                 && state.newest_commit.is_some_and(|ts| ts <= after.get())
                 && end >= span.resolved.1;
+            // A deposed leader may lack the entries of a token, so only a confirmed one is asked for them.
+            let needs_check = span.has_new_leader && !span.is_lost() && confirmed >= self.opened_at;
+            let needs_log = span
+                .position
+                .is_some_and(|position| position < end || position > end && needs_check);
             match span.position {
                 _ if span.is_reading => {}
-                Some(position) if position < end && self.requests.is_free(Slot::Log(store)) => {
+                Some(_) if needs_log && self.requests.is_free(Slot::Log(store)) => {
                     behind
                         .entry(store)
                         .or_default()
@@ -452,8 +457,11 @@ impl Watch {
     }
 
     fn move_to(&mut self, cursor: &Cursor) {
-        self.spans
-            .update(cursor.bounds(), |span| (span.position, span.resume_ts) = (cursor.position, 0));
+        self.spans.update(cursor.bounds(), |span| {
+            span.position = cursor.position;
+            span.resume_ts = 0;
+            span.has_new_leader = false;
+        });
     }
 
     fn scanned(&mut self, PageResponse { changes, cursor, resume_ts, .. }: PageResponse) {

@@ -42,6 +42,8 @@ pub(super) struct Span {
     /// Whether its log or its data is being read.
     pub(super) is_reading: bool,
     pub(super) locks_checked: Ts,
+    /// Set until a new leader is known to have the log up to `position`. A rollback may have removed those entries.
+    pub(super) has_new_leader: bool,
 }
 
 /// The sum of one store's responses.
@@ -73,6 +75,12 @@ impl Span {
             return false;
         };
         let end = state.position.unwrap_or_default();
+        // A read often runs ahead of the read state, so only the store can tell whether the position is beyond its log.
+        if self.has_new_leader && *position > end {
+            return false;
+        }
+        self.has_new_leader = false;
+
         if (position.region_id, position.version) == (end.region_id, end.version)
             && position.index >= state.written_index
         {
@@ -218,6 +226,8 @@ impl Spans {
             let rank = |it: &RegionState| (it.position.unwrap_or_default().version, it.term);
             self.update(KeyBounds::new(&state.start, &state.end), |span| {
                 if span.leader.as_ref().is_none_or(|(_, known)| rank(known) <= rank(&state)) {
+                    span.has_new_leader |=
+                        span.leader.as_ref().is_none_or(|(_, known)| known.term != state.term);
                     span.leader = Some((id, state.clone()));
                 }
             });

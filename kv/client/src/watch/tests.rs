@@ -65,6 +65,20 @@ fn a_difference_counts_only_on_top_of_its_own_base() {
     assert_eq!(spans.frontier().get(), 30, "the store no longer leads the region");
 }
 
+#[test]
+fn a_position_beyond_the_log_of_a_new_leader_is_not_caught_up() {
+    let mut spans = one_region();
+    let ahead = Position { region_id: 1, version: 1, index: 9, offset: 0 };
+    spans.update(KeyBounds::ALL, |span| span.position = Some(ahead));
+    spans.receive(STORE, 10, response(20, &[], &[]));
+    assert_eq!(spans.frontier().get(), 20, "it was read from this leader");
+
+    let new_leader = RegionState { term: 7, ..state(1, 1, "a", "z") };
+    spans.receive(STORE, 20, response(30, &[], &[new_leader]));
+    assert_eq!(spans.frontier().get(), 20);
+    assert_eq!(read_all(&mut spans), 30);
+}
+
 /// Begins after 10, and has memory for four changes.
 fn order() -> Order {
     let options = WatchOptions { buffer_bytes_max: 600, ..WatchOptions::range("a", "z") };

@@ -98,6 +98,10 @@ impl Reader<'_> {
         if let Some(it) =
             applied.as_ref().filter(|it| it.region.epoch().version == position.version)
         {
+            // The replica lags, or its log was rolled back and will have other entries at these indexes.
+            if position.index > it.index {
+                return None;
+            }
             let end = Cursor::new(
                 it.region.bounds(),
                 Some(Position::new(&it.region, it.index).max(position)),

@@ -96,6 +96,17 @@ fn no_request_reaches_beyond_its_subject() {
 }
 
 #[test]
+fn a_leader_gives_up_a_position_beyond_its_log() {
+    let store = Store::new();
+    let beyond = Position { index: 11, ..BEGINNING };
+    assert_eq!(store.log(BEGINNING, u64::MAX).1, Some(BEGINNING));
+    assert_eq!(store.log(beyond, u64::MAX).1, None);
+
+    store.0.set_term(9, 7, false);
+    assert_eq!(store.log(beyond, u64::MAX).1, Some(beyond), "a follower may only be lagging");
+}
+
+#[test]
 fn a_response_may_end_within_an_entry() {
     let store = Store::new();
     store.commit("b c", 20);
