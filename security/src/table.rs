@@ -86,7 +86,7 @@ pub(crate) const CALLS: &[(&str, Access, &[&str])] = &[
     ("etcdpb.Backup", Admin, &["Export", "Changes"]),
     ("gcpb.Gc", Node, &["Report"]),
     ("gcpb.Gc", Admin, &["RecordRangeDeletion"]),
-    ("gcpb.Gc", Client, &["ListRangeDeletions"]),
+    ("gcpb.Gc", Client, &["ListRangeDeletions", "CheckTimeline"]),
     // A barrier holds back the collection of all tenants.
     ("gcpb.Gc", UnlimitedClient, &["SetWatchBarrier"]),
     ("memberpb.Members", Node, &["Hello", "Join"]),

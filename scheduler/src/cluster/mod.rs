@@ -95,6 +95,7 @@ pub(crate) mod scatter;
 pub(crate) mod steps;
 pub(crate) mod store_life;
 pub(crate) mod summaries;
+mod timelines;
 mod timestamp_lead;
 pub(crate) mod upgrade;
 pub(crate) mod watches;

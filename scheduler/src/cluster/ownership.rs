@@ -134,8 +134,8 @@ impl Cluster {
         }))
     }
 
-    fn begin_timeline(&mut self, history: &mut Stamp, id: u64) {
-        history.timelines.push(Timeline { id, first_sequence: history.sequence + 1 });
+    pub(super) fn begin_timeline(&mut self, history: &mut Stamp, id: u64) {
+        history.timelines.push(Timeline { id, first_sequence: history.sequence + 1, end_ms: None });
         history.timelines.drain(..history.timelines.len().saturating_sub(TIMELINES_MAX));
         self.own_timeline = Some(id);
     }

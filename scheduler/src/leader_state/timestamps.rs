@@ -66,6 +66,12 @@ impl LeaderState {
 
     /// Saves a higher limit if the oracle wants one.
     pub async fn renew_limit(self: &Arc<Self>) -> Result<()> {
+        // The inherited limit marks where this leader's history branches off, and is about to be overwritten.
+        let has_timelines_to_end = self.cluster().has_timelines_to_end();
+        if has_timelines_to_end {
+            self.decide(|cluster, _| Ok(cluster.end_earlier_timelines())).await?;
+        }
+
         let turn = self.take(&self.limit_turn).await?;
         if !self.knows_time() {
             return Ok(());

@@ -5,12 +5,14 @@
 
 use std::sync::Arc;
 
+use skerry_base::time::entropy;
 use skerry_proto::codec::{decode_bytes, encode_bytes};
 use skerry_proto::gcpb::gc_server::Gc;
 use skerry_proto::gcpb::{
-    ListRangeDeletionsRequest, ListRangeDeletionsResponse, RangeDeletion,
-    RecordRangeDeletionRequest, RecordRangeDeletionResponse, ReportRequest, ReportResponse,
-    SetWatchBarrierRequest, SetWatchBarrierResponse,
+    CheckTimelineRequest, CheckTimelineResponse, ListRangeDeletionsRequest,
+    ListRangeDeletionsResponse, RangeDeletion, RecordRangeDeletionRequest,
+    RecordRangeDeletionResponse, ReportRequest, ReportResponse, SetWatchBarrierRequest,
+    SetWatchBarrierResponse,
 };
 use skerry_proto::pdpb::*;
 use skerry_proto::region::KeyBounds;
@@ -381,6 +383,27 @@ impl Gc for GcService {
             .leader_state
             .decide(|cluster, now| cluster.set_watch_barrier(&name, checkpoint, now));
         reply(&self.leader_state, set.await, |header, _| SetWatchBarrierResponse { header })
+    }
+
+    async fn check_timeline(
+        &self,
+        request: Request<CheckTimelineRequest>,
+    ) -> Reply<CheckTimelineResponse> {
+        let leader_state = &self.leader_state;
+        let request = request.into_inner();
+        admit(leader_state, request.header.as_ref())?;
+
+        let checked = async {
+            let response = leader_state
+                .decide(|cluster, _| Ok(cluster.check_timeline(&request, entropy())))
+                .await?;
+            // A deposed leader would take the timeline of its successor for a foreign one.
+            leader_state.confirm().await.map(|()| response)
+        };
+        reply(leader_state, checked.await, |header, response| CheckTimelineResponse {
+            header,
+            ..response.unwrap_or_default()
+        })
     }
 
     async fn report(&self, request: Request<ReportRequest>) -> Reply<ReportResponse> {

@@ -13,6 +13,7 @@
 //!
 //! A stamp is durable before its object is written, and is issued after the object's data was read. So a cluster whose
 //! history contains a stamp also has all data of that object. `cluster/ownership.rs` issues and checks stamps.
+//! A watch names its point by a timeline and a timestamp instead, which needs no write (`cluster/timelines.rs`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,6 +24,9 @@ pub struct Timeline {
     pub id: u64,
     /// It has issued the numbers from this one up to the first of the next timeline, which may be none.
     pub first_sequence: u64,
+    /// The timestamp limit that the next leader has inherited, in Unix milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub end_ms: Option<u64>,
 }
 
 /// A point in the history of a cluster.
@@ -93,7 +97,7 @@ mod tests {
     use super::*;
 
     fn stamp(sequence: u64, timelines: &[(u64, u64)]) -> Stamp {
-        let timeline = |&(id, first_sequence)| Timeline { id, first_sequence };
+        let timeline = |&(id, first_sequence)| Timeline { id, first_sequence, end_ms: None };
         Stamp { sequence, timelines: timelines.iter().map(timeline).collect() }
     }
 
