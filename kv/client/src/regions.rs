@@ -71,6 +71,11 @@ impl RegionCache {
         routes.insert(route.region.start_key.clone(), route);
     }
 
+    /// Forgets all routes. After a rollback of the cluster, they may be newer than its regions.
+    pub(crate) fn clear(&self) {
+        self.0.write().expect("no holder panics").clear();
+    }
+
     /// Returns the start of the last cached region that starts before `end`.
     pub(crate) fn last_start_before(&self, end: &[u8]) -> Bytes {
         let routes = self.routes();

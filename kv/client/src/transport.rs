@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use futures_util::future::BoxFuture;
+use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
 
@@ -46,6 +47,15 @@ pub trait Transport: Send + Sync {
         _checkpoint: Option<Ts>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async { Err(Error::Invalid("this client has no named watches".to_string())) })
+    }
+
+    /// Asks the scheduler whether its history contains `timeline` up to `ts`. Returns `None` if it has no timelines.
+    fn check_timeline(
+        &self,
+        _timeline: u64,
+        _ts: Ts,
+    ) -> BoxFuture<'_, Result<Option<CheckTimelineResponse>>> {
+        Box::pin(async { Ok(None) })
     }
 
     /// Reads a monotonic clock.

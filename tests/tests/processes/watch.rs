@@ -2,6 +2,7 @@
 
 mod history;
 mod http;
+mod timelines;
 mod ways;
 
 use std::collections::BTreeMap;

@@ -9,6 +9,7 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
 use skerry_proto::metapb::{Peer, Region, Store};
 use skerry_proto::tikvpb::tikv_client::TikvClient;
@@ -293,6 +294,14 @@ impl Transport for Grpc {
         checkpoint: Option<Ts>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(self.scheduler.set_watch_barrier(name, checkpoint))
+    }
+
+    fn check_timeline(
+        &self,
+        timeline: u64,
+        ts: Ts,
+    ) -> BoxFuture<'_, Result<Option<CheckTimelineResponse>>> {
+        Box::pin(self.scheduler.check_timeline(timeline, ts))
     }
 
     fn now(&self) -> Duration {

@@ -319,6 +319,16 @@ impl SchedulerClient {
         }
     }
 
+    /// See [`Transport::check_timeline`](crate::Transport::check_timeline).
+    pub async fn check_timeline(
+        &self,
+        timeline: u64,
+        ts: Ts,
+    ) -> Result<Option<gcpb::CheckTimelineResponse>> {
+        let request = &gcpb::CheckTimelineRequest { header: self.header(), timeline, ts: ts.get() };
+        Ok(call_own!(GcClient, "gc_", self.check_timeline(request))?)
+    }
+
     /// Keeps all versions from `ts` on for `seconds`. Returns the lowest timestamp that is kept.
     pub async fn set_barrier(&self, name: &str, ts: u64, seconds: i64) -> Outcome<u64> {
         let response = call!(self.update_service_gc_safe_point(UpdateServiceGcSafePointRequest {

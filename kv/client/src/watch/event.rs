@@ -31,6 +31,7 @@ pub enum Start {
     /// With all pairs, as [`Event::Reload`]s.
     Snapshot,
     /// With the commits above this timestamp. Raw keys have no timestamps.
+    /// Unlike a token, a timestamp does not reveal that it is from another cluster, or was undone by a rollback.
     After(Ts),
     /// After the event for which [`Watch::token`](super::Watch::token) has returned this.
     Token(String),

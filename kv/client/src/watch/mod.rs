@@ -6,7 +6,8 @@
 //!    splits, merges and new leaders in the same way, and needs the scheduler only to find a first store;
 //! 2. reads the log of each [span](spans) that is behind its read state, or scans it if the log is gone;
 //! 3. resolves or pushes the locks that have held a span back for a second;
-//! 4. delivers, in [order], the commits up to the *frontier*: the lowest resolved timestamp of all spans.
+//! 4. delivers, in [order], the commits up to the *frontier*: the lowest resolved timestamp of all spans;
+//! 5. has the scheduler confirm its [history], and begins again with a snapshot if the cluster has another.
 //!
 //! **Invariant.** A checkpoint follows exactly the commits at or below it. Each lies in the view of a scan or in the
 //! log after that view's position, and a read state names an index that includes it. Checked by `watch_seeds_hold`.
@@ -22,12 +23,14 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use prost::Message as _;
+use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::log_request::Read;
-use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, Token};
+use skerry_proto::watchpb::{Cursor, PageRequest, PageResponse, RegionsResponse, Token};
 
 pub use self::event::{Change, Event, Start, WatchOptions};
+use self::history::{History, Point};
 use self::named::Named;
 use self::order::Order;
 use self::requests::{Reply, Requests, Slot};
@@ -39,6 +42,7 @@ use crate::error::{Error, Result};
 use crate::planted::planted;
 
 mod event;
+mod history;
 mod named;
 mod order;
 mod requests;
@@ -63,6 +67,7 @@ pub struct Watch {
     subject: Arc<Subject>,
     spans: Spans,
     order: Order,
+    history: History,
     requests: Requests,
     /// The ranges that are being read, and whether the result is still wanted.
     reading: BTreeMap<Slot, (Vec<Cursor>, bool)>,
@@ -83,9 +88,12 @@ impl Client {
     pub async fn watch(&self, options: WatchOptions) -> Result<Watch> {
         let (subject, now) =
             (Arc::new(Subject::new(options, self.keyspace())), self.timestamp().await?);
+        // A backup checks the history by its stamps, and version 0.1.0 may read its tokens.
+        let history = if subject.options.is_bulk { History::ignored() } else { History::default() };
         let mut watch = Watch {
             spans: Spans::new(subject.range.bounds()),
             order: Order::new(subject.clone(), now),
+            history,
             requests: Requests::new(self.clone(), subject.clone()),
             subject,
             reading: BTreeMap::new(),
@@ -128,7 +136,7 @@ impl Watch {
     }
 
     /// Returns the events as a stream, which ends after an error. It has no tokens, but a watch of transactional keys
-    /// also resumes [after](Start::After) a checkpoint.
+    /// also resumes [after](Start::After) a checkpoint, without a check of the history.
     pub fn into_stream(self) -> BoxStream<'static, Result<Event>> {
         Box::pin(stream::try_unfold(self, |mut watch| async move {
             Ok(Some((watch.next().await?, watch)))
@@ -145,10 +153,11 @@ impl Watch {
     }
 
     /// Returns the text from which [`Start::Token`] goes on after the last event. There is one after every checkpoint,
-    /// and after most other events. For transactional keys it is a timestamp.
+    /// and after most other events. On another cluster, or after a rollback, it leads to a reload.
     pub fn token(&self) -> Option<String> {
+        let point = self.history.point;
         if !self.subject.options.is_raw() {
-            return self.resume.map(|ts| ts.get().to_string());
+            return self.resume.map(|ts| Point { ts, ..point }.to_token());
         }
         self.order.events.is_empty().then(|| {
             let cursor = |(start, span): (&Bytes, &Span)| {
@@ -161,6 +170,8 @@ impl Watch {
                 subject,
                 ts: self.order.delivered.get(),
                 cursors,
+                timeline: point.timeline,
+                timeline_ts: point.ts.get(),
             };
             URL_SAFE_NO_PAD.encode(token.encode_to_vec())
         })
@@ -199,17 +210,27 @@ impl Watch {
                 .seek_to_token(text)
                 .ok_or_else(|| invalid("this is no token of a watch of these keys"))?,
         };
+
+        self.order = Order::new(subject.clone(), start_ts);
+        match subject.options.from == Start::Snapshot && !is_raw {
+            true => self.order.plan_reload(start_ts, subject.range.bounds()),
+            false => self.resume = Some(start_ts),
+        }
+
+        // First the history: the timestamp of a token from another one means nothing here, and is replaced.
+        self.history.observe(self.opened_at);
+        while !self.history.is_confirmed() {
+            self.check_history();
+            self.receive().await?;
+        }
+        let start_ts = self.order.start_ts;
         if start_ts > self.opened_at {
             let now = self.opened_at;
             return Err(Error::Invalid(format!(
                 "a watch cannot begin at {start_ts}: the cluster is only at {now}"
             )));
         }
-        self.order = Order::new(subject.clone(), start_ts);
-        match subject.options.from == Start::Snapshot && !is_raw {
-            true => self.order.plan_reload(start_ts, subject.range.bounds()),
-            false => self.resume = Some(start_ts),
-        }
+
         // This call, and not a later one, fails if the start is too old or the keys are forbidden.
         self.order.begin_verifying(Ts::ZERO);
         self.requests.deletions(start_ts);
@@ -246,7 +267,8 @@ impl Watch {
 
     fn seek_to_token(&mut self, text: &str) -> Option<Ts> {
         if !self.subject.options.is_raw() {
-            return text.parse::<u64>().ok().map(Ts::from);
+            self.history.point = Point::from_token(text)?;
+            return Some(self.history.point.ts);
         }
         let token = Token::decode(&URL_SAFE_NO_PAD.decode(text).ok()?[..]).ok()?;
         if token.subject? != self.subject.wire
@@ -259,7 +281,41 @@ impl Watch {
                 .update(KeyBounds::new(&cursor.start, b""), |span| span.position = cursor.position);
         }
         self.cluster_id = token.cluster_id;
+        self.history.point = Point { timeline: token.timeline, ts: token.timeline_ts.into() };
         Some(token.ts.into())
+    }
+
+    /// Step 5.
+    fn check_history(&mut self) {
+        if let Some(point) = self.history.begin_check() {
+            self.requests.timeline(point, self.history.newest);
+        }
+    }
+
+    /// Drops all that was learned from another history, and goes on with a snapshot at `now`.
+    fn start_over(&mut self, current: CheckTimelineResponse, now: Ts) {
+        self.requests = Requests::new(self.requests.client.clone(), self.subject.clone());
+        self.requests.client.regions().clear();
+        self.reading.clear();
+        self.cluster_id = 0;
+        self.opened_at = now;
+        self.resume = None;
+
+        self.history = History::default();
+        self.history.adopt(Some(current));
+        self.history.observe(now);
+
+        // Raw spans are reloaded because they have no position.
+        self.spans = Spans::new(self.subject.range.bounds());
+        self.order = Order::new(self.subject.clone(), now);
+        if !self.subject.options.is_raw() {
+            self.order.plan_reload(now, self.subject.range.bounds());
+        }
+
+        // This history may lack the barrier, which the snapshot needs.
+        if let Some(named) = &mut self.named {
+            named.checkpoint = Some(now);
+        }
     }
 
     /// Returns the timestamp at which the span's leader was last confirmed.
@@ -272,10 +328,13 @@ impl Watch {
     /// Delivers what is resolved, and starts the requests that are due.
     fn step(&mut self) {
         let frontier = self.spans.frontier();
-        for range in self.order.advance(frontier) {
-            self.spans.update(range.bounds(), Span::rewind);
-            self.reading.values_mut().for_each(|(_, is_wanted)| *is_wanted = false);
+        if self.history.is_confirmed() {
+            for range in self.order.advance(frontier) {
+                self.spans.update(range.bounds(), Span::rewind);
+                self.reading.values_mut().for_each(|(_, is_wanted)| *is_wanted = false);
+            }
         }
+        self.check_history();
         self.read_spans();
         if self.order.has_doubts() {
             self.order.begin_verifying(self.spans.frontier());
@@ -409,17 +468,10 @@ impl Watch {
         let (ranges, is_wanted) = self.reading.remove(&slot).unwrap_or_default();
         match (slot, reply) {
             (_, Ok(Reply::Regions(store, since, response))) => {
-                if self.cluster_id != 0 && self.cluster_id != response.cluster_id {
-                    return Err(Error::Invalid(
-                        "the watch began in another cluster: begin again with a snapshot"
-                            .to_string(),
-                    ));
-                }
-                self.cluster_id = response.cluster_id;
-                if self.spans.receive(store, since, response) {
-                    self.order.doubt(None);
-                }
+                self.receive_regions(store, since, response)?;
             }
+            (_, Ok(Reply::Timeline(current))) => self.history.adopt(current),
+            (_, Ok(Reply::Diverged(current, now))) => self.start_over(current, now),
             (Slot::Reload, Ok(Reply::Page(page))) => {
                 self.scans += 1;
                 self.order.reloaded(page.cursor.unwrap_or_default(), page.changes);
@@ -448,11 +500,34 @@ impl Watch {
             (_, Err(error)) if !error.clone().without_effect().is_retryable() => return Err(error),
             (Slot::Changes(store) | Slot::Round(store), Err(_)) => self.spans.fail(store),
             (Slot::Deletions, Err(_)) => self.order.end_verifying(None)?,
+            (Slot::Timeline, Err(_)) => self.history.retry_check(),
             (_, Err(_)) => {}
         }
         ranges
             .iter()
             .for_each(|range| self.spans.update(range.bounds(), |span| span.is_reading = false));
+        Ok(())
+    }
+
+    fn receive_regions(
+        &mut self,
+        store: StoreId,
+        since: u64,
+        response: RegionsResponse,
+    ) -> Result<()> {
+        if self.cluster_id != 0 && self.cluster_id != response.cluster_id {
+            return Err(Error::Invalid(
+                "the watch began in another cluster: begin again with a snapshot".to_string(),
+            ));
+        }
+        self.cluster_id = response.cluster_id;
+
+        let ts = Ts::from(response.ts);
+        if self.spans.receive(store, since, response) {
+            self.order.doubt(None);
+            self.history.doubt();
+        }
+        self.history.observe(ts);
         Ok(())
     }
 

@@ -11,6 +11,7 @@ use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use skerry_proto::etcd::RESERVED;
+use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::kvrpcpb::{ApiVersion, Context, KeyError};
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
@@ -18,6 +19,7 @@ use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::*;
 
+use super::history::Point;
 use super::spans::Store;
 use super::subject::Subject;
 use crate::call::Target;
@@ -45,6 +47,7 @@ pub(super) enum Slot {
     Locks(StoreId),
     Reload,
     Deletions,
+    Timeline,
     Lookup,
 }
 
@@ -56,6 +59,9 @@ pub(super) enum Reply {
     /// A read state that has passed old locks.
     Resolved(Cursor, Ts),
     Deletions(DeletionsResponse),
+    Timeline(Option<CheckTimelineResponse>),
+    /// The cluster has another history than the watch. With a new timestamp of that history.
+    Diverged(CheckTimelineResponse, Ts),
     Region(Region),
 }
 
@@ -213,6 +219,23 @@ planted!(LockDroppedOnAnswer if resolutions.iter().all(has_ended), let resolutio
         self.start(Slot::Deletions, move |client| async move {
             let mut response = client.call(Target::At(&start), |_| request.clone()).await?.response;
             check(&mut response.error).map(|()| Reply::Deletions(response))
+        });
+    }
+
+    /// Has the scheduler check `point`. The watch needs a limit above `newest` to go on.
+    pub(super) fn timeline(&mut self, point: Point, newest: Ts) {
+        self.start(Slot::Timeline, move |client| async move {
+            let response = client.transport().check_timeline(point.timeline, point.ts).await?;
+            let Some(response) = response else { return Ok(Reply::Timeline(None)) };
+            if response.has_diverged {
+                return Ok(Reply::Diverged(response, client.timestamp().await?));
+            }
+
+            // A scheduler from an old copy lags behind the stores until one has reported to it.
+            if response.ts_limit <= newest.get() {
+                client.transport().sleep(RETRY_PAUSE).await;
+            }
+            Ok(Reply::Timeline(Some(response)))
         });
     }
 

@@ -201,8 +201,8 @@ impl Spans {
             .fold(lowest, Ts::min)
     }
 
-    /// Takes in a response to a request for the changes after `since`. Returns whether the store may have destroyed a
-    /// range meanwhile.
+    /// Takes in a response to a request for the changes after `since`. Returns whether the store may have restarted
+    /// or destroyed a range meanwhile.
     pub(super) fn receive(&mut self, id: StoreId, since: u64, response: RegionsResponse) -> bool {
         let RegionsResponse { session, sequence, destructions, is_complete, mut removed, .. } =
             response;

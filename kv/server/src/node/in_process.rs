@@ -11,6 +11,7 @@ use skerry_client::blocking::{block_on, runtime};
 use skerry_client::message::{Request, Response};
 use skerry_client::transport::BoxFuture;
 use skerry_client::{Client, Error, Result, Transport};
+use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::{StoreId, Ts};
 use skerry_storage::txn::Timestamps;
@@ -98,6 +99,14 @@ impl Transport for InProcess {
         checkpoint: Option<Ts>,
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move { self.stores()?.scheduler.set_watch_barrier(name, checkpoint).await })
+    }
+
+    fn check_timeline(
+        &self,
+        timeline: u64,
+        ts: Ts,
+    ) -> BoxFuture<'_, Result<Option<CheckTimelineResponse>>> {
+        Box::pin(async move { self.stores()?.scheduler.check_timeline(timeline, ts).await })
     }
 
     fn now(&self) -> Duration {
