@@ -1,12 +1,13 @@
 //! The calls behind backups and restores (`skerry-backup`). Only Skerry serves Export, Cut and BackupJob.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::backuppb::{
     CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse,
 };
-use skerry_proto::kvrpcpb::{KvPair, RawBatchPutRequest};
+use skerry_proto::kvrpcpb::{IsolationLevel, KvPair, RawBatchPutRequest};
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::StoreId;
 
@@ -17,6 +18,9 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::message::{Call, Request};
 use crate::raw::check;
+
+/// An export that locks have blocked for this long resolves those of the whole cluster. It outlasts the usual TTL.
+const RESOLVE_ALL_AFTER: Duration = Duration::from_secs(5);
 
 /// A raw pair with the seconds until it expires.
 struct Expiring(KvPair, u64);
@@ -34,15 +38,30 @@ impl Keyed for Expiring {
 #[doc(hidden)]
 impl Client {
     /// Reads a page of transactional keys, from the leader of the region at its start. Resolves the locks in its way.
+    /// Aborts the transactions that cannot be pushed and block it for too long.
     pub async fn export_versions(&self, mut request: ExportRequest) -> Result<ExportResponse> {
         let mut backoff = Backoff::new(self);
+        let resolved_ts = &self.shared.locks_resolved_ts;
         loop {
+            if request.ts <= resolved_ts.load(Ordering::SeqCst) {
+                // This isolation level ignores locks. All that are left commit above the timestamp.
+                request.context.get_or_insert_default().isolation_level = IsolationLevel::Rc.into();
+            }
             let page = self.call(Target::At(&request.start), |_| request.clone()).await?.response;
             if let Some(error) = page.error {
                 return Err(error.into());
             }
             if page.locks.is_empty() {
                 return Ok(page);
+            }
+
+            // All regions at once, or a client could make the backup wait again at every page.
+            if backoff.elapsed() >= RESOLVE_ALL_AFTER {
+                let reached = Box::pin(self.resolve_cluster(request.ts.into())).await?.get();
+                resolved_ts.fetch_max(reached, Ordering::SeqCst);
+                if reached == request.ts {
+                    continue;
+                }
             }
             let pushed = self.wait_for(&page.locks, request.ts.into(), &mut backoff).await?;
             request.context.get_or_insert_default().resolved_locks.extend(pushed);

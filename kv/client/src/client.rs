@@ -33,6 +33,8 @@ pub(crate) struct Shared {
     pub(crate) retries: AtomicU64,
     /// Counts replica reads, so that replicas take turns.
     pub(crate) replica_reads: AtomicUsize,
+    /// A backup has resolved all locks in the cluster that could commit at or below this timestamp.
+    pub(crate) locks_resolved_ts: AtomicU64,
     regions: RegionCache,
 }
 
@@ -88,7 +90,13 @@ impl Client {
     #[doc(hidden)]
     pub fn new(transport: Arc<dyn Transport>, keyspace: Option<KeyspaceId>) -> Client {
         let (regions, retries, replica_reads) = Default::default();
-        let shared = Arc::new(Shared { transport, regions, retries, replica_reads });
+        let shared = Arc::new(Shared {
+            transport,
+            regions,
+            retries,
+            replica_reads,
+            locks_resolved_ts: AtomicU64::new(0),
+        });
         Client {
             shared,
             options: Options::default(),

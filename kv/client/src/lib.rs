@@ -38,6 +38,7 @@
 // | `call` | sends a request to the leader of a region, and retries |
 // | `batch`, `scan` | divide many keys, or a range, among regions |
 // | `locks` | resolves the locks of other transactions |
+// | `range_locks` | resolves or lists all locks of a range, for watches, backups and operators |
 // | `commit` | Percolator's two phases, one-phase commit and async commit |
 // | `raw`, `transaction` | the operations that applications call |
 // | `bulk` | the calls of backups and restores |
@@ -66,6 +67,7 @@ pub mod locks;
 pub mod message;
 #[doc(hidden)]
 pub mod planted;
+mod range_locks;
 mod raw;
 #[doc(hidden)]
 pub mod regions;

@@ -7,7 +7,8 @@
 //! | has expired, with async commit | checks all its keys, and commits the primary if all are locked | the same |
 //! | is alive | pushes its commit above the read, and ignores the lock; or else waits | waits |
 //!
-//! Garbage collection uses the same [`txn_status`], with a clock at which every lock has expired.
+//! Garbage collection uses the same [`txn_status`], with a clock at which every lock has expired. So does a
+//! backup that has waited too long (`range_locks.rs`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -44,7 +45,7 @@ pub(crate) struct Resolution<'a> {
     pub(crate) lock: &'a LockInfo,
     pub(crate) status: TxnStatus,
     /// The store's reason, if it refused to remove the lock of a transaction that seemed to have ended.
-    refusal: Option<Error>,
+    pub(crate) refusal: Option<Error>,
 }
 
 impl Resolution<'_> {
@@ -169,11 +170,21 @@ fn commit(lock: &LockInfo, commit_ts: Ts) -> CommitRequest {
 
 impl Client {
     /// Resolves the locks of transactions that have ended. Returns one lock of each transaction.
-    // Boxed, so that it is compiled once, and not in every crate that awaits it.
     pub(crate) fn resolve<'a>(
         &'a self,
         locks: &'a [LockInfo],
         read_ts: Ts,
+    ) -> BoxFuture<'a, Result<Vec<Resolution<'a>>>> {
+        self.resolve_expiring(locks, read_ts, self.transport().dead_before())
+    }
+
+    /// Like [`Client::resolve`], and treats the transactions that began before `dead_before` as expired.
+    // Boxed, so that it is compiled once, and not in every crate that awaits it.
+    pub(crate) fn resolve_expiring<'a>(
+        &'a self,
+        locks: &'a [LockInfo],
+        read_ts: Ts,
+        dead_before: Ts,
     ) -> BoxFuture<'a, Result<Vec<Resolution<'a>>>> {
         Box::pin(async move {
             // The status says less about a pessimistic lock than about a prewritten one, so they are not mixed.
@@ -184,7 +195,7 @@ impl Client {
             }
             let (now, mut resolutions) = (self.timestamp().await?, Vec::new());
             for (lock, mut keys) in groups.into_values() {
-                let is_dead = lock.lock_version < self.transport().dead_before().get();
+                let is_dead = lock.lock_version < dead_before.get();
                 let mut status =
                     txn_status(self, lock, read_ts, if is_dead { Ts::MAX } else { now }).await?;
                 keys.sort();
@@ -306,7 +317,7 @@ pub(crate) fn locked(lock: &LockInfo) -> String {
     format!("key \"{key}\" is locked by the transaction that began at {start_ts}")
 }
 
-fn check(error: Option<KeyError>) -> Result<()> {
+pub(crate) fn check(error: Option<KeyError>) -> Result<()> {
     error.map_or(Ok(()), |error| Err(error.into()))
 }
 

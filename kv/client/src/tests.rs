@@ -12,10 +12,12 @@ use skerry_proto::errorpb::{self, EpochNotMatch, NotLeader};
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch};
 use skerry_proto::types::{StoreId, Ts};
+use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Position};
 
 use crate::backoff::Backoff;
 use crate::locks::{TxnStatus, txn_status};
 use crate::message::{REQUEST_SOURCE, Request, Response};
+use crate::range_locks::{ABORT_AFTER, CHECK_INTERVAL, OnBlocking};
 use crate::regions::{RegionCache, Route};
 use crate::transport::BoxFuture;
 use crate::{Client, CommitMode, Error, Options, Result, Transport};
@@ -396,4 +398,67 @@ fn a_region_from_before_a_split_replaces_none_of_its_parts() {
     }
     let versions = [b"a", b"d", b"z"].map(|key| Some(cache.find(key)?.region.epoch().version));
     assert_eq!((versions, cache.count()), ([None, Some(2), Some(2)], 2));
+}
+
+/// Returns a page at log position `index`, with a lock of each of these transactions.
+fn locks_page(transactions: &[u64], next: &'static str, index: u64) -> Result<Response> {
+    let lock = |start_ts: &u64| LockInfo { lock_version: *start_ts, ..Default::default() };
+    let position = Some(Position { index, ..Default::default() });
+    Ok(Response::WatchLocks(Box::new(LocksResponse {
+        cursor: Some(Cursor { position, ..Default::default() }),
+        locks: transactions.iter().map(lock).collect(),
+        ts: 100,
+        is_paged: true,
+        next: next.into(),
+        ..Default::default()
+    })))
+}
+
+fn alive(action: Action) -> Result<Response> {
+    Ok(Response::Status(Box::new(CheckTxnStatusResponse {
+        lock_info: Some(LockInfo::default()),
+        action: action.into(),
+        ..Default::default()
+    })))
+}
+
+/// Resolves a region up to timestamp 100. Returns the position, the timestamp, and the aborted transactions.
+fn resolve_region(
+    responses: Vec<Result<Response>>,
+    on_blocking: OnBlocking,
+) -> (u64, u64, Vec<u64>) {
+    let (client, script) = scripted(responses);
+    let request = LocksRequest { ts: 100, is_paged: true, ..Default::default() };
+    let (cursor, ts) = block_on(client.resolve_region(request, on_blocking)).unwrap();
+
+    let state = script.state();
+    let aborted = Vec::from_iter(state.sent.iter().filter_map(|(_, request)| match request {
+        Request::Status(status) if status.current_ts == u64::MAX => Some(status.lock_ts),
+        _ => None,
+    }));
+    (cursor.position.unwrap().index, ts.get(), aborted)
+}
+
+#[test]
+fn a_watch_stays_below_a_live_transaction_on_a_later_page() {
+    let responses = vec![
+        locks_page(&[], "b", 1),
+        locks_page(&[7], "", 2),
+        alive(Action::NoAction),
+        locks_page(&[], "", 3),
+    ];
+    assert_eq!(resolve_region(responses, OnBlocking::StayBelow), (3, 7, vec![]));
+}
+
+#[test]
+fn a_backup_aborts_only_the_transaction_that_it_has_waited_for() {
+    // Transaction 6 can be pushed, and 7 cannot.
+    let mut responses = vec![locks_page(&[6, 7], "", 1), alive(Action::MinCommitTsPushed)];
+    let checks = ABORT_AFTER.as_millis() / CHECK_INTERVAL.as_millis();
+    responses.extend((0..=checks).map(|_| alive(Action::NoAction)));
+    responses.push(Ok(Response::Status(Box::default())));
+
+    // Transaction 5 is older, but has locked meanwhile.
+    responses.extend([locks_page(&[5], "", 2), alive(Action::NoAction), locks_page(&[], "", 3)]);
+    assert_eq!(resolve_region(responses, OnBlocking::WaitAndAbort), (3, 100, vec![7]));
 }

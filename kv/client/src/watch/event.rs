@@ -98,6 +98,8 @@ impl WatchOptions {
     ///
     /// Commits are not held back. They come in parts, in any order, perhaps twice, and perhaps before a range deletion
     /// or a reload with a lower timestamp. Checkpoints mean what they always do.
+    ///
+    /// It aborts transactions, and delays range deletions, that hold its checkpoint back for too long.
     #[doc(hidden)]
     pub fn bulk(self, space: Space) -> WatchOptions {
         WatchOptions { space, is_bulk: true, ..self }

@@ -385,13 +385,18 @@ impl Watch {
             let (end, after) =
                 (state.position.unwrap_or_default(), span.resolved.0.max(self.order.delivered));
             let is_old = |ts: Ts| ts.physical_ms() + LOCK_PATIENCE_MS <= confirmed.physical_ms();
+            let locks_slot = if self.subject.options.is_bulk {
+                Slot::RegionLocks(end.region_id)
+            } else {
+                Slot::Locks(store)
+            };
             if state
                 .lock_ts
                 .is_some_and(|ts| is_old(span.resolved.0.max(span.locks_checked).max(ts.into())))
-                && self.requests.is_free(Slot::Locks(store))
+                && self.requests.is_free(locks_slot)
             {
                 span.locks_checked = confirmed;
-                self.requests.locks(store, cursor.clone(), confirmed);
+                self.requests.locks(locks_slot, cursor.clone(), confirmed);
             }
             let is_unchanged = !self.subject.options.is_raw()
                 && state.newest_commit.is_some_and(|ts| ts <= after.get())
@@ -496,7 +501,7 @@ impl Watch {
                 }
             }
             // Another client's lock must not end this watch, whatever is wrong with it.
-            (Slot::Locks(_), Err(_)) => {}
+            (Slot::Locks(_) | Slot::RegionLocks(_), Err(_)) => {}
             (_, Err(error)) if !error.clone().without_effect().is_retryable() => return Err(error),
             (Slot::Changes(store) | Slot::Round(store), Err(_)) => self.spans.fail(store),
             (Slot::Deletions, Err(_)) => self.order.end_verifying(None)?,

@@ -25,8 +25,8 @@ use super::subject::Subject;
 use crate::call::Target;
 use crate::client::{Client, Options};
 use crate::error::{Error, Result};
-use crate::locks::{Resolution, TxnStatus};
 use crate::planted::planted;
+use crate::range_locks::OnBlocking;
 
 /// The pause after a failure, and between two lookups.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
@@ -45,6 +45,8 @@ pub(super) enum Slot {
     Log(StoreId),
     Scan(StoreId),
     Locks(StoreId),
+    /// By region id. A backup's watch waits for transactions, and the waits of several regions must not add up.
+    RegionLocks(u64),
     Reload,
     Deletions,
     Timeline,
@@ -191,25 +193,19 @@ impl Requests {
     }
 
     /// Treats the locks in a range as a read at `ts` would: ends dead transactions, and pushes live ones above it.
-    pub(super) fn locks(&mut self, store: StoreId, Cursor { start, end, .. }: Cursor, ts: Ts) {
+    /// Only a backup's watch aborts those that cannot be pushed.
+    pub(super) fn locks(&mut self, slot: Slot, Cursor { start, end, .. }: Cursor, ts: Ts) {
         planted!(OldLocksNotPushed, return);
         let (context, subject) = self.header();
-        let request = LocksRequest { context, subject, start, end, ts: ts.get() };
-        let has_ended = |it: &Resolution| matches!(it.status, TxnStatus::Ended(_));
-        self.start(Slot::Locks(store), move |client| async move {
-            loop {
-                let mut found =
-                    client.call(Target::At(&request.start), |_| request.clone()).await?.response;
-                check(&mut found.error)?;
-                let resolutions = client.resolve(&found.locks, ts).await?;
-planted!(LockDroppedOnAnswer if resolutions.iter().all(has_ended), let resolutions = Vec::new());
-                // The commits of those that have ended lie beyond this response's position, so look again.
-                if !resolutions.iter().any(has_ended) {
-                    let alive = resolutions.iter().filter(|it| it.status != TxnStatus::Pushed);
-                    let ts = alive.map(|it| it.lock.lock_version).fold(found.ts, u64::min);
-                    return Ok(Reply::Resolved(found.cursor.unwrap_or_default(), ts.into()));
-                }
-            }
+        let request = LocksRequest { context, subject, start, end, ts: ts.get(), is_paged: true };
+        let on_blocking = if self.subject.options.is_bulk {
+            OnBlocking::WaitAndAbort
+        } else {
+            OnBlocking::StayBelow
+        };
+        self.start(slot, move |client| async move {
+            let (cursor, ts) = client.resolve_region(request, on_blocking).await?;
+            Ok(Reply::Resolved(cursor, ts))
         });
     }
 

@@ -1,13 +1,17 @@
-//! Lists the locks that hold a watch back, for its client to resolve or to push. A push counts for all locks of its
-//! transaction, so one of each is enough, however large the transaction is.
+//! Lists the locks that hold a watch or a backup back, a page at a time, for its client to resolve or to push.
+//!
+//! A client of version 0.1.0 reads no further pages. It gets at least one lock of as many transactions as fit, because
+//! a push counts for all locks of its transaction.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use skerry_proto::backuppb::Space;
 use skerry_proto::types::Ts;
 use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Position};
 use skerry_raftstore::engine::ColumnFamily;
+use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::store::stored::StoredReplica;
 
 use super::Keys;
@@ -16,11 +20,13 @@ use crate::txn::error::lock_info;
 use crate::txn::resolved::below;
 use crate::txn::{Error, Result};
 
-/// The size of the list. Its second half is for the first locks of further transactions.
-const LISTED_BYTES_MAX: usize = 1 << 20;
+/// Up to this size, the list has every lock.
+const PAGE_BYTES: usize = 512 << 10;
+/// Without paging, the rest of the list is for the first locks of further transactions.
+const LISTED_BYTES_MAX: usize = 2 * PAGE_BYTES;
 const LOCK_BYTES: usize = 256;
-/// A region with more locks holds its watches back until they are fewer.
-const SCANNED_MAX: usize = 1 << 18;
+/// Limits the time of one request, also among locks that are not listed.
+pub(super) const SCANNED_MAX: usize = if cfg!(test) { 10_000 } else { 1 << 18 };
 
 pub fn read(
     replica: &StoredReplica,
@@ -33,18 +39,23 @@ pub fn read(
     if keys.space != Space::Transactional {
         return Err(Error::Invalid("raw keys have no locks".to_string()));
     }
+    let cursor = Some(Cursor::new(bounds, Some(Position::new(region, replica.applied_index))));
+    if request.ts == 0 {
+        return Ok(LocksResponse { cursor, ..Default::default() });
+    }
+
     let (range, wanted) = (keys.data_range(bounds), Ts::from(request.ts));
     let in_memory = in_memory.iter().filter(|(key, _)| range.contains(key.as_bytes()));
     let mut ts = in_memory.filter_map(|(_, lock)| below(lock)).fold(wanted, Ts::min);
     let (mut locks, mut listed, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
     let mut stored = view.cursor(ColumnFamily::Lock, &range)?;
     let (mut is_valid, mut scanned) = (stored.seek_to_first()?, 0);
-    while is_valid && scanned < SCANNED_MAX {
+    while is_valid && scanned < SCANNED_MAX && (!request.is_paged || bytes < PAGE_BYTES) {
         let lock = Lock::decode(stored.value())?;
         if let Some(limit) = below(&lock).filter(|limit| *limit < wanted) {
             let transaction = (lock.start_ts, lock.primary.clone());
             let is_listed = listed.contains(&transaction);
-            if bytes < if is_listed { LISTED_BYTES_MAX / 2 } else { LISTED_BYTES_MAX } {
+            if bytes < if is_listed { PAGE_BYTES } else { LISTED_BYTES_MAX } {
                 bytes += LOCK_BYTES + stored.key().len() + lock.key_bytes();
                 locks.push(lock_info(&Key::from_engine(stored.key()).user_key()?, &lock));
                 listed.insert(transaction);
@@ -54,11 +65,20 @@ pub fn read(
         }
         (is_valid, scanned) = (stored.next()?, scanned + 1);
     }
-    let cursor = Some(Cursor::new(bounds, Some(Position::new(region, replica.applied_index))));
+
+    let mut next = Bytes::new();
+    if is_valid && request.is_paged {
+        next = Bytes::copy_from_slice(region_key(stored.key()).expect("a lock has a data key"));
+    } else if is_valid {
+        // Nothing is known of the remaining locks.
+        ts = Ts::ZERO;
+    }
     Ok(LocksResponse {
         cursor,
         locks,
-        ts: if is_valid { 0 } else { ts.get() },
+        ts: ts.get(),
+        is_paged: request.is_paged,
+        next,
         ..Default::default()
     })
 }

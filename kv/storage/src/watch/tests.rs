@@ -167,3 +167,28 @@ fn every_transaction_is_listed_or_holds_the_timestamp_back() {
     let lock = Lock::new(LockKind::Put, "b".into(), 7.into(), 0);
     assert_eq!(store.locks(&[(Key::of(b"b"), lock.into())]).1, 7);
 }
+
+#[test]
+fn pages_list_every_lock_behind_any_number_of_pessimistic_ones() {
+    let store = Store::new();
+    let keys = |prefix: &str, count: usize| {
+        Vec::from_iter((0..count).map(|number| format!("{prefix}{number}"))).join(" ")
+    };
+    let pessimistic = Lock::new(LockKind::Pessimistic, "b".into(), 5.into(), 0);
+    store.apply(&keys("b", locks::SCANNED_MAX + 1), |changes, key| {
+        changes.put_lock(key, &pessimistic)
+    });
+    store.lock(&keys("c", 5_000), 10);
+    assert_eq!(store.locks(&[]).1, 0, "a client that reads one page must not advance");
+
+    let start = store.1.range.start.clone();
+    let mut request = LocksRequest { start, ts: 99, is_paged: true, ..Default::default() };
+    let mut listed = 0;
+    while !request.start.is_empty() {
+        let page = locks::read(&store.replica(), &store.1, &request, &[]).unwrap();
+        assert_eq!(page.ts, 99);
+        listed += page.locks.len();
+        request.start = page.next;
+    }
+    assert_eq!(listed, 5_000);
+}

@@ -1,0 +1,291 @@
+//! Resolves all locks of a range up to a timestamp, for watches and backups, and lists and aborts them for operators.
+//!
+//! 1. Read the locks page by page. Finish those of transactions that have ended, and push the others above the
+//!    timestamp. An ordinary watch stops here, and stays below the transactions that cannot be pushed.
+//! 2. A backup waits for those transactions, all at the same time. After [`ABORT_AFTER`] it ends them at their primary
+//!    keys, as if they had expired. So each commits completely or not at all.
+//! 3. It reads the locks again, to finish those of step 2.
+//!
+//! The leaders' `max_ts` has reached the timestamp before step 1. So a lock that is written later commits above it,
+//! whatever its start timestamp, and a client gains nothing by locking again.
+//!
+//! **Invariant.** A transaction is aborted only after it was itself seen to block for [`ABORT_AFTER`]. Neither its age
+//! nor the locks of others count. Checked by `a_backup_aborts_only_the_transaction_that_it_has_waited_for`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use skerry_proto::backuppb::Space;
+use skerry_proto::kvrpcpb::{LockInfo, ScanLockRequest};
+use skerry_proto::region::is_before_end;
+use skerry_proto::types::Ts;
+use skerry_proto::watchpb::{Cursor, LocksRequest, LocksResponse, Subject};
+
+use crate::call::Target;
+use crate::client::Client;
+use crate::error::{Error, Result};
+use crate::locks::{TxnStatus, check, locked, txn_status};
+use crate::planted::planted;
+
+/// A continuous backup lags by up to twice this time, which stays below the minute at which that is a fault.
+pub(crate) const ABORT_AFTER: Duration = Duration::from_secs(20);
+/// The pause between two status checks of a blocking transaction.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// The memory of the transactions that are waited for together, and that of each besides its keys.
+const BLOCKING_BYTES_MAX: usize = 16 << 20;
+const TRANSACTION_BYTES: usize = 256;
+/// The locks that one ScanLock asks for.
+const PAGE_LOCKS: u32 = 1_024;
+
+/// What to do about a live transaction that cannot be pushed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum OnBlocking {
+    StayBelow,
+    WaitAndAbort,
+    /// For step 3, which can meet only those that have locked after step 1.
+    Ignore,
+}
+
+/// The state of the three steps.
+struct RangeResolver<'a> {
+    client: &'a Client,
+    wanted_ts: Ts,
+    /// Lowered for each lock that may still commit at or below `wanted_ts`.
+    resolved_ts: Ts,
+    /// One lock of each transaction, by start timestamp and primary key. Any client can use another's start timestamp.
+    blocking: BTreeMap<(u64, Bytes), LockInfo>,
+    blocking_bytes: usize,
+    /// The ranges of step 3.
+    blocked_ranges: Vec<LocksRequest>,
+    /// Whether commits up to `resolved_ts` may lie beyond the position of the first page.
+    needs_new_position: bool,
+}
+
+impl<'a> RangeResolver<'a> {
+    fn new(client: &'a Client, ts: Ts) -> RangeResolver<'a> {
+        RangeResolver {
+            client,
+            wanted_ts: ts,
+            resolved_ts: ts,
+            blocking: BTreeMap::new(),
+            blocking_bytes: 0,
+            blocked_ranges: Vec::new(),
+            needs_new_position: false,
+        }
+    }
+
+    /// Step 1 for the first region of a range. Returns the cursor of the last page, which ends where the scan did.
+    async fn scan_region(
+        &mut self,
+        range: &LocksRequest,
+        on_blocking: OnBlocking,
+    ) -> Result<Cursor> {
+        let mut request = range.clone();
+        let mut is_blocked = false;
+        loop {
+            let page = self.client.locks_page(&request).await?;
+            let mut has_ended = false;
+            let mut resolutions = Vec::new();
+            if !page.locks.is_empty() {
+                resolutions = self.client.resolve(&page.locks, self.wanted_ts).await?;
+            }
+            for resolution in resolutions {
+                let lock = resolution.lock;
+                let must_stay_below =
+                    on_blocking == OnBlocking::StayBelow || resolution.refusal.is_some();
+                match resolution.status {
+                    TxnStatus::Ended(_) => has_ended = true,
+                    TxnStatus::Alive if must_stay_below => {
+                        self.resolved_ts = self.resolved_ts.min(lock.lock_version.into());
+                    }
+                    TxnStatus::Alive if on_blocking == OnBlocking::WaitAndAbort => {
+                        is_blocked = true;
+                        self.add_blocking(lock);
+                    }
+                    TxnStatus::Alive | TxnStatus::Pushed => {}
+                }
+            }
+            planted!(LockDroppedOnAnswer, let has_ended = false);
+            self.needs_new_position |= has_ended || is_blocked || !page.next.is_empty();
+            if self.blocking_bytes > BLOCKING_BYTES_MAX {
+                self.wait_and_abort().await?;
+            }
+
+            // A store of version 0.1.0 may have left out further locks of a committed transaction.
+            if has_ended && !page.is_paged {
+                continue;
+            }
+            self.resolved_ts = self.resolved_ts.min(page.ts.into());
+
+            let cursor = page.cursor.clone().unwrap_or_default();
+            request.end = cursor.end.clone();
+            if page.next.is_empty() {
+                if is_blocked {
+                    let end = Bytes::copy_from_slice(&cursor.end);
+                    self.blocked_ranges.push(LocksRequest { end, ..range.clone() });
+                }
+                return Ok(cursor);
+            }
+            request.start = page.next.clone();
+        }
+    }
+
+    fn add_blocking(&mut self, lock: &LockInfo) {
+        // A slice of the response would keep all of it in memory.
+        let copy = LockInfo {
+            key: Bytes::copy_from_slice(&lock.key),
+            primary_lock: Bytes::copy_from_slice(&lock.primary_lock),
+            secondaries: Vec::new(),
+            ..lock.clone()
+        };
+        if self.blocking.insert((copy.lock_version, copy.primary_lock.clone()), copy).is_none() {
+            self.blocking_bytes += TRANSACTION_BYTES + lock.key.len() + lock.primary_lock.len();
+        }
+    }
+
+    /// Step 2.
+    async fn wait_and_abort(&mut self) -> Result<()> {
+        let client = self.client;
+        let deadline = client.transport().now() + ABORT_AFTER;
+        while !self.blocking.is_empty() {
+            client.transport().sleep(CHECK_INTERVAL).await;
+            let now = client.timestamp().await?;
+            for (transaction, lock) in std::mem::take(&mut self.blocking) {
+                // It may have ended, or its primary lock may have arrived and can be pushed.
+                if txn_status(client, &lock, self.wanted_ts, now).await? != TxnStatus::Alive {
+                    continue;
+                }
+                if client.transport().now() < deadline {
+                    self.blocking.insert(transaction, lock);
+                } else if txn_status(client, &lock, Ts::ZERO, Ts::MAX).await? == TxnStatus::Alive {
+                    return Err(Error::Busy(locked(&lock)));
+                }
+            }
+        }
+        self.blocking_bytes = 0;
+        Ok(())
+    }
+
+    /// Steps 2 and 3.
+    async fn finish(&mut self) -> Result<()> {
+        self.wait_and_abort().await?;
+        for mut range in std::mem::take(&mut self.blocked_ranges) {
+            // The region may have split meanwhile.
+            loop {
+                range.start = self.scan_region(&range, OnBlocking::Ignore).await?.end;
+                if range.start == range.end {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Client {
+    /// Resolves the locks in the first region of a watch's range. Returns a range with a position, and a timestamp:
+    /// the log up to that position has all commits of the range up to that timestamp.
+    pub(crate) async fn resolve_region(
+        &self,
+        request: LocksRequest,
+        on_blocking: OnBlocking,
+    ) -> Result<(Cursor, Ts)> {
+        let mut resolver = RangeResolver::new(self, request.ts.into());
+        let mut cursor = resolver.scan_region(&request, on_blocking).await?;
+        resolver.finish().await?;
+
+        if resolver.needs_new_position {
+            let request = LocksRequest { end: cursor.end, ts: 0, ..request };
+            cursor = self.locks_page(&request).await?.cursor.unwrap_or_default();
+        }
+        Ok((cursor, resolver.resolved_ts))
+    }
+
+    /// Resolves the locks of all regions for a backup at `ts`. Returns the timestamp up to which every commit has all
+    /// its records, so that a read may ignore locks.
+    pub(crate) async fn resolve_cluster(&self, ts: Ts) -> Result<Ts> {
+        let subject = Some(Subject { space: Space::Transactional.into(), ..Default::default() });
+        let mut rest = LocksRequest { subject, ts: ts.get(), is_paged: true, ..Default::default() };
+        let mut resolver = RangeResolver::new(self, ts);
+        loop {
+            // This read raises the leader's `max_ts`. For a watch, the store's resolved timestamp has done that.
+            let read = ScanLockRequest { max_version: ts.get(), limit: 1, ..Default::default() };
+            check(self.call(Target::At(&rest.start), |_| read.clone()).await?.response.error)?;
+
+            rest.start = resolver.scan_region(&rest, OnBlocking::WaitAndAbort).await?.end;
+            if rest.start.is_empty() {
+                break;
+            }
+        }
+        resolver.finish().await?;
+        Ok(resolver.resolved_ts)
+    }
+
+    async fn locks_page(&self, request: &LocksRequest) -> Result<LocksResponse> {
+        let mut page = self.call(Target::At(&request.start), |_| request.clone()).await?.response;
+        check(page.error.take())?;
+        Ok(page)
+    }
+
+    /// Returns the first locks between two wire keys, and the start of the next page if there is one.
+    #[doc(hidden)]
+    pub async fn scan_locks(
+        &self,
+        start: Bytes,
+        end: Bytes,
+    ) -> Result<(Vec<LockInfo>, Option<Bytes>)> {
+        let form = self.txn_keys();
+        let boundary = form.boundary(&start).into_owned();
+        let mut request = ScanLockRequest {
+            max_version: Ts::MAX.get(),
+            start_key: start,
+            end_key: end.clone(),
+            limit: PAGE_LOCKS,
+            ..Default::default()
+        };
+        let reply = loop {
+            let reply = self.call(Target::At(&boundary), |_| request.clone()).await;
+            match reply.and_then(|mut reply| check(reply.response.error.take()).map(|()| reply)) {
+                // A store refuses a response that would be too large.
+                Err(Error::Invalid(_)) if request.limit > 1 => {
+                    request.limit = request.limit.div_ceil(8)
+                }
+                reply => break reply?,
+            }
+        };
+
+        let mut locks = reply.response.locks;
+        let mut next = form.first_key_from(&reply.region.end_key);
+        if locks.len() >= request.limit as usize {
+            // The page may end among the holders of a shared lock, so its last key is read whole.
+            let last = locks[locks.len() - 1].key.clone();
+            next = [&last[..], &[0]].concat().into();
+            locks.retain(|lock| lock.key != last);
+            let request =
+                ScanLockRequest { start_key: last, end_key: next.clone(), limit: 0, ..request };
+            let holders = self.call_at(form, &request.start_key, &request).await?;
+            check(holders.error)?;
+            locks.extend(holders.locks);
+        }
+        let has_more = !next.is_empty() && is_before_end(&next, &end);
+        Ok((locks, has_more.then_some(next)))
+    }
+
+    /// Ends the one transaction that holds `locks` as if it had expired, and resolves them. Returns its commit
+    /// timestamp if it had committed already.
+    #[doc(hidden)]
+    pub async fn abort_locks(&self, locks: &[LockInfo]) -> Result<Option<Ts>> {
+        let mut committed = None;
+        for resolution in self.resolve_expiring(locks, Ts::ZERO, Ts::MAX).await? {
+            match resolution.status {
+                TxnStatus::Ended(Ts::ZERO) => {}
+                TxnStatus::Ended(commit_ts) => committed = Some(commit_ts),
+                TxnStatus::Alive | TxnStatus::Pushed => {
+                    return Err(Error::Busy(resolution.describe()));
+                }
+            }
+        }
+        Ok(committed)
+    }
+}
