@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::future::LocalBoxFuture;
 use serde::{Deserialize, Serialize};
-use skerry_client::{Client, Options, Scan};
+use skerry_client::{Client, CommitMode, Options, Scan};
 use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::codec::boundary_near;
 
@@ -94,7 +94,9 @@ pub struct Target<'a> {
 impl<'a> Target<'a> {
     /// Writes to the keyspace of `client`.
     pub fn new(client: &Client, keys: &'a Keys, now_seconds: WallClock) -> Target<'a> {
-        let options = Options { repeat_raw_writes: true, ..client.options() };
+        // A lock also names its primary key, so the largest values fit only into a one-phase commit.
+        let options =
+            Options { repeat_raw_writes: true, commit: CommitMode::OnePhase, ..client.options() };
         Target {
             client: client.with_options(options),
             keys,
@@ -189,9 +191,10 @@ impl<'a> Target<'a> {
     async fn write_all(&self, mut pairs: Vec<Pair>, op: Op, meter: &Meter<'_>) -> Result<u64> {
         pairs.sort_by(|one, other| (one.space, &one.key).cmp(&(other.space, &other.key)));
         for mut rest in pairs.chunk_by(|one, other| one.space == other.space) {
+            let mut pairs_max = usize::MAX;
             while !rest.is_empty() {
                 let bytes_max = self.batch_bytes_max.get().min(batch_bytes(meter));
-                let (batch, later) = rest.split_at(first_batch(rest, bytes_max));
+                let (batch, later) = rest.split_at(first_batch(rest, bytes_max).min(pairs_max));
                 match self.write_batch(batch[0].space, op, batch).await {
                     Err(Error::Cluster(skerry_client::Error::Invalid(_)))
                         if bytes_max > SMALL_BATCH_BYTES =>
@@ -199,8 +202,14 @@ impl<'a> Target<'a> {
                         self.batch_bytes_max.set(SMALL_BATCH_BYTES);
                         continue;
                     }
+                    // Across regions, each lock repeats the primary key, which may be long. A single pair always fits.
+                    Err(Error::Cluster(skerry_client::Error::Invalid(_))) if batch.len() > 1 => {
+                        pairs_max = batch.len() / 2;
+                        continue;
+                    }
                     written => written?,
                 }
+                pairs_max = pairs_max.saturating_mul(2);
                 meter
                     .spend(batch.iter().map(|it| (it.key.len() + it.value.len()) as u64).sum())
                     .await;

@@ -39,6 +39,18 @@ fn entry_bytes(batch: &WriteBatch) -> usize {
     batch.byte_size() + OPERATION_BYTES * batch.operations().len()
 }
 
+/// The key of a commit record has a timestamp, which that of a lock lacks. It does not count against the limit, so that
+/// every value that could be prewritten also fits into a one-phase commit. That is how a restore writes it.
+const COMMIT_TS_BYTES: usize = 8;
+
+/// Returns the size of `batch` that counts against `entry-size-max`.
+fn limited_bytes(batch: &WriteBatch) -> usize {
+    let is_commit =
+        matches!(batch.operations().last(), Some(Operation::Put(ColumnFamily::Write, ..)));
+    let bytes = entry_bytes(batch) + HEADER_BYTES;
+    if is_commit { bytes - COMMIT_TS_BYTES } else { bytes }
+}
+
 /// Writes that will share an entry.
 #[derive(Debug, Default)]
 pub(super) struct Writes {
@@ -95,8 +107,8 @@ impl Peer {
         if context.epoch.version != region.epoch().version {
             return Err(epoch_not_match(region));
         }
-        let (bytes, bytes_max) =
-            (entry_bytes(batch) + HEADER_BYTES, self.environment.config.entry_size_max.length());
+        let bytes = limited_bytes(batch);
+        let bytes_max = self.environment.config.entry_size_max.length();
         if bytes > bytes_max {
             let region_id = self.region_id();
             return Err(Refusal::EntryTooLarge { region_id, bytes, bytes_max });
