@@ -47,6 +47,10 @@ mod sum;
 pub mod tenant;
 pub mod types;
 
+/// The error of every write to a cluster whose standby was promoted, in all protocols.
+pub const REPLACED_REFUSAL: &str = "this cluster was replaced by its promoted standby and refuses writes; \
+    use the new cluster, or stop it and run `skerry ctl backup allow-writes` here";
+
 /// Stores, regions, peers and epochs: part of nearly every other message, and of what a store
 /// writes to its own disk about its regions.
 #[allow(missing_docs, clippy::all, reason = "generated; see proto/metapb.proto")]

@@ -97,7 +97,9 @@ field pdpb.StoreHeartbeatResponse 102 watermark nodepb.Watermark
 field pdpb.StoreStats 108 usage nodepb.Usage
 field pdpb.StoreHeartbeatResponse 103 quotas nodepb.Quotas
 field pdpb.StoreHeartbeatResponse 104 standby_writer uint64
+field pdpb.StoreHeartbeatResponse 105 is_replaced bool
 field pdpb.PutStoreResponse 100 standby_writer uint64
+field pdpb.PutStoreResponse 101 is_replaced bool
 field kvrpcpb.Context 101 standby_writer uint64
 field pdpb.StoreStats 110 settings nodepb.Settings
 field pdpb.StoreHeartbeatResponse 110 overrides nodepb.Overrides

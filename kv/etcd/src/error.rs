@@ -84,6 +84,7 @@ impl Error {
         FAILED_PRECONDITION,
         "skerry: only a new etcd tenant can be loaded, with valid revisions and leases",
     );
+    pub const REPLACED: Error = Error::new(FAILED_PRECONDITION, skerry_proto::REPLACED_REFUSAL);
     pub const TENANT_DELETED: Error = Error::new(NOT_FOUND, "skerry: this etcd tenant was deleted");
     pub const TENANT_LOADING: Error =
         Error::new(UNAVAILABLE, "skerry: this etcd tenant is still being restored or imported");

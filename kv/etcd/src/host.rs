@@ -135,6 +135,9 @@ pub trait Replicas: Send + Sync {
 
 /// The scheduler and the other stores.
 pub trait Cluster: Send + Sync {
+    /// Whether a promoted standby has taken this cluster's place, so that clients may only read.
+    fn is_replaced(&self) -> bool;
+
     /// The scheduler's record, if this store has heard of it.
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>>;
 

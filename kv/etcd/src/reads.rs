@@ -9,7 +9,7 @@ use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::{
-    AlarmType, HashKvResponse, RangeRequest, RangeResponse, StatusResponse,
+    AlarmType, HashKvResponse, RangeRequest, RangeResponse, StatusResponse, TxnRequest,
 };
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::message::RegionView;
@@ -48,6 +48,29 @@ pub(crate) fn consistency(request: &Request) -> Consistency {
         Request::Defragment(_) => Consistency::Linearizable,
         _ => Consistency::Leader,
     }
+}
+
+/// Whether `request` may change keys, leases or the history. A new kind of request does, until it is listed here.
+pub(crate) fn is_write(request: &Request) -> bool {
+    match request {
+        Request::Range(_)
+        | Request::LeaseTimeToLive(_)
+        | Request::LeaseLeases(_)
+        | Request::Alarm(_)
+        | Request::Status(_)
+        | Request::Defragment(_)
+        | Request::HashKv(_) => false,
+        Request::Txn(txn) => has_write(txn),
+        _ => true,
+    }
+}
+
+fn has_write(txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
+        Some(Op::RequestRange(_)) => false,
+        Some(Op::RequestTxn(nested)) => has_write(nested),
+        _ => true,
+    })
 }
 
 /// The number of keys after the last page of recent listings. Each page tells that count, so without this memory a

@@ -59,7 +59,7 @@ impl Etcd {
         request: Request,
         allowance: Allowance,
     ) -> Result<Response> {
-        validate(&request, &self.host.config)?;
+        self.admit(&request)?;
         let request = Arc::new(request);
         let response = self.retry(tenant, &request, &allowance).await?;
         if matches!(&*request, Request::Compact(compact) if compact.physical) {
@@ -79,7 +79,7 @@ impl Etcd {
         request: Request,
         allowance: Allowance,
     ) -> Result<Response> {
-        validate(&request, &self.host.config)?;
+        self.admit(&request)?;
         let deadline = self.host.runtime.now() + self.host.config.request_timeout;
         self.host
             .until(deadline, self.serve(tenant, Arc::new(request), allowance))
@@ -92,6 +92,15 @@ impl Etcd {
     /// deleted tenant. It does not block, and may be called on any thread.
     pub fn wake(&self, tenant: TenantId) {
         self.sequencers.wake(&self.host, tenant);
+    }
+
+    /// Refuses an invalid request, and any write to a replaced cluster.
+    fn admit(&self, request: &Request) -> Result<()> {
+        validate(request, &self.host.config)?;
+        if self.host.cluster.is_replaced() && reads::is_write(request) {
+            return Err(Error::REPLACED);
+        }
+        Ok(())
     }
 
     async fn retry(

@@ -251,7 +251,7 @@ impl Pd for StandIn {
         let (mut knows, header) = self.record_call("put_store")?;
         let store = request.into_inner().store.expect("a store makes itself known");
         knows.stores.insert(store.id, store);
-        Ok(Response::new(PutStoreResponse { header, standby_writer: 0 }))
+        Ok(Response::new(PutStoreResponse { header, ..Default::default() }))
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {

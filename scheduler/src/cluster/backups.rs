@@ -105,6 +105,11 @@ impl Cluster {
             return Ok(Decision { answer: false, changes: Vec::new() });
         }
 
+        if matches!(change, BackupChange::SaveRestore { .. } | BackupChange::TakeOverStandby { .. })
+        {
+            self.check_not_replaced()?;
+        }
+
         let records = match change {
             BackupChange::SetSchedule(schedule) => self.set_backup_schedule(schedule)?,
             BackupChange::StopSchedule => {
@@ -152,6 +157,14 @@ impl Cluster {
     /// Whether a promoted standby has taken this cluster's place.
     pub fn is_replaced(&self) -> bool {
         self.records.replaced.is_some()
+    }
+
+    /// Guards the changes that add or erase data. A replaced cluster may have the only copy of its last writes.
+    pub(super) fn check_not_replaced(&self) -> Result<()> {
+        if self.is_replaced() {
+            return Err(invalid(skerry_proto::REPLACED_REFUSAL));
+        }
+        Ok(())
     }
 
     fn is_scheduled(&self, url: &str) -> bool {

@@ -119,6 +119,7 @@ impl Cluster {
         if self.format < format::ETCD {
             return Err(invalid("etcd's API can be used after `skerry ctl upgrade finish`"));
         }
+        self.check_not_replaced()?;
         // Not even its writer may give a standby a tenant that serves.
         if !needs_load {
             self.check_standby_writer(0)?;
@@ -167,6 +168,7 @@ impl Cluster {
     }
 
     pub fn delete_etcd_tenant(&self, name: &str) -> Result<Decision<Tenant>> {
+        self.check_not_replaced()?;
         Ok(saved(Tenant { is_deleted: true, ..self.etcd_tenant(name)?.clone() }))
     }
 

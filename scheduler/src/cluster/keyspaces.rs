@@ -102,6 +102,9 @@ impl Cluster {
         if before.state() == state {
             return Ok(Decision { answer: before, changes: Vec::new() });
         }
+        if matches!(state, KeyspaceState::Archived | KeyspaceState::Tombstone) {
+            self.check_not_replaced()?;
+        }
         let is_allowed = match (before.state(), state) {
             (KeyspaceState::Enabled, KeyspaceState::Disabled)
             | (KeyspaceState::Disabled, KeyspaceState::Enabled | KeyspaceState::Archived)

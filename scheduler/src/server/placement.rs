@@ -176,7 +176,12 @@ impl Pd for Placement {
             }
         }
         let standby_writer = self.leader_state.cluster().standby_writer();
-        reply(&self.leader_state, done, |header, _| PutStoreResponse { header, standby_writer })
+        let is_replaced = self.leader_state.cluster().is_replaced();
+        reply(&self.leader_state, done, |header, _| PutStoreResponse {
+            header,
+            standby_writer,
+            is_replaced,
+        })
     }
 
     async fn get_store(&self, request: Request<GetStoreRequest>) -> Reply<GetStoreResponse> {
@@ -239,6 +244,7 @@ impl Pd for Placement {
         let quotas = self.leader_state.cluster().quotas_for_stores(now);
         let values = self.leader_state.cluster().overrides().of_store(stats.store_id);
         let standby_writer = self.leader_state.cluster().standby_writer();
+        let is_replaced = self.leader_state.cluster().is_replaced();
         let watermark = Some(self.leader_state.cluster().watermark());
         reply(&self.leader_state, news, |header, news| match news {
             Some(news) => StoreHeartbeatResponse {
@@ -250,6 +256,7 @@ impl Pd for Placement {
                 watermark,
                 quotas,
                 standby_writer,
+                is_replaced,
                 overrides: Some(skerry_proto::nodepb::Overrides { values }),
             },
             None => StoreHeartbeatResponse { header, ..StoreHeartbeatResponse::default() },

@@ -10,6 +10,7 @@ mod mishaps;
 mod moments;
 mod moving;
 mod range_deletions;
+mod replaced;
 mod restorable;
 
 use std::collections::BTreeMap;

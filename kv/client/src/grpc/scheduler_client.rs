@@ -33,7 +33,10 @@ use crate::error::{Error, Result};
 use crate::status::describe;
 
 mod etcd;
+mod fence;
 mod leader;
+
+pub use self::fence::Fence;
 
 /// How long one address may take to respond. Allocating ids may need a sync on a slow disk.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -85,7 +88,7 @@ pub struct SchedulerClient {
     current: AtomicUsize,
     /// 0 until [`SchedulerClient::expect_cluster`].
     cluster_id: AtomicU64,
-    standby_writer: Arc<AtomicU64>,
+    fence: Arc<Fence>,
     dialer: Dialer,
     observer: Box<dyn Fn(&'static str, &'static str) + Send + Sync>,
 }
@@ -158,7 +161,7 @@ impl SchedulerClient {
             endpoints: RwLock::new(endpoints),
             current: 0.into(),
             cluster_id: 0.into(),
-            standby_writer: Arc::default(),
+            fence: Arc::default(),
             dialer: Dialer::default(),
             observer: Box::new(|_, _| {}),
         }
@@ -490,13 +493,13 @@ impl SchedulerClient {
     /// Registers a store, or its new address.
     pub async fn put_store(&self, store: metapb::Store) -> Outcome<()> {
         let response = call!(self.put_store(PutStoreRequest { store: Some(store) }))?;
-        self.standby_writer.store(response.standby_writer, Ordering::Relaxed);
+        self.fence.set(response.standby_writer, response.is_replaced);
         Ok(())
     }
 
-    /// Returns the id of a standby's only client, or 0. Each registration and heartbeat of a store updates it.
-    pub fn standby_writer(&self) -> Arc<AtomicU64> {
-        self.standby_writer.clone()
+    /// Returns the fence of the store that registers and sends heartbeats through this client.
+    pub fn fence(&self) -> &Arc<Fence> {
+        &self.fence
     }
 
     /// Reports that a store is alive, and how full it is.
@@ -505,7 +508,7 @@ impl SchedulerClient {
         stats: pdpb::StoreStats,
     ) -> Outcome<pdpb::StoreHeartbeatResponse> {
         let response = call!(self.store_heartbeat(StoreHeartbeatRequest { stats: Some(stats) }))?;
-        self.standby_writer.store(response.standby_writer, Ordering::Relaxed);
+        self.fence.set(response.standby_writer, response.is_replaced);
         Ok(response)
     }
 

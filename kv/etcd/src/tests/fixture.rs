@@ -45,6 +45,7 @@ pub(crate) struct World {
     /// How long a view takes to arrive after it was taken.
     pub(crate) view_delay: Option<Duration>,
     pub(crate) is_disk_full: bool,
+    pub(crate) is_replaced: bool,
     /// The outcomes of the next writes. One that fails is not applied.
     pub(crate) writes: VecDeque<Result<()>>,
     pub(crate) write_count: usize,
@@ -241,6 +242,10 @@ impl Replicas for Store {
 }
 
 impl Cluster for Store {
+    fn is_replaced(&self) -> bool {
+        lock(&self.world).is_replaced
+    }
+
     fn tenant(&self, _: TenantId) -> Option<Arc<Tenant>> {
         Some(Arc::new(lock(&self.world).record.clone()))
     }

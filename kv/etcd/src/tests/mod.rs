@@ -450,3 +450,34 @@ fn a_range_set_holds_the_keys_of_its_ranges() {
         );
     }
 }
+
+#[test]
+fn a_replaced_cluster_serves_only_reads() {
+    let fixture = Fixture::filled(1);
+    let nested = |op| {
+        let failure = vec![RequestOp { request: Some(op) }];
+        txn([Op::RequestTxn(TxnRequest { failure, ..Default::default() })])
+    };
+    fixture.world().is_replaced = true;
+
+    for write in [
+        Request::Put(put("k", "v")),
+        Request::DeleteRange(delete_everything()),
+        nested(Op::RequestPut(put("k", "v"))),
+        Request::Compact(CompactionRequest { revision: 2, physical: false }),
+        Request::LeaseGrant(LeaseGrantRequest { id: 2, ttl: 50 }),
+        Request::LeaseKeepAlive(LeaseKeepAliveRequest { id: 1 }),
+        Request::LeaseRevoke(LeaseRevokeRequest { id: 1 }),
+    ] {
+        let forwarded = fixture.run(fixture.etcd.execute_here(TENANT, write.clone(), unlimited()));
+        assert_eq!(forwarded.err(), Some(Error::REPLACED), "{write:?}");
+        assert_eq!(fixture.execute(write).err(), Some(Error::REPLACED));
+    }
+
+    assert_eq!(fixture.range(everything()).count, 1);
+    fixture.execute(nested(Op::RequestRange(everything()))).unwrap();
+    fixture.execute(Request::LeaseLeases(Default::default())).unwrap();
+
+    fixture.world().is_replaced = false;
+    fixture.execute(Request::Put(put("k", "v"))).unwrap();
+}

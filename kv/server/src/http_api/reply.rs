@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use skerry_client::Error;
+use skerry_proto::REPLACED_REFUSAL;
 use tonic::{Code, Status};
 
 /// One client writes a value, and another's browser may open it with an admin's certificate.
@@ -84,6 +85,7 @@ impl From<Error> for Refusal {
             Error::Busy(text) if text.contains("out of disk space") => {
                 StatusCode::INSUFFICIENT_STORAGE
             }
+            Error::Invalid(text) if text.contains(REPLACED_REFUSAL) => StatusCode::FORBIDDEN,
             Error::Invalid(_) => StatusCode::BAD_REQUEST,
             Error::Conflict(_) => StatusCode::CONFLICT,
             Error::Busy(_) | Error::TooOld(_) | Error::Open(_) => StatusCode::SERVICE_UNAVAILABLE,

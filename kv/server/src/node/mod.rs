@@ -63,6 +63,7 @@ use crate::tasks::scrub::Scrubber;
 pub(crate) mod claim;
 pub(crate) mod corruption;
 mod disk;
+mod fence_file;
 mod generation;
 mod hand_over;
 mod identity;
@@ -82,6 +83,7 @@ pub mod together;
 mod usage;
 
 use disk::{Clearable, DiskMonitor, Limits};
+use fence_file::FenceFile;
 use identity::StoreIdentity;
 use in_process::{InProcess, Stores};
 pub use listeners::{Listeners, PortFlags};
@@ -220,6 +222,7 @@ impl Node {
     ) -> Result<Option<(Node, Startup)>> {
         let metrics = Metrics::new(slow_log(&config.server, &logger));
         let scheduler = observed(link.scheduler(&config)?, Arc::clone(&metrics));
+        let fence_file = FenceFile::load(opened.directory.path(), scheduler.fence(), &logger);
         let (stopping, _) = watch::channel(false);
         let joining = join(&opened, &link, &scheduler, &config, wanted, &logger);
         let Some(identity) = unless_halted(halted, joining).await.transpose()? else {
@@ -270,7 +273,7 @@ impl Node {
             logger,
             _directory: directory,
         };
-        node.start_tasks(&link, &txn);
+        node.start_tasks(&link, &txn, fence_file);
         if let Link::Ports(listeners) = link {
             node.start_background(listeners.security.scopes());
             node.start_servers(&config, listeners, &stats_source);
@@ -279,9 +282,9 @@ impl Node {
         Ok(Some((node, Startup { config, scheduler, stats_source, reports: Some(reports) })))
     }
 
-    /// Starts the tasks that collect garbage, advance resolved timestamps, poll the scheduler's time, and clean up
-    /// after backups.
-    fn start_tasks(&mut self, link: &Link, txn: &Arc<TxnStore>) {
+    /// Starts the tasks that collect garbage, advance resolved timestamps, poll the scheduler's time, clean up
+    /// after backups, and save the fence.
+    fn start_tasks(&mut self, link: &Link, txn: &Arc<TxnStore>, fence_file: FenceFile) {
         let StoreIdentity { cluster_id, store_id, api_version } = self.identity;
         let scheduler = self.scheduler();
         let stores = Arc::new(Grpc::new(Arc::clone(&scheduler), GrpcOptions::CALLS));
@@ -329,6 +332,7 @@ impl Node {
             tokio::spawn(advancer.run()),
             tokio::spawn(keep_time(Arc::clone(txn))),
             tokio::spawn(release_idle_cuts(Arc::clone(&self.raw))),
+            tokio::spawn(fence_file.run()),
         ];
     }
 
@@ -569,7 +573,7 @@ fn store_context(
         metrics: Arc::clone(metrics),
         timer: None,
         quotas: replicas.sources.quotas.clone(),
-        standby_writer: scheduler.standby_writer(),
+        fence: Arc::clone(scheduler.fence()),
     }
 }
 

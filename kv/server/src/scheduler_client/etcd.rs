@@ -79,6 +79,11 @@ impl EtcdTenants {
         self.records().by_id.get(&id).cloned()
     }
 
+    /// Whether a promoted standby has taken the cluster's place.
+    pub fn is_cluster_replaced(&self) -> bool {
+        self.scheduler.fence().is_replaced()
+    }
+
     pub fn named(&self, name: &str) -> Option<Arc<Tenant>> {
         self.records().by_name.get(name).cloned()
     }

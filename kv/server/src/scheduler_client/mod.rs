@@ -10,7 +10,7 @@
 
 use std::time::Duration;
 
-pub use skerry_client::grpc::scheduler_client::{Failure, Outcome, SchedulerClient};
+pub use skerry_client::grpc::scheduler_client::{Failure, Fence, Outcome, SchedulerClient};
 use skerry_proto::grpc::STORE_HEADER;
 use skerry_proto::pdpb::{self, ErrorType};
 use slog::Logger;

@@ -244,6 +244,10 @@ impl Replicas for Link {
 }
 
 impl Cluster for Link {
+    fn is_replaced(&self) -> bool {
+        false
+    }
+
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>> {
         self.records.iter().find(|record| record.id == tenant.0).cloned()
     }

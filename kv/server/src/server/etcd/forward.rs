@@ -52,6 +52,10 @@ pub(super) struct Forwarder {
 }
 
 impl Cluster for Forwarder {
+    fn is_replaced(&self) -> bool {
+        self.tenants.is_cluster_replaced()
+    }
+
     fn tenant(&self, tenant: TenantId) -> Option<Arc<Tenant>> {
         self.tenants.get(tenant)
     }

@@ -10,14 +10,13 @@
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use skerry_base::time::{Clock as _, SystemClock};
 use skerry_proto::codec::is_decodable;
-use skerry_proto::{errorpb, kvrpcpb};
+use skerry_proto::{REPLACED_REFUSAL, errorpb, kvrpcpb};
 use skerry_security::Peer;
 use skerry_storage::error::{Error, WireError};
 use skerry_storage::raw::RawStore;
@@ -32,7 +31,8 @@ use tonic::{Request, Response, Status};
 use super::scope::{self, Keyed};
 use super::subjects::ClientRequest;
 use crate::metrics::Metrics;
-use crate::metrics::requests::Subject;
+use crate::metrics::requests::{Access, Subject};
+use crate::scheduler_client::Fence;
 
 /// The time limit of a call without a deadline, so that calls do not pile up forever behind a stuck disk.
 const BUDGET_MAX: Duration = Duration::from_secs(60);
@@ -50,7 +50,7 @@ pub(super) struct CallSetup {
     pub(super) timer: Option<Timer>,
     pub(super) metrics: Arc<Metrics>,
     pub(super) quotas: Arc<Quotas>,
-    pub(super) standby_writer: Arc<AtomicU64>,
+    pub(super) fence: Arc<Fence>,
     pub(super) storage: Arc<dyn Storage>,
 }
 
@@ -118,11 +118,10 @@ impl<'a> Call<'a> {
             let reason = format!("the request is for cluster {named}, this is {cluster_id}");
             return Err(Status::invalid_argument(reason));
         }
-        check_standby(
-            T::METHOD,
-            wire.standby_writer,
-            setup.standby_writer.load(Ordering::Relaxed),
-        )?;
+        check_standby(T::METHOD, wire.standby_writer, setup.fence.standby_writer())?;
+        if setup.fence.is_replaced() && is_new_write(T::METHOD, T::ACCESS) {
+            return Err(Status::permission_denied(REPLACED_REFUSAL));
+        }
         let timeline = Timeline::start(SystemClock);
         let end = timeline.began() + budget(from_client, wire.max_execution_duration_ms);
         let end = account::begin(tenant(T::METHOD, wire, limited.is_some()), end);
@@ -265,6 +264,23 @@ fn check_standby(method: &str, named: u64, writer: u64) -> Result<(), Status> {
         0 => "this cluster is a standby; `skerry ctl backup promote` opens it",
         _ => "this command is not the writer of a standby",
     }))
+}
+
+/// Whether a replaced cluster refuses a call. A restore job counts as a read, but sends its pairs as ordinary writes.
+fn is_new_write(method: &str, access: Access) -> bool {
+    // Transactions that hold locks must be able to end, or their locks would block readers. A split changes no key.
+    const EXCEPTIONS: [&str; 9] = [
+        "KvCommit",
+        "KvBatchRollback",
+        "KVPessimisticRollback",
+        "KvCleanup",
+        "KvTxnHeartBeat",
+        "KvCheckTxnStatus",
+        "KvCheckSecondaryLocks",
+        "KvResolveLock",
+        "SplitRegion",
+    ];
+    !matches!(access, Access::Read) && !EXCEPTIONS.contains(&method)
 }
 
 /// Returns the tenant of a request, unless it is that of its connection.

@@ -35,6 +35,7 @@ use super::txn::into_text;
 use super::{Reply, txn_wire};
 use crate::metrics::Metrics;
 use crate::metrics::slow_score::slow_score;
+use crate::scheduler_client::Fence;
 use crate::scheduler_client::reporter::Reporter;
 use crate::transport::receiver::RaftReceiver;
 
@@ -61,8 +62,7 @@ pub struct StoreContext {
     pub stopping: watch::Receiver<bool>,
     pub metrics: Arc<Metrics>,
     pub quotas: Arc<Quotas>,
-    /// The id of a standby's only client, or 0.
-    pub standby_writer: Arc<AtomicU64>,
+    pub fence: Arc<Fence>,
     /// `None` outside the simulator.
     pub timer: Option<Timer>,
 }
@@ -84,7 +84,7 @@ impl StoreContext {
             stopping: watch::channel(false).1,
             metrics: Metrics::new(None),
             quotas: Arc::default(),
-            standby_writer: Arc::default(),
+            fence: Arc::default(),
             timer: None,
         }
     }
@@ -114,7 +114,7 @@ impl StoreCalls {
                 timer: context.timer,
                 metrics: context.metrics,
                 quotas: context.quotas,
-                standby_writer: context.standby_writer,
+                fence: context.fence,
                 storage: context.storage.clone(),
             },
             store_id: context.store_id,

@@ -148,7 +148,7 @@ async fn a_standby_takes_a_commit_from_anybody_but_a_former_writer() {
     let mut world = World::new();
     let service = world.service.clone();
     served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
-    let standby = world.service_in(|store| store.standby_writer = Arc::new(7.into()));
+    let standby = world.service_in(|store| store.fence.set(7, false));
     let commit = |standby_writer| {
         let context = context().map(|it| Context { standby_writer, ..it });
         let keys = vec!["k".into()];
@@ -160,6 +160,26 @@ async fn a_standby_takes_a_commit_from_anybody_but_a_former_writer() {
     assert_eq!([stranger.code(), former.code()], [Code::PermissionDenied; 2]);
     served(&mut world, commit(0)).await;
     assert_eq!(served(&mut world, service.kv_get(get_at("k", 30))).await.value, "v");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_replaced_cluster_only_lets_transactions_end() {
+    for write in writes() {
+        let mut world = World::new();
+        let service = world.service.clone();
+        served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
+        served(&mut world, service.kv_pessimistic_lock(early_lock("p"))).await;
+        let name = format!("{write:?}");
+        let is_new = ["Raw", "Prewrite", "PessimisticLock", "DeleteRange"]
+            .iter()
+            .any(|prefix| name.starts_with(*prefix));
+
+        let replaced = world.service_in(|store| store.fence.set(0, true));
+        let response = format!("{:?}", commands::run(&replaced, write).await);
+
+        assert_eq!(response.contains("was replaced"), is_new, "{name}: {response}");
+        assert_eq!(world.writer.flush(), !is_new, "{name}");
+    }
 }
 
 /// Callers rely on this, because the keys may be reused.

@@ -1,0 +1,37 @@
+//! The restrictions that the scheduler puts on a store's clients. Each registration and heartbeat updates them.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use tokio::sync::Notify;
+
+/// Whether a store's cluster is a standby, or was replaced by one. Every request reads it, so it has no lock.
+#[derive(Debug, Default)]
+pub struct Fence {
+    standby_writer: AtomicU64,
+    is_replaced: AtomicBool,
+    updated: Notify,
+}
+
+impl Fence {
+    /// Returns the id of a standby's only client, or 0 if the cluster is not a standby.
+    pub fn standby_writer(&self) -> u64 {
+        self.standby_writer.load(Ordering::Relaxed)
+    }
+
+    /// Whether a promoted standby has taken the cluster's place.
+    pub fn is_replaced(&self) -> bool {
+        self.is_replaced.load(Ordering::Relaxed)
+    }
+
+    /// Takes effect for all requests that begin later.
+    pub fn set(&self, standby_writer: u64, is_replaced: bool) {
+        self.standby_writer.store(standby_writer, Ordering::Relaxed);
+        self.is_replaced.store(is_replaced, Ordering::Relaxed);
+        self.updated.notify_one();
+    }
+
+    /// Resolves after each [`Fence::set`], even one that changed nothing. Only one task may wait.
+    pub async fn updated(&self) {
+        self.updated.notified().await;
+    }
+}

@@ -1,0 +1,117 @@
+//! Keeps a store's [`Fence`] in its data directory, so that a standby or a replaced cluster still refuses clients after
+//! a restart while no scheduler responds. The scheduler's first response overrides the file.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use skerry_raftstore::engine::files::replace_file;
+use slog::{Logger, warn};
+
+use crate::scheduler_client::Fence;
+
+/// A store that was never fenced has no such file.
+const FILE_NAME: &str = "fence";
+
+/// Stands in for a file that cannot be read: a standby whose writer is none of its clients.
+const CLOSED: Content = Content { standby_writer: u64::MAX, is_replaced: true };
+
+#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Content {
+    standby_writer: u64,
+    is_replaced: bool,
+}
+
+pub(super) struct FenceFile {
+    path: PathBuf,
+    fence: Arc<Fence>,
+    saved: Content,
+    logger: Logger,
+}
+
+impl FenceFile {
+    /// Sets `fence` from the file. Call it before the store registers, or it would undo the scheduler's response.
+    pub(super) fn load(directory: &Path, fence: &Arc<Fence>, logger: &Logger) -> FenceFile {
+        let path = directory.join(FILE_NAME);
+        let saved = read(&path).unwrap_or_else(|error| {
+            warn!(logger, "cannot read the fence file; refusing clients until a scheduler responds";
+                "error" => %error);
+            CLOSED
+        });
+
+        fence.set(saved.standby_writer, saved.is_replaced);
+        FenceFile { path, fence: Arc::clone(fence), saved, logger: logger.clone() }
+    }
+
+    /// Saves changes after heartbeats, which must not wait for the disk. Runs until the future is dropped.
+    pub(super) async fn run(mut self) {
+        loop {
+            self.fence.updated().await;
+            if let Err(error) = self.save() {
+                warn!(self.logger, "cannot save the fence file; retrying after the next heartbeat";
+                    "error" => %error);
+            }
+        }
+    }
+
+    fn save(&mut self) -> io::Result<()> {
+        let content = Content {
+            standby_writer: self.fence.standby_writer(),
+            is_replaced: self.fence.is_replaced(),
+        };
+        if content != self.saved {
+            let bytes = serde_json::to_vec(&content)?;
+            tokio::task::block_in_place(|| replace_file(&self.path, &bytes))?;
+            self.saved = content;
+        }
+        Ok(())
+    }
+}
+
+fn read(path: &Path) -> io::Result<Content> {
+    match std::fs::read(path) {
+        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Content::default()),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::silence;
+
+    fn load(directory: &Path) -> FenceFile {
+        FenceFile::load(directory, &Arc::default(), &silence())
+    }
+
+    fn after_restart(directory: &Path) -> (u64, bool) {
+        let fence = load(directory).fence;
+        (fence.standby_writer(), fence.is_replaced())
+    }
+
+    #[test]
+    fn a_restart_keeps_the_last_fence() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = load(directory.path());
+
+        for (standby_writer, is_replaced) in [(0, false), (7, false), (0, true), (0, false)] {
+            file.fence.set(standby_writer, is_replaced);
+            file.save().unwrap();
+            assert_eq!(after_restart(directory.path()), (standby_writer, is_replaced));
+        }
+    }
+
+    #[test]
+    fn a_corrupted_fence_file_closes_the_store_until_the_scheduler_responds() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join(FILE_NAME), "garbage").unwrap();
+        assert_eq!(after_restart(directory.path()), (u64::MAX, true));
+
+        let mut file = load(directory.path());
+        file.fence.set(0, false);
+        file.save().unwrap();
+        assert_eq!(after_restart(directory.path()), (0, false));
+    }
+}

@@ -1,0 +1,71 @@
+//! A cluster whose standby was promoted.
+
+use serde_json::{Value, json};
+use skerry_proto::REPLACED_REFUSAL;
+use skerry_proto::kvrpcpb::RawPutRequest;
+use skerry_tests::client::{ApiVersion, Leader, http_with_body};
+use skerry_tests::cluster::Cluster;
+use skerry_tests::etcd::{Etcd, block_on};
+use skerry_tests::wait::until;
+
+use super::place;
+
+#[track_caller]
+fn change_backups(cluster: &Cluster, change: &Value) {
+    let response =
+        http_with_body(cluster.address(), "POST", "/pd/api/v1/backup", &change.to_string());
+    assert_eq!((response.0, response.1.trim()), (200, "true"));
+}
+
+#[test]
+fn a_replaced_cluster_refuses_writes_even_after_a_restart_without_a_scheduler() {
+    let cluster = Cluster::builder().separate(1, 1).start();
+    let store = cluster.store(0);
+    cluster.run("txn put a kept");
+    cluster.run("etcd create shop");
+    let shop = Etcd::at(store.etcd_address()).tenant("shop");
+    until("the tenant serves", || shop.put("a", "kept").ok());
+    cluster.run(&format!("backup every 1h {}", place(cluster.ground(), "backups")));
+
+    let state = http_with_body(cluster.address(), "GET", "/pd/api/v1/backup", "").1;
+    let state: Value = serde_json::from_str(&state).unwrap();
+    let url = &state["schedule"]["url"];
+    change_backups(&cluster, &json!({ "mark_replaced": { "url": url, "by_cluster_id": 1 } }));
+    until("the store has saved its fence", || {
+        store.directory().join("fence").exists().then_some(())
+    });
+
+    for words in ["raw put a 0", "txn put a 0", "etcd create other", "etcd delete shop"] {
+        cluster.ctl(words).assert_failed(&[REPLACED_REFUSAL]);
+    }
+    assert_eq!(shop.put("a", "0").unwrap_err().message(), REPLACED_REFUSAL);
+    assert_eq!(http_with_body(cluster.address(), "PUT", "/kv/raw/a", "0").0, 403);
+
+    assert!(cluster.run("txn get a").contains("kept"));
+    assert_eq!(shop.get("a").unwrap().as_deref(), Some("kept"));
+    cluster.run(&format!("backup create {}", place(cluster.ground(), "elsewhere")));
+
+    // A client with a cached route needs no scheduler.
+    let mut leader =
+        block_on(Leader::of(cluster.address(), b"a", ApiVersion::V1)).expect("a leader");
+    let put = RawPutRequest {
+        context: Some(leader.context.clone()),
+        key: "a".into(),
+        value: "0".into(),
+        ..Default::default()
+    };
+    cluster.scheduler(0).kill();
+    store.kill();
+    store.start();
+    until("the client has reconnected", || {
+        let status = block_on(leader.store.raw_put(put.clone())).expect_err("it is refused");
+        (status.message() == REPLACED_REFUSAL).then_some(())
+    });
+
+    cluster.scheduler(0).start();
+    cluster.timestamp();
+    change_backups(&cluster, &json!("allow_writes"));
+    until("writes are accepted", || cluster.ctl("txn put a new").status.success().then_some(()));
+    let shop = Etcd::at(store.etcd_address()).tenant("shop");
+    until("the tenant accepts writes", || shop.put("a", "new").ok());
+}
