@@ -107,6 +107,8 @@ const PAGES: &[(&str, Access, &[&str])] = &[
         "regions", "replication_mode", "scheduler-config", "schedulers", "service-middleware", "stats", "store",
         "stores", "trend", "tso", "upgrade", "alarms", "verdict", "quotas", "prometheus", "events", "etcd",
     ]),
+    // The progress of a restore has keys of users.
+    ("/pd/api/v1/", Admin, &["backup"]),
     // It has the log.
     ("/", Admin, &["diagnostics"]),
     ("/pd/api/v2/", Any, &["keyspaces"]),
@@ -211,6 +213,8 @@ mod tests {
         assert_eq!(of_request("GET", "/pdpb.PD/PutStore"), Some(Node));
         assert_eq!(of_request("GET", "/pd/api/v1/members"), Some(Any));
         assert_eq!(of_request("GET", "/pd/api/v1/stores"), Some(Metrics));
+        assert_eq!(of_request("GET", "/pd/api/v1/backup"), Some(Admin));
+        assert_eq!(of_request("POST", "/pd/api/v1/backup/owner"), Some(Admin));
         assert_eq!(of_request("GET", "/page/activity"), Some(Metrics));
         assert_eq!(of_request("GET", "/page/activity?k%65ys=show"), Some(Admin));
         assert_eq!(of_request("POST", "/pdpb.PD/PutStore?/health"), Some(Node));
