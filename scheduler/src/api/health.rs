@@ -14,7 +14,7 @@ use super::handler::{Answer, Api, Json, build_blocking, sorted};
 use super::input::{parsed, store_id};
 use super::paths;
 use super::routing::{get, post};
-use super::shapes::VerdictShape;
+use super::shapes::{LagShape, RecoveryPointShape, VerdictShape};
 use crate::Result;
 use crate::cluster::alarms::Alarm;
 use crate::cluster::corruption::{Release, Request};
@@ -86,6 +86,8 @@ async fn verdict(State(api): State<Api>) -> Answer<Value> {
             silent_stores: silent.map(|it| it.record.store.id).collect(),
             leaderless_regions: facts.ids(Condition::Leaderless).count(),
             certificate_days_left: days.collect(),
+            recovery_point: RecoveryPointShape::of(&facts.backups, facts.now.wall_ms),
+            standby: LagShape::of_standby(&facts.backups, facts.now.wall_ms),
         }))
     })
     .await

@@ -10,6 +10,7 @@ use skerry_base::metrics::{Reading, process, render};
 use skerry_proto::types::Ts;
 
 use super::handler::Api;
+use super::shapes::RecoveryPointShape;
 use crate::Result;
 use crate::cluster::Cluster;
 use crate::cluster::quotas::TenantUsage;
@@ -233,6 +234,11 @@ fn of_health(facts: &Facts) -> Vec<Reading> {
     {
         let help = "The age of the last scheduled backup.";
         readings.push(Reading::new("skerry_scheduler_backup_age_seconds", help, age.as_secs()));
+    }
+    let recovery_point = RecoveryPointShape::of(&facts.backups, facts.now.wall_ms);
+    if let Some(age) = recovery_point.and_then(|point| point.age_seconds) {
+        let help = "The age of the newest moment that can be restored; absent if there is none.";
+        readings.push(Reading::new("skerry_scheduler_recovery_point_age_seconds", help, age));
     }
     let standby = facts.backups.standby.as_ref().map(|standby| &standby.log);
     for (copy, log) in [("log", facts.backups.log.as_ref()), ("standby", standby)] {

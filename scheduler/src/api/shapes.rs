@@ -17,6 +17,7 @@ use crate::cluster::summaries::StoreSummary;
 use crate::cluster::watches::NamedWatch;
 use crate::config::durations::duration;
 use crate::health::Finding;
+use crate::state::backup::{BackupState, LogStatus};
 use crate::state::host::host_name;
 use crate::state::region_tree::RegionRecord;
 
@@ -431,6 +432,67 @@ pub struct VerdictShape<F = Finding> {
     pub leaderless_regions: usize,
     /// By holder.
     pub certificate_days_left: BTreeMap<String, u64>,
+    /// Set whenever backups are scheduled.
+    pub recovery_point: Option<RecoveryPointShape>,
+    pub standby: Option<LagShape>,
+}
+
+/// The newest moment that can be restored from the location of the scheduled backups.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RecoveryPointShape {
+    pub url: String,
+    /// These three are missing unless the last inspection found something to restore.
+    pub ts: Option<u64>,
+    pub time_ms: Option<u64>,
+    pub age_seconds: Option<u64>,
+    /// These two are missing until the location has been inspected.
+    pub checked_ms: Option<u64>,
+    pub checked_seconds_ago: Option<u64>,
+}
+
+impl RecoveryPointShape {
+    /// Returns `None` if no backups are scheduled.
+    pub(super) fn of(state: &BackupState, now_ms: u64) -> Option<RecoveryPointShape> {
+        let schedule = state.schedule.as_ref()?;
+        let point = state.recovery_point();
+        let checked_ms = state.window.as_ref().map(|window| window.checked_ms).filter(|ms| *ms > 0);
+        // A time in the future was written under a wrong clock, and must not pass for a recent one.
+        let seconds_since = |time_ms: u64| now_ms.abs_diff(time_ms) / 1_000;
+
+        Some(RecoveryPointShape {
+            url: schedule.url.clone(),
+            ts: point.map(|point| point.ts),
+            time_ms: point.map(|point| point.time_ms),
+            age_seconds: point.map(|point| seconds_since(point.time_ms)),
+            checked_ms,
+            checked_seconds_ago: checked_ms.map(seconds_since),
+        })
+    }
+}
+
+/// How far a continuous backup, or a standby, is behind.
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LagShape {
+    pub url: String,
+    /// Missing until the first changes have been copied.
+    pub lag_seconds: Option<u64>,
+    pub error: Option<String>,
+}
+
+impl LagShape {
+    pub(super) fn new(log: &LogStatus, now_ms: u64) -> LagShape {
+        LagShape {
+            url: log.url.clone(),
+            lag_seconds: (log.ts > 0).then(|| log.lag(now_ms).as_secs()),
+            error: log.error.clone(),
+        }
+    }
+
+    pub(super) fn of_standby(state: &BackupState, now_ms: u64) -> Option<LagShape> {
+        state.standby.as_ref().map(|standby| LagShape::new(&standby.log, now_ms))
+    }
 }
 
 /// `/upgrade`.

@@ -45,6 +45,10 @@ fn a_playground_in_peace_fills_every_panel_and_raises_no_alert() {
     let (playground, addresses) = (launch.start(), launch.addresses());
     let Some(prometheus) = watch(&[addresses.scheduler], 3) else { return };
     let writers = start_writers(addresses.scheduler);
+    let schedule = format!("backup every 1h {}", ground.path("backups").display());
+    ctl(addresses.scheduler, &schedule).assert_clean();
+    prometheus.until("skerry_scheduler_backup_age_seconds", true);
+    prometheus.until("skerry_scheduler_recovery_point_age_seconds", true);
     let (queries, peace) = (dashboard_queries(), Stopwatch::start());
     for name in metric_names(&(queries.join(" ") + &printed("alerts"))) {
         assert!(!prometheus.query(&name).is_empty(), "no target has {name}");

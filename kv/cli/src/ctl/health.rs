@@ -4,14 +4,16 @@
 //! It adds only what no scheduler can know: whether this machine reaches the stores, and its own certificate.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::{Map, Value, json};
 use skerry_base::time::{Clock, SystemClock};
-use skerry_scheduler::api::paths;
 use skerry_scheduler::api::shapes::{
-    MemberHealth, RegionsShape, StoreIdentity, StoreShape, StoresShape, VerdictShape,
+    LagShape, MemberHealth, RecoveryPointShape, RegionsShape, StoreIdentity, StoreShape,
+    StoresShape, VerdictShape,
 };
+use skerry_scheduler::api::{calendar, paths};
 use skerry_scheduler::cluster::alarms;
 use skerry_scheduler::health::{CERTIFICATE_DAYS_MIN, Finding, Level};
 use skerry_security::authority::DAY_S;
@@ -96,11 +98,14 @@ pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
     for (holder, days) in &certificates {
         rows.push(titled(&["certificate", holder, &format!("{days} days left")]));
     }
+    rows.extend(verdict.recovery_point.as_ref().map(recovery_point_row));
+    rows.extend(verdict.standby.as_ref().map(standby_row));
     let behind = behind.iter().map(|(store, behind)| (store.to_string(), behind.in_json()));
     let json = json!({
         "healthy": problems.is_empty(), "problems": problems, "warnings": warnings, "findings": verdict.findings,
         "schedulers": members, "stores": listed, "silent_stores": silent, "regions": counts,
         "behind": behind.collect::<Map<String, Value>>(), "certificate_days_left": certificates,
+        "recovery_point": verdict.recovery_point, "standby": verdict.standby,
     });
     let advice = String::from_iter(findings.into_iter().map(advice));
     Ok((Answer { text: format!("{first}\n{}{advice}", table(&rows)), json }, result))
@@ -143,4 +148,49 @@ fn rows(
         counts.iter().map(|(fault, count)| titled(&["regions", fault, &count.to_string()]));
     rows.extend(counts);
     rows
+}
+
+fn recovery_point_row(point: &RecoveryPointShape) -> Vec<String> {
+    let found = match point.time_ms.zip(point.age_seconds) {
+        Some((time_ms, age)) => format!("{}, {} old", calendar(time_ms), duration_text(age)),
+        None => "nothing can be restored".to_string(),
+    };
+    let state = match point.checked_seconds_ago {
+        Some(seconds) => format!("{found} (checked {} ago)", duration_text(seconds)),
+        None => "not checked yet".to_string(),
+    };
+    vec!["recovery point".to_string(), point.url.clone(), state]
+}
+
+fn standby_row(standby: &LagShape) -> Vec<String> {
+    let state = match standby.lag_seconds {
+        Some(seconds) => format!("{} behind", duration_text(seconds)),
+        None => "the first restore has not ended".to_string(),
+    };
+    vec!["standby".to_string(), standby.url.clone(), state]
+}
+
+fn duration_text(seconds: u64) -> String {
+    humantime::format_duration(Duration::from_secs(seconds)).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unknown_recovery_point_differs_from_a_missing_one() {
+        let mut point = RecoveryPointShape::default();
+        assert_eq!(recovery_point_row(&point)[2], "not checked yet");
+
+        point.checked_seconds_ago = Some(3);
+        assert_eq!(recovery_point_row(&point)[2], "nothing can be restored (checked 3s ago)");
+
+        point.time_ms = Some(1_000);
+        point.age_seconds = Some(65);
+        assert_eq!(
+            recovery_point_row(&point)[2],
+            "1970-01-01T00:00:01.000Z, 1m 5s old (checked 3s ago)"
+        );
+    }
 }

@@ -25,7 +25,7 @@ const NEUTRAL: [Panel; 3] = [
 
 /// Graphs by row. `[]` is the interval for rates. A histogram's name alone stands for its 99th percentile.
 #[rustfmt::skip]
-const ROWS: [(&str, [Panel; 3]); 7] = [
+const ROWS: [(&str, [Panel; 3]); 8] = [
     ("Clients", [
         ("Requests", "reqps", &[
             ("sum by (access) (rate(skerry_request_seconds_count{}[]))", "{{access}}"),
@@ -75,6 +75,11 @@ const ROWS: [(&str, [Panel; 3]); 7] = [
         ]),
         ("Records collected", "ops", &[("rate(skerry_gc_dropped_records_total{}[])", "{{instance}}")]),
         ("Age of the resolved timestamp", "s", &[("max(skerry_scheduler_resolved_ts_lag_seconds{})", "oldest")]),
+    ]),
+    ("Backups", [
+        ("Age of the recovery point", "s", &[("max(skerry_scheduler_recovery_point_age_seconds{})", "recovery point")]),
+        ("Age of the last backup", "s", &[("max(skerry_scheduler_backup_age_seconds{})", "last backup")]),
+        ("Log and standby lag", "s", &[("max by (copy) (skerry_scheduler_backup_lag_seconds{})", "{{copy}}")]),
     ]),
     ("Processes", [
         ("Processor cores", "none", &[("rate(process_cpu_seconds_total{}[])", "{{instance}}")]),
