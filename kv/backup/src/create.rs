@@ -10,7 +10,8 @@
 //! 5. Stamp the manifest, and write it.
 //!
 //! If the cluster fails in step 4, the backup goes back to step 3 and keeps the pieces that it has. It does the same
-//! if a range is deleted before it was read, and then reads that range first.
+//! if a range is deleted before it was read, and then reads that range first. If that happens again, the stores delay
+//! range deletions until step 4 has ended.
 
 use std::cell::{Cell, RefCell};
 use std::pin::pin;
@@ -26,7 +27,7 @@ use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::types::Ts;
 
 use crate::cluster::Cluster;
-use crate::cut::Cut;
+use crate::cut::{Cut, DeletionDelay};
 use crate::draft::Draft;
 use crate::encryption::sha256;
 use crate::error::{Error, Result};
@@ -222,13 +223,20 @@ impl Run<'_> {
 
     /// Returns the cut that all pieces have reached.
     async fn read_all(&self, draft: &mut Draft) -> Result<Cut> {
+        let mut delay = DeletionDelay::new(self.began.0.get());
+        let result = self.read_with_retries(draft, &mut delay).await;
+        delay.end(self.cluster.client()).await;
+        result
+    }
+
+    async fn read_with_retries(&self, draft: &mut Draft, delay: &mut DeletionDelay) -> Result<Cut> {
         let mut attempts = 0;
         loop {
             let cut = Cut::take(self.cluster.client()).await?;
             let is_pinned = Cell::new(true);
             let result = {
                 let (read, renew) =
-                    (self.read_at(&cut, draft, &is_pinned), self.renew(&cut, &is_pinned));
+                    (self.read_at(&cut, draft, &is_pinned), self.renew(&cut, &is_pinned, delay));
                 match select(pin!(read), pin!(renew)).await {
                     Either::Left((result, _)) => result,
                     Either::Right((never, _)) => match never {},
@@ -243,6 +251,11 @@ impl Run<'_> {
                 if let Error::Deleted(_) = error { DELETIONS_MAX } else { ATTEMPTS_MAX };
             if !error.is_temporary() || attempts >= attempts_max {
                 return Err(error);
+            }
+
+            // The first attempt has read most pieces, so deletions wait only while the changes since then are read.
+            if attempts > 1 && matches!(error, Error::Deleted(_)) {
+                delay.begin(self.cluster.client(), &cut).await;
             }
         }
     }
@@ -341,13 +354,19 @@ impl Run<'_> {
     }
 
     /// Keeps the barrier and the cut alive. Failures are ignored: if either lapses, a store refuses the next read.
-    async fn renew(&self, cut: &Cut, is_pinned: &Cell<bool>) -> std::convert::Infallible {
+    async fn renew(
+        &self,
+        cut: &Cut,
+        is_pinned: &Cell<bool>,
+        delay: &DeletionDelay,
+    ) -> std::convert::Infallible {
         let client = self.cluster.client();
         loop {
             client.transport().sleep(RENEW_INTERVAL).await;
             if is_pinned.get() {
                 cut.send_step(client, Step::Keep).await;
             }
+            delay.renew(client).await;
             let _ = self.set_barrier().await;
         }
     }

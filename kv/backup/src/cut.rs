@@ -23,6 +23,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How often in a row the stores may confirm no further region before an attempt is given up.
 const STALLS_MAX: usize = 4;
+/// The time for range deletions that stores have admitted before a delay.
+const DELETIONS_IN_FLIGHT: Duration = Duration::from_millis(500);
 
 pub(crate) struct Cut {
     pub(crate) id: u64,
@@ -34,6 +36,36 @@ pub(crate) struct Cut {
     pub(crate) regions: Regions,
     /// The stores that take part.
     holders: BTreeSet<StoreId>,
+}
+
+/// Makes range deletions wait at the stores, across the cuts of one backup. Only its progress depends on that: a
+/// deletion that gets through is noticed as always.
+pub(crate) struct DeletionDelay {
+    /// A timestamp that no cut has as its id.
+    id: u64,
+    stores: BTreeSet<StoreId>,
+}
+
+impl DeletionDelay {
+    /// Delays nothing yet.
+    pub(crate) fn new(id: u64) -> DeletionDelay {
+        DeletionDelay { id, stores: BTreeSet::new() }
+    }
+
+    /// Extends the delay to the stores of `cut`, and gives the deletions in flight time to end.
+    pub(crate) async fn begin(&mut self, client: &Client, cut: &Cut) {
+        self.stores.extend(&cut.holders);
+        self.renew(client).await;
+        client.transport().sleep(DELETIONS_IN_FLIGHT).await;
+    }
+
+    pub(crate) async fn renew(&self, client: &Client) {
+        client.broadcast_step(&self.stores, self.id, Step::DelayDeletions).await;
+    }
+
+    pub(crate) async fn end(&self, client: &Client) {
+        client.broadcast_step(&self.stores, self.id, Step::Release).await;
+    }
 }
 
 type Regions = Vec<(Region, StoreId)>;

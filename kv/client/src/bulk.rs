@@ -1,8 +1,10 @@
 //! The calls behind backups and restores (`skerry-backup`). Only Skerry serves Export, Cut and BackupJob.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::backuppb::{
     CutRequest, CutResponse, ExportRequest, ExportResponse, JobRequest, JobResponse,
@@ -83,6 +85,12 @@ impl Client {
         let request = CutRequest { context: None, cut, step: step.into() };
         let response = self.call_store(store, request).await?;
         if response.error.is_empty() { Ok(response) } else { Err(Error::Busy(response.error)) }
+    }
+
+    /// Sends a step to all `stores` at once, and ignores failures.
+    pub async fn broadcast_step(&self, stores: &BTreeSet<StoreId>, id: u64, step: Step) {
+        let steps: Vec<_> = stores.iter().map(|store| self.step_cut(*store, id, step)).collect();
+        join_all(steps).await;
     }
 
     /// Has a store run a job of a backup or a restore. Does not retry. After [`Error::Unknown`] it may still run.

@@ -53,6 +53,8 @@ mod tests;
 
 /// A lock is resolved once it has held a span back for so long, and then at the same interval.
 const LOCK_PATIENCE_MS: u64 = 900;
+/// A backup's watch delays range deletions once they have kept it from a checkpoint for so long.
+const DELETION_PATIENCE_MS: u64 = 15_000;
 /// No round is asked for a change that lies further in the future.
 const AHEAD_MS_MAX: u64 = 2_000;
 /// The cursors of one request.
@@ -335,6 +337,9 @@ impl Watch {
             }
         }
         self.check_history();
+        if std::mem::take(&mut self.order.has_reread) && self.subject.options.is_bulk {
+            self.delay_deletions_if_stalled();
+        }
         self.read_spans();
         if self.order.has_doubts() {
             self.order.begin_verifying(self.spans.frontier());
@@ -345,6 +350,14 @@ impl Watch {
             self.requests.page(Slot::Reload, PageRequest { start, end, ts, ..Default::default() });
         }
         self.ask_stores();
+    }
+
+    /// There is no checkpoint for as long as each reload of a range meets its next deletion.
+    fn delay_deletions_if_stalled(&mut self) {
+        let due_ms = self.order.checkpoint.max(self.opened_at).physical_ms() + DELETION_PATIENCE_MS;
+        if self.spans.stores.values().any(|store| store.ts.physical_ms() > due_ms) {
+            self.requests.delay_deletions(self.spans.stores.keys().copied().collect());
+        }
     }
 
     /// Step 1.
@@ -500,6 +513,7 @@ impl Watch {
                     self.spans.stores.entry(peer.store()).or_default();
                 }
             }
+            (_, Ok(Reply::DelayEnded)) => {}
             // Another client's lock must not end this watch, whatever is wrong with it.
             (Slot::Locks(_) | Slot::RegionLocks(_), Err(_)) => {}
             (_, Err(error)) if !error.clone().without_effect().is_retryable() => return Err(error),

@@ -34,7 +34,9 @@ pub(super) struct Order {
     /// All changes up to here are among the events, but for the rest of `reload`.
     pub(super) delivered: Ts,
     pub(super) reload: Option<Cursor>,
-    checkpoint: Ts,
+    pub(super) checkpoint: Ts,
+    /// Set when a range deletion has its range read again, which puts off the next checkpoint.
+    pub(super) has_reread: bool,
     /// Values by timestamp and key, which drops repetitions.
     commits: BTreeMap<(Ts, Vec<u8>), Option<Vec<u8>>>,
     pub(super) bytes: usize,
@@ -66,6 +68,7 @@ impl Order {
             delivered: start_ts,
             reload: None,
             checkpoint: Ts::ZERO,
+            has_reread: false,
             commits: BTreeMap::new(),
             bytes: 0,
             ceiling: Ts::MAX,
@@ -259,6 +262,7 @@ impl Order {
                 }
                 break;
             };
+            self.has_reread |= !deletion.is_logged;
             match deletion {
                 Deletion { range, .. } if self.subject.options.is_raw() => rewound.push(range),
                 Deletion { range, is_logged: false, .. } => self.reload = Some(range),

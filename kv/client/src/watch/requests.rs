@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_channel::oneshot;
 use futures_util::future::{Either, select};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::etcd::RESERVED;
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::kvrpcpb::{ApiVersion, Context, KeyError};
@@ -35,6 +36,8 @@ const STALLED_PAUSE: Duration = Duration::from_millis(10);
 /// The longest that a store waits for a change.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const BULK_PAUSE: Duration = Duration::from_millis(500);
+/// For how long a backup's watch delays range deletions, to reach a checkpoint.
+const DELETION_DELAY: Duration = Duration::from_secs(10);
 
 /// What a request is for. There is at most one of each.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -50,6 +53,7 @@ pub(super) enum Slot {
     Reload,
     Deletions,
     Timeline,
+    DelayDeletions,
     Lookup,
 }
 
@@ -65,6 +69,7 @@ pub(super) enum Reply {
     /// The cluster has another history than the watch. With a new timestamp of that history.
     Diverged(CheckTimelineResponse, Ts),
     Region(Region),
+    DelayEnded,
 }
 
 pub(super) struct Requests {
@@ -232,6 +237,16 @@ impl Requests {
                 client.transport().sleep(RETRY_PAUSE).await;
             }
             Ok(Reply::Timeline(Some(response)))
+        });
+    }
+
+    pub(super) fn delay_deletions(&mut self, stores: BTreeSet<StoreId>) {
+        self.start(Slot::DelayDeletions, move |client| async move {
+            let id = client.timestamp().await?.get();
+            client.broadcast_step(&stores, id, Step::DelayDeletions).await;
+            client.transport().sleep(DELETION_DELAY).await;
+            client.broadcast_step(&stores, id, Step::Release).await;
+            Ok(Reply::DelayEnded)
         });
     }
 

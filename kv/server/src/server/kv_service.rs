@@ -393,7 +393,7 @@ impl Tikv for KvService {
         &self,
         request: Request<DeleteRangeRequest>,
     ) -> Reply<DeleteRangeResponse> {
-        self.txn.delete_range(request).await
+        self.txn.delete_range(request, &self.raw).await
     }
 
     async fn mvcc_get_by_key(
@@ -422,7 +422,7 @@ impl Tikv for KvService {
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
     ) -> Reply<UnsafeDestroyRangeResponse> {
-        self.home.unsafe_destroy_range(request, self.raw.cuts()).await
+        self.home.unsafe_destroy_range(request, &self.raw).await
     }
 
     async fn export(&self, request: Request<ExportRequest>) -> Reply<ExportResponse> {

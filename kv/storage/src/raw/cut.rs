@@ -21,6 +21,8 @@
 //!
 //! A backup that dies cannot block clients: a write that has waited for [`HOLD_MAX`] abandons the cut, and views that
 //! are no longer read are dropped.
+//!
+//! A backup that range deletions keep interrupting can also delay those ([`RawStore::delay_deletions`]).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -49,6 +51,8 @@ use crate::storage::{RegionView, RequestContext};
 pub const HOLD_MAX: Duration = Duration::from_millis(500);
 /// A cut is dropped after this time without use. Its views keep deleted files on the disk.
 pub const IDLE_MAX: Duration = Duration::from_secs(60);
+/// Range deletions go on this long after a backup last asked to delay them.
+const DELETION_DELAY: Duration = Duration::from_secs(30);
 /// How long one step waits for regions to confirm their leadership, while no write is held.
 const CONFIRM_PATIENCE: Duration = Duration::from_secs(1);
 /// A further cut displaces the oldest.
@@ -64,6 +68,8 @@ pub struct Cuts {
     cuts: Mutex<BTreeMap<u64, Cut>>,
     /// Has a further reference for each result of [`Cuts::exclude`].
     exclusions: Arc<()>,
+    /// By id: until when range deletions wait, on the monotonic clock.
+    deletion_delays: Mutex<BTreeMap<u64, Duration>>,
 }
 
 struct Cut {
@@ -158,6 +164,7 @@ impl Cuts {
 
     pub fn release(&self, id: u64) {
         self.change(|cuts| drop(cuts.remove(&id)));
+        self.deletion_delays().remove(&id);
     }
 
     /// If there is no cut, lets none get its views until the result is dropped. A pinned cut takes no newer ones.
@@ -174,6 +181,11 @@ impl Cuts {
 
     pub fn release_all(&self) {
         self.change(BTreeMap::clear);
+        self.deletion_delays().clear();
+    }
+
+    fn deletion_delays(&self) -> MutexGuard<'_, BTreeMap<u64, Duration>> {
+        self.deletion_delays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Changes the cuts, and keeps `is_holding` true to them.
@@ -283,6 +295,18 @@ impl RawStore {
 
     fn led_regions(&self) -> Vec<Arc<Region>> {
         self.storage.unconfirmed_views().into_iter().map(|it| it.view.region).collect()
+    }
+
+    /// Makes new deletions of transactional ranges wait, until `id` is released or no longer renewed.
+    pub fn delay_deletions(&self, id: u64) {
+        let now = self.clock.monotonic();
+        let mut delays = self.cuts.deletion_delays();
+        delays.retain(|_, end| now < *end);
+        delays.insert(id, now + DELETION_DELAY);
+    }
+
+    pub fn are_deletions_delayed(&self) -> bool {
+        self.cuts.deletion_delays().values().any(|end| self.clock.monotonic() < *end)
     }
 
     /// Marks the cut as still in use.

@@ -85,6 +85,7 @@ impl KvService {
                 }
                 Step::Hold => raw.hold_for_cut(id)?,
                 Step::Keep => raw.keep_cut(id)?,
+                Step::DelayDeletions => raw.delay_deletions(id),
                 Step::Release => raw.cuts().release(id),
             }
             Ok((Vec::new(), None))

@@ -178,6 +178,18 @@ impl<'a> Call<'a> {
         }
     }
 
+    /// Waits while a backup delays range deletions, until the deadline.
+    pub(super) async fn until_deletions_allowed(&self, raw: &RawStore) -> txn::Result<()> {
+        const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+        while raw.are_deletions_delayed() {
+            if SystemClock.monotonic() + 2 * CHECK_INTERVAL >= self.end {
+                return Err(Error::ServerIsBusy("range deletions wait for a backup").into());
+            }
+            self.sleep(CHECK_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     /// Like [`Call::write`], for a raw write. It first waits if a backup is taking its [cut](skerry_storage::raw::cut).
     pub(super) async fn write_raw<T, F>(
         &self,

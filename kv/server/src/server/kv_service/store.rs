@@ -20,7 +20,7 @@ use skerry_proto::{errorpb, metapb, split_limits};
 use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use skerry_storage::error::{Error, Refusal, Result};
-use skerry_storage::raw::cut::Cuts;
+use skerry_storage::raw::RawStore;
 use skerry_storage::storage::quotas::Quotas;
 use skerry_storage::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
 use skerry_storage::txn::TxnStore;
@@ -152,13 +152,16 @@ impl StoreCalls {
     pub(super) async fn unsafe_destroy_range(
         &self,
         request: Request<UnsafeDestroyRangeRequest>,
-        cuts: &Cuts,
+        raw_store: &RawStore,
     ) -> Reply<UnsafeDestroyRangeResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let UnsafeDestroyRangeRequest { start_key: start, end_key: end, .. } = request;
         let command = UnsafeDestroyRange { start, end };
         let destroy = async {
             let ranges = command.ranges(self.txn.keys().version)?;
+            // As text, because this call names no region, and its clients do not retry after a region error.
+            let allowed = call.until_deletions_allowed(raw_store).await;
+            allowed.map_err(|error| skerry_storage::txn::Error::Invalid(error.to_string()))?;
             self.catch_up(&command).await;
             let (_, locks) = ranges
                 .iter()
@@ -170,7 +173,7 @@ impl StoreCalls {
             let hold = resolved.as_ref().map(|it| it.hold(raw));
             let latches = (hold, self.txn.begin_deletion(locks).await?);
             // Dropping whole files also takes them from older views. While a backup has some, tombstones must do.
-            let no_cuts = cuts.exclude();
+            let no_cuts = raw_store.cuts().exclude();
             let engine = Arc::clone(&self.engine);
             let destroyed = tokio::task::spawn_blocking(move || {
                 skerry_storage::storage::incremental::note_destruction(&*engine)?;

@@ -17,7 +17,7 @@ use skerry_proto::kvrpcpb::*;
 use skerry_proto::types::Ts;
 use skerry_storage::error::Refusal;
 use skerry_storage::mvcc::{Key, Lock, Version};
-use skerry_storage::raw::INLINE_KEYS_MAX;
+use skerry_storage::raw::{INLINE_KEYS_MAX, RawStore};
 use skerry_storage::storage::stages::Stage;
 use skerry_storage::txn::commands::check_secondary_locks::CheckSecondaryLocks;
 use skerry_storage::txn::commands::check_txn_status::CheckTxnStatus;
@@ -409,12 +409,15 @@ impl TxnCalls {
     pub(super) async fn delete_range(
         &self,
         request: Request<DeleteRangeRequest>,
+        raw: &RawStore,
     ) -> Reply<DeleteRangeResponse> {
         let (call, request) = Call::open(&self.setup, request)?;
         let (start, end) = (request.start_key, request.end_key);
         let (bytes, command) = (start.len() + end.len(), DeleteRange { start, end });
         let done = if request.notify_only {
             Ok(())
+        } else if let Err(delayed) = call.until_deletions_allowed(raw).await {
+            Err(delayed)
         } else {
             let write = |permit| self.store.delete_range(&call.context, &command, permit);
             call.write(self.store.permits(), bytes, write).await

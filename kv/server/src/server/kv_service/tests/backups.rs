@@ -173,3 +173,22 @@ async fn no_cut_is_taken_while_files_are_dropped_and_none_are_dropped_under_a_cu
     assert!(world.service.raw.cuts().exclude().is_none());
     assert_eq!(step(&world, Step::Hold).await, CutResponse::default());
 }
+
+#[tokio::test]
+async fn a_range_deletion_waits_while_a_backup_delays_it() {
+    let mut world = World::new();
+    step(&world, Step::DelayDeletions).await;
+    let request = DeleteRangeRequest {
+        context: context(),
+        start_key: "a".into(),
+        end_key: "b".into(),
+        ..Default::default()
+    };
+    let service = world.service.clone();
+    assert!(service.kv_delete_range(Request::new(request.clone())).now_or_never().is_none());
+    assert!(!world.writer.flush(), "it has not reached the storage");
+
+    step(&world, Step::Release).await;
+    let deletion = service.kv_delete_range(Request::new(request));
+    assert_eq!(world.write(deletion).await, DeleteRangeResponse::default());
+}
