@@ -35,6 +35,7 @@ mod events;
 mod gauge;
 mod gc;
 mod health;
+mod locks;
 mod members;
 mod named;
 mod operator;
@@ -189,15 +190,19 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Diagnose(arguments) => diagnose::run(arguments, &addresses, &http).await,
             Command::Alarm(command) => health::alarm(command, &http).await,
             Command::Health => {
-                let answer;
+                let mut answer;
                 (answer, verdict) = health::health(&http).await?;
+                locks::add_to_health(&mut answer, &addresses).await;
                 Ok(answer)
             }
             Command::Raw(command) => {
                 pairs::with_client(&addresses, async |client| raw::run(command, client).await).await
             }
             Command::Txn(command) => {
-                pairs::with_client(&addresses, async |client| txn::run(command, client).await).await
+                pairs::with_client(&addresses, async |client| {
+                    txn::run(command, client, &addresses).await
+                })
+                .await
             }
             Command::Watch(arguments) => watch::run(arguments, scheduler.await?, is_json).await,
             Command::Watches(named) => watch::named(named, &http, &scheduler.await?).await,

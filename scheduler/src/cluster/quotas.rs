@@ -141,6 +141,13 @@ impl Cluster {
         Record::Quotas(quotas)
     }
 
+    /// Converts the name that a tenant has in heartbeats to the one that operators use.
+    pub(crate) fn tenant_name(&self, id: &str) -> String {
+        let names = self.tenant_names(&ByTenant::new(), &ByTenant::new());
+        let found = names.into_iter().find(|(_, known)| known == id);
+        found.map_or_else(|| id.to_string(), |(name, _)| name)
+    }
+
     fn quotas(&self) -> ByTenant {
         self.records.quotas.clone()
     }

@@ -33,7 +33,7 @@ pub const CERTIFICATE_DAYS_MIN: u64 = 30;
 type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
 
 /// The most urgent first.
-pub(super) const CHECKS: [Check; 13] = [
+pub(super) const CHECKS: [Check; 14] = [
     ("alarms", alarms),
     ("regions", |facts| {
         [holes(facts), leaderless(facts), unreported(facts)].into_iter().flatten().collect()
@@ -48,6 +48,7 @@ pub(super) const CHECKS: [Check; 13] = [
     }),
     ("certificates", certificates),
     ("gc", |facts| Vec::from_iter(collection(facts))),
+    ("locks", |facts| Vec::from_iter(old_lock(facts))),
     ("watches", watches),
     ("quotas", quotas),
     ("scheduling", scheduling),
@@ -200,6 +201,25 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         findings.push(Finding::new(Level::Warning, "Timestamps are ahead of the clock", advice));
     }
     findings
+}
+
+fn old_lock(facts: &Facts) -> Option<Finding> {
+    let lock = facts.oldest_lock.as_ref()?;
+    let mut place = format!("region {}", lock.region_id);
+    if !lock.tenants.is_empty() {
+        place += &format!(", among the keys of {}", lock.tenants.join(" and "));
+    }
+    let advice = format!(
+        "Transaction {} began {} ago, and has a lock in {place}. It can delay reads, watches and backups. If its \
+         client is stuck or gone, abort it.",
+        lock.start_ts,
+        short(Duration::from_millis(lock.age_ms))
+    );
+    let finding = Finding::new(Level::Warning, "A transaction holds an old lock", advice);
+    Some(Finding {
+        regions: vec![lock.region_id],
+        ..finding.with(command("List the locks", "txn locks"))
+    })
 }
 
 fn certificates(facts: &Facts) -> Vec<Finding> {

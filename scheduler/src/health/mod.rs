@@ -21,7 +21,7 @@ mod tests;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skerry_proto::nodepb::NodeReport;
+use skerry_proto::nodepb::{NodeReport, OldLock};
 
 pub use self::findings::CERTIFICATE_DAYS_MIN;
 pub use self::survey::{Condition, Survey};
@@ -109,6 +109,17 @@ pub struct Facts {
     stuck: StuckRepairs,
     corruptions: Vec<Corruption>,
     alarms: Vec<Alarm>,
+    oldest_lock: Option<OldLock>,
+}
+
+/// Returns the oldest lock that a responding store reports, with its tenants named for operators.
+fn oldest_lock(cluster: &Cluster, now: Moment) -> Option<OldLock> {
+    let responding =
+        cluster.stores().ok()?.filter(|store| !store.is_silent(now, cluster.patience()));
+    let reported = responding.filter_map(|store| store.report.oldest_lock.clone());
+    let oldest = reported.min_by_key(|lock| lock.start_ts)?;
+    let tenants = oldest.tenants.iter().map(|id| cluster.tenant_name(id)).collect();
+    Some(OldLock { tenants, ..oldest })
 }
 
 impl Facts {
@@ -141,6 +152,7 @@ impl Facts {
             stuck: cluster.stuck_repairs(now),
             corruptions: cluster.corruptions(now).collect(),
             alarms: cluster.alarms(now),
+            oldest_lock: oldest_lock(cluster, now),
         }
     }
 

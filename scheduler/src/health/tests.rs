@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
-use skerry_proto::nodepb::{NodeReport, Share, StoreReport, Usage, Watermark};
+use skerry_proto::nodepb::{NodeReport, OldLock, Share, StoreReport, Usage, Watermark};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId, Ts};
@@ -104,6 +104,19 @@ fn a_hole_and_a_lost_leader_are_faults_once_a_report_is_overdue() {
             ["", "", title]
         );
     }
+}
+
+#[test]
+fn an_old_lock_is_named_for_as_long_as_its_store_reports_it() {
+    let cluster = &mut cluster("");
+    let lock =
+        OldLock { region_id: 2, start_ts: 77, age_ms: 40_000, tenants: vec!["client/a".into()] };
+    let report = StoreReport { oldest_lock: Some(lock), ..leading() };
+    assert_eq!(after(cluster, 1, report), "Warning: A transaction holds an old lock");
+
+    let advice = facts(cluster, 1).verdict().findings.remove(0).advice;
+    assert!(advice.contains("Transaction 77") && advice.contains("client/a"), "{advice}");
+    assert_eq!(after(cluster, 2, leading()), "");
 }
 
 #[test]

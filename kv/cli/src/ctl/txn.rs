@@ -1,9 +1,10 @@
-//! `skerry ctl txn`: gets, puts, deletes and scans transactional pairs. Each command is one transaction.
+//! `skerry ctl txn`: gets, puts, deletes and scans transactional pairs. Each of these is one transaction.
 
 use clap::Subcommand;
 use skerry_client::Client;
 
 use super::answer::Answer;
+use super::locks;
 use super::pairs::{ScanArguments, done, not_found_but, unescaped, values};
 use crate::error::{Error, Result};
 
@@ -34,9 +35,15 @@ pub(super) enum Command {
     },
     /// Print the keys of one snapshot in order, with their values
     Scan(ScanArguments),
+    /// List the transactions that hold locks, the oldest first, or abort one
+    Locks(locks::Arguments),
 }
 
-pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
+pub(super) async fn run(
+    command: Command,
+    client: &Client,
+    schedulers: &[String],
+) -> Result<Answer> {
     match command {
         Command::Get { keys } => {
             let found = client.begin().await?.get_many(unescaped(&keys)).await?;
@@ -63,6 +70,7 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
             client.transaction(async |txn| keys.iter().try_for_each(|key| txn.delete(key))).await?;
             Ok(done())
         }
+        Command::Locks(arguments) => locks::run(arguments, client, schedulers).await,
         Command::Scan(arguments) => {
             let txn = client.begin().await?;
             arguments.run(|scan| txn.stream(scan)).await

@@ -72,6 +72,7 @@ pub mod limits;
 mod listeners;
 pub mod member;
 pub(crate) mod membership;
+mod oldest_lock;
 pub mod opened;
 mod replicas;
 mod report;
@@ -334,6 +335,13 @@ impl Node {
             tokio::spawn(release_idle_cuts(Arc::clone(&self.raw))),
             tokio::spawn(fence_file.run()),
         ];
+
+        if let Link::Ports(listeners) = link {
+            let scopes = listeners.security.scopes();
+            let latest = self.replicas.sources.oldest_lock.clone();
+            let search = oldest_lock::run(Arc::clone(txn), scopes, latest, self.logger.clone());
+            self.tasks.push(tokio::spawn(search));
+        }
     }
 
     /// Starts checking replicas and measuring tenants, and has background work give way to clients.

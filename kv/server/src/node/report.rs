@@ -14,7 +14,7 @@ use skerry_security::Dialer;
 use skerry_storage::storage::Quotas;
 
 use super::generation::Generation;
-use super::{Link, limits};
+use super::{Link, limits, oldest_lock};
 use crate::tasks::scrub::Inconsistent;
 
 /// Tells the scheduler which nodes share a clock.
@@ -52,6 +52,7 @@ pub(super) struct ReportSources {
     pub(super) generation: Arc<Generation>,
     pub(super) inconsistent: Inconsistent,
     pub(super) quotas: Arc<Quotas>,
+    pub(super) oldest_lock: oldest_lock::Latest,
     dialer: Dialer,
 }
 
@@ -69,6 +70,7 @@ impl ReportSources {
             generation: Generation::load(directory),
             inconsistent: Inconsistent::default(),
             quotas: Arc::default(),
+            oldest_lock: Arc::default(),
             dialer,
         }
     }
@@ -87,6 +89,7 @@ impl ReportSources {
             safe_point,
             led_regions: led.map(|region| region.id).collect(),
             inconsistent_regions: ids().filter(|id| inconsistent.contains(id)).collect(),
+            oldest_lock: self.oldest_lock.lock().expect("no holder panics").clone(),
         }
     }
 
@@ -118,6 +121,7 @@ mod tests {
             generation: Generation::load(directory.path()),
             inconsistent: Inconsistent::default(),
             quotas: Arc::default(),
+            oldest_lock: Arc::default(),
             dialer: Dialer::default(),
         };
         for (told, delay_s, believed) in

@@ -187,6 +187,14 @@ impl Leaders {
         }
     }
 
+    /// Returns the regions that may have a stored lock that can commit below `ts`.
+    pub(super) fn locked_below(&self, ts: Ts) -> Vec<RegionId> {
+        let has_old = |locks: &Locks| locks.iter().any(|(_, limit)| *limit < ts);
+        let locked =
+            self.regions.iter().filter(|(_, led)| led.latest.locks.as_ref().is_none_or(has_old));
+        locked.map(|(id, _)| *id).collect()
+    }
+
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
     }

@@ -50,7 +50,7 @@ use self::waiters::Waiters;
 use super::encode_bound;
 use super::error::Result;
 use super::timestamps::concurrency::Concurrency;
-use crate::mvcc::Lock;
+use crate::mvcc::{Key, Lock};
 use crate::planted::planted;
 use crate::storage::{RegionView, RequestContext};
 
@@ -82,6 +82,14 @@ pub struct Hold {
     ts: Ts,
 }
 
+/// The result of [`ResolvedTs::oldest_lock`].
+pub struct OldestLock {
+    pub region_id: RegionId,
+    /// As clients send it.
+    pub key: Bytes,
+    pub start_ts: Ts,
+}
+
 /// A round that awaits confirmation. Only the latest one can finish.
 pub struct Round {
     /// The request to send to each other store.
@@ -99,6 +107,11 @@ impl ResolvedTs {
     ) -> Arc<ResolvedTs> {
         let (state, followers) = Default::default();
         Arc::new(ResolvedTs { store_id, replicas, concurrency, state, followers })
+    }
+
+    /// Returns the timestamp of the latest round.
+    pub fn round_ts(&self) -> Ts {
+        self.state().leaders.now
     }
 
     pub fn replicas(&self) -> &Arc<dyn StoredReplicas> {
@@ -144,6 +157,30 @@ impl ResolvedTs {
             is_valid = cursor.next()?;
         }
         Ok(Some((replica.applied_index, locks)))
+    }
+
+    /// Returns the oldest lock that holds a region of this store's leaders below `ts`. Reads the engine only for
+    /// regions that may have one.
+    pub fn oldest_lock(&self, ts: Ts) -> Result<Option<OldestLock>> {
+        let regions = self.state().leaders.locked_below(ts);
+        let mut oldest: Option<OldestLock> = None;
+        for region_id in regions {
+            let Some(replica) = self.replicas.replica(region_id)? else { continue };
+            let RegionView { view, region, .. } = &replica.view;
+            let (start, end) = data_range(&region.start_key, &region.end_key);
+            let mut cursor = view.cursor(ColumnFamily::Lock, &KeyRange { start, end })?;
+            let mut is_valid = cursor.seek_to_first()?;
+            while is_valid {
+                let lock = Lock::decode(cursor.value())?;
+                let is_older = oldest.as_ref().is_none_or(|known| lock.start_ts < known.start_ts);
+                if is_older && below(&lock).is_some_and(|limit| limit < ts) {
+                    let key = Key::from_engine(cursor.key()).user_key()?;
+                    oldest = Some(OldestLock { region_id, key, start_ts: lock.start_ts });
+                }
+                is_valid = cursor.next()?;
+            }
+        }
+        Ok(oldest)
     }
 
     /// Steps 2 and 3 at a follower.

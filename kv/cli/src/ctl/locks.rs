@@ -1,0 +1,261 @@
+//! `skerry ctl txn locks`: lists the transactions that hold locks, and aborts one. Also finds the key of the lock that
+//! `ctl health` warns of.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use clap::Args;
+use serde_json::{Value, json};
+use skerry_client::grpc::{GrpcOptions, SchedulerClient};
+use skerry_client::{Client, KeyspaceId, Ts};
+use skerry_proto::codec::{keyspace_of, next_prefix};
+use skerry_proto::kvrpcpb::{LockInfo, Op};
+
+use super::answer::{Answer, titled};
+use super::pairs::REGIONS_MAX;
+use crate::error::{Error, Result};
+use crate::security::dialer;
+use crate::text::{escape, escape_briefly, in_json, table, unescape};
+
+/// How long `ctl health` searches for the key of a lock.
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Args)]
+pub(super) struct Arguments {
+    /// With API version 2, only this keyspace; default: all, or DEFAULT with --prefix
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<String>,
+    /// Only the locks on keys with this prefix
+    #[arg(long)]
+    prefix: Option<String>,
+    /// List the transactions of this many start timestamps
+    #[arg(long, default_value_t = 100, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
+    limit: u32,
+    /// List the transactions that began after this timestamp, for the next page
+    #[arg(long, value_name = "START_TS")]
+    after: Option<u64>,
+    /// Roll back this transaction and remove its locks; if it has committed already, complete the commit
+    #[arg(long, value_name = "START_TS", conflicts_with = "after")]
+    abort: Option<u64>,
+    /// The primary key of the transaction to abort, if several have its start timestamp
+    #[arg(long, value_name = "KEY", requires = "abort")]
+    primary: Option<String>,
+}
+
+/// The locks that have the same start timestamp and primary key.
+struct Transaction {
+    first_key: Vec<u8>,
+    locks: u64,
+    pessimistic_locks: u64,
+}
+
+/// By start timestamp, and then by primary key.
+type Transactions = BTreeMap<u64, BTreeMap<Vec<u8>, Transaction>>;
+
+/// The locks between two keys, which have their keyspace prefixes.
+struct Locks {
+    client: Client,
+    start: Bytes,
+    end: Bytes,
+}
+
+pub(super) async fn run(
+    arguments: Arguments,
+    client: &Client,
+    schedulers: &[String],
+) -> Result<Answer> {
+    let mut locks = Locks { client: client.clone(), start: Bytes::new(), end: Bytes::new() };
+    if let Some(name) = &arguments.keyspace {
+        if client.keyspace().is_none() {
+            return Err(Error("only a cluster of API version 2 has keyspaces".into()));
+        }
+        // In any state: the locks of a disabled keyspace still count.
+        let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+        let id = scheduler.keyspace(name).await?.id.and_then(|id| KeyspaceId::try_from(id).ok());
+        let id = id.ok_or_else(|| Error(format!("there is no keyspace {name}")))?;
+        locks.client = client.in_keyspace(Some(id));
+    }
+    if arguments.keyspace.is_some() || arguments.prefix.is_some() {
+        let prefix = unescape(arguments.prefix.as_deref().unwrap_or_default());
+        locks.start = locks.client.txn_keys().wire(&prefix);
+        locks.end = locks.client.txn_keys().wire_end(&next_prefix(&prefix));
+    }
+
+    match arguments.abort {
+        Some(start_ts) => locks.abort(start_ts, arguments.primary.as_deref().map(unescape)).await,
+        None => locks.list(arguments.after, arguments.limit as usize).await,
+    }
+}
+
+/// Adds the key of the oldest lock to a health report that warns of one, if this client may read it. The scheduler
+/// does not know the key.
+pub(super) async fn add_to_health(report: &mut Answer, schedulers: &[String]) {
+    let mut findings = report.json["findings"].as_array().into_iter().flatten();
+    let finding = findings.find(|finding| finding["check"] == "locks");
+    let Some(region_id) = finding.and_then(|finding| finding["regions"][0].as_u64()) else {
+        return;
+    };
+
+    let search = tokio::time::timeout(HEALTH_TIMEOUT, oldest_in_region(region_id, schedulers));
+    if let Ok(Ok(Some((start_ts, key)))) = search.await {
+        report.text += &format!(
+            "\nThe oldest lock is on the key \"{}\", of transaction {start_ts}.\n",
+            escape(&key)
+        );
+        report.json["oldest_lock"] = json!({ "start_ts": start_ts, "key": in_json(&key) });
+    }
+}
+
+/// Returns the start timestamp and the key of a region's oldest lock that changes data.
+async fn oldest_in_region(region_id: u64, schedulers: &[String]) -> Result<Option<(u64, Vec<u8>)>> {
+    let scheduler = Arc::new(SchedulerClient::connect_with(schedulers, dialer()).await?);
+    let mut regions =
+        scheduler.regions(b"", REGIONS_MAX).await?.into_iter().filter_map(|found| found.region);
+    let Some(region) = regions.find(|region| region.id == region_id) else { return Ok(None) };
+
+    let client = Client::over_grpc(scheduler, GrpcOptions::CALLS).await?;
+    let start = client.txn_keys().first_key_from(&region.start_key);
+    let end = client.txn_keys().first_key_from(&region.end_key);
+    let locks = Locks { client, start, end };
+    let oldest = locks.oldest(1, |lock| matches!(lock.lock_type(), Op::Put | Op::Del)).await?;
+    Ok(oldest.first_key_value().and_then(|(start_ts, by_primary)| {
+        Some((*start_ts, locks.user_key(&by_primary.values().next()?.first_key)))
+    }))
+}
+
+impl Locks {
+    /// Reads all locks, and keeps the `wanted` ones of the `limit` lowest start timestamps.
+    async fn oldest(
+        &self,
+        limit: usize,
+        wanted: impl Fn(&LockInfo) -> bool,
+    ) -> Result<Transactions> {
+        let mut transactions = Transactions::new();
+        let mut next = Some(self.start.clone());
+        while let Some(start) = next {
+            let (page, rest) = self.client.scan_locks(start, self.end.clone()).await?;
+            for lock in page.into_iter().filter(&wanted) {
+                let by_primary = transactions.entry(lock.lock_version).or_default();
+                let new =
+                    || Transaction { first_key: lock.key.to_vec(), locks: 0, pessimistic_locks: 0 };
+                let transaction = by_primary.entry(lock.primary_lock.to_vec()).or_insert_with(new);
+                transaction.locks += 1;
+                transaction.pessimistic_locks += u64::from(lock.lock_type() == Op::PessimisticLock);
+                if transactions.len() > limit {
+                    transactions.pop_last();
+                }
+            }
+            next = rest;
+        }
+        Ok(transactions)
+    }
+
+    async fn list(&self, after: Option<u64>, limit: usize) -> Result<Answer> {
+        // One more shows whether there is a next page.
+        let mut transactions =
+            self.oldest(limit + 1, |lock| Some(lock.lock_version) > after).await?;
+        let mut next_after = None;
+        if transactions.len() > limit {
+            transactions.pop_last();
+            next_after = transactions.keys().next_back().copied();
+        }
+
+        let now_ms = self.client.timestamp().await?.physical_ms();
+        let mut rows = vec![titled(&[
+            "start ts",
+            "age",
+            "locks",
+            "pessimistic",
+            "keyspace id",
+            "first key",
+            "primary key",
+        ])];
+        let mut listed: Vec<Value> = Vec::new();
+        for (start_ts, by_primary) in transactions {
+            let age_seconds = now_ms.saturating_sub(Ts::from(start_ts).physical_ms()) / 1_000;
+            for (primary, transaction) in by_primary {
+                let keyspace_id = self.keyspace(&transaction.first_key).map(|id| id.get());
+                let first_key = self.user_key(&transaction.first_key);
+                let primary = self.user_key(&primary);
+                rows.push(vec![
+                    start_ts.to_string(),
+                    format!("{age_seconds} s"),
+                    transaction.locks.to_string(),
+                    transaction.pessimistic_locks.to_string(),
+                    keyspace_id.map_or_else(|| "-".to_string(), |id| id.to_string()),
+                    escape_briefly(&first_key),
+                    escape_briefly(&primary),
+                ]);
+                listed.push(json!({
+                    "start_ts": start_ts,
+                    "age_seconds": age_seconds,
+                    "locks": transaction.locks,
+                    "pessimistic_locks": transaction.pessimistic_locks,
+                    "keyspace_id": keyspace_id,
+                    "first_key": in_json(&first_key),
+                    "primary_key": in_json(&primary),
+                }));
+            }
+        }
+
+        let mut text =
+            if listed.is_empty() { "there are no locks\n".to_string() } else { table(&rows) };
+        text.extend(next_after.map(|ts| format!("There are more: add --after {ts}\n")));
+        Ok(Answer { text, json: json!({ "transactions": listed, "next_after": next_after }) })
+    }
+
+    async fn abort(&self, start_ts: u64, primary: Option<Vec<u8>>) -> Result<Answer> {
+        let is_named = |lock: &LockInfo| {
+            lock.lock_version == start_ts
+                && primary.as_ref().is_none_or(|key| *key == self.user_key(&lock.primary_lock))
+        };
+        let mut by_primary = self.oldest(1, is_named).await?.remove(&start_ts).unwrap_or_default();
+        let Some((primary, transaction)) = by_primary.pop_first() else {
+            return Err(Error(format!(
+                "transaction {start_ts} has no locks; `skerry ctl txn locks` lists all"
+            )));
+        };
+        // A limited client can lock its own keys under the start timestamp of another's transaction.
+        if !by_primary.is_empty() {
+            return Err(Error(format!(
+                "several transactions began at {start_ts}; choose one with --primary or --keyspace"
+            )));
+        }
+
+        let mut commit_ts = None;
+        let mut count = 0;
+        let mut next = Some(self.start.clone());
+        while let Some(start) = next {
+            let (mut page, rest) = self.client.scan_locks(start, self.end.clone()).await?;
+            page.retain(|lock| lock.lock_version == start_ts && lock.primary_lock == primary);
+            if !page.is_empty() {
+                commit_ts = commit_ts.or(self.client.abort_locks(&page).await?.map(Ts::get));
+                count += page.len();
+            }
+            next = rest;
+        }
+
+        let outcome = match commit_ts {
+            Some(commit_ts) => format!("had committed at {commit_ts}"),
+            None if count == 0 => "has ended by itself".to_string(),
+            None if transaction.locks == transaction.pessimistic_locks => {
+                "has lost its pessimistic locks".to_string()
+            }
+            None => "is rolled back".to_string(),
+        };
+        Ok(Answer {
+            text: format!("transaction {start_ts} {outcome}; resolved {count} locks\n"),
+            json: json!({ "start_ts": start_ts, "commit_ts": commit_ts, "resolved_locks": count }),
+        })
+    }
+
+    fn keyspace(&self, wire_key: &[u8]) -> Option<KeyspaceId> {
+        self.client.keyspace().and(keyspace_of(wire_key))
+    }
+
+    fn user_key(&self, wire_key: &[u8]) -> Vec<u8> {
+        self.client.in_keyspace(self.keyspace(wire_key)).txn_keys().user(wire_key)
+    }
+}
