@@ -5,6 +5,7 @@ mod bulk;
 mod empty_key;
 mod incremental;
 mod load;
+mod locks;
 mod log;
 mod mishaps;
 mod moments;
