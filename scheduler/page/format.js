@@ -5,6 +5,8 @@ const ROUNDED = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 });
 const TIME = new Intl.DateTimeFormat("en", {
   month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", second: "2-digit", hourCycle: "h23",
 });
+/** Formatting a later time throws. */
+const LATEST_MS = 8.64e15;
 
 export const count = (number) => NUMBER.format(number);
 
@@ -31,7 +33,7 @@ export function seconds(number) {
 export const ago = (thenMs, nowMs) => `${seconds((nowMs - thenMs) / 1000)} ago`;
 
 /** In the time zone of the browser. */
-export const dateAndTime = (ms) => TIME.format(ms);
+export const dateAndTime = (ms) => TIME.format(Math.min(ms, LATEST_MS));
 
 export const capitalised = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 

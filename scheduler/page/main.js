@@ -3,6 +3,7 @@
 import { byId, h, patch } from "./dom.js";
 import { copy, useCtlFlags } from "./parts.js";
 import { activity, chosen } from "./sections/activity.js";
+import { backups } from "./sections/backups.js";
 import { balancers } from "./sections/balancers.js";
 import { collection } from "./sections/collection.js";
 import { events } from "./sections/events.js";
@@ -18,7 +19,8 @@ import { Strip } from "./strip/strip.js";
 
 /** The sections below the strip, in order. Each is `{ id, title, isWide, controls(data), render(data) }`. */
 const SECTIONS = [
-  stores, activity, machines, operators, balancers, events, members, hotKeys, slowRequests, collection, tenants,
+  stores, activity, machines, backups, operators, balancers, events, members, hotKeys, slowRequests, collection,
+  tenants,
 ];
 
 const POLL_MS = 1000;

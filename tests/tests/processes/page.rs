@@ -2,11 +2,13 @@
 //!
 //! * `page/tour.rs` follows `docs/start/tour.md`: regions split, leaders move, a store joins and dies.
 //! * `page/group.rs` watches through a follower while schedulers die, and attacks it from another site.
+//! * `page/backups.rs` schedules backups, and leaves a restore unfinished.
 //! * `page/tls.rs` opens the page of a cluster that requires TLS.
 //! * `page/scale.rs` measures updates with very many regions.
 //!
 //! `page/reader.js` reads the page as a person would: from its text and its pixels, never from its JSON.
 
+mod backups;
 mod group;
 mod scale;
 mod tls;

@@ -33,6 +33,7 @@ const FILES: &[(&str, &str)] = files![
     "strip/strip.js",
     "strip/view.js",
     "sections/activity.js",
+    "sections/backups.js",
     "sections/balancers.js",
     "sections/collection.js",
     "sections/events.js",

@@ -17,6 +17,7 @@
 //!
 //! What it does not do: change anything, or keep its shapes stable between versions. Scripts should use `/pd/api/v1`.
 
+mod backups;
 mod commands;
 pub(crate) mod files;
 mod overview;

@@ -11,11 +11,11 @@ use skerry_proto::metapb::DiskUsage;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::Ts;
 
-use super::commands;
 use super::shapes::{
     Activity, BalancerRow, BarrierRow, Collection, HotKeyRow, MachineRow, MemberRow, Operators,
     Overview, SlowRow, StoreRow, Tenants, Usage,
 };
+use super::{backups, commands};
 use crate::api::handler::{Api, Refusal, compact, sorted};
 use crate::api::input::{Parameters, refused, store_id};
 use crate::api::nodes::Node;
@@ -89,6 +89,7 @@ pub(super) async fn overview(State(api): State<Api>) -> Result<Response, Refusal
             },
             members: api.leader_state.members(&api.address).iter().map(member).collect(),
             collection: facts.collection.as_ref().map(|it| collection(it, facts.now)),
+            backups: backups::section(&facts.backups, facts.now.wall_ms),
         }))
     })
     .await

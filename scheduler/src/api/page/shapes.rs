@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::api::shapes::{EndedShape, OperatorShape};
+use crate::api::shapes::{EndedShape, LagShape, OperatorShape, RecoveryPointShape};
 use crate::cluster::quotas::TenantUsage;
 use crate::cluster::watches::NamedWatch;
 use crate::health::{Command, Finding};
@@ -29,6 +29,7 @@ pub struct Overview {
     pub tenants: Tenants,
     pub members: Vec<MemberRow>,
     pub collection: Option<Collection>,
+    pub backups: Backups,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -131,6 +132,54 @@ pub struct Collection {
 pub struct BarrierRow {
     pub name: String,
     pub at_ms: Option<u64>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Backups {
+    pub schedule: Option<BackupSchedule>,
+    /// Set if and only if there is a schedule.
+    pub window: Option<RestorableWindow>,
+    pub standby: Option<LagShape>,
+    /// The id of the cluster that has taken this one's place. A string, because JavaScript would round the number.
+    pub replaced_by: Option<String>,
+    /// Of all unfinished restores, listed or not.
+    pub restore_count: usize,
+    /// The most recently active first.
+    pub restores: Vec<RestoreRow>,
+    pub command: Command,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupSchedule {
+    pub url: String,
+    pub interval_seconds: u64,
+    pub keep_seconds: Option<u64>,
+    pub last_backup_ms: Option<u64>,
+    /// Why the last attempt failed.
+    pub error: Option<String>,
+    /// Why this cluster may not write to the location.
+    pub refusal: Option<String>,
+    pub log: Option<LagShape>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestorableWindow {
+    pub oldest_backup_ms: Option<u64>,
+    pub recovery_point: RecoveryPointShape,
+    pub damage: Option<String>,
+    /// Why the last inspection failed.
+    pub error: Option<String>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreRow {
+    pub description: String,
+    pub is_running: bool,
+    pub updated_ms: u64,
 }
 
 /// The requests of the last hour. Keys are included only on request.
