@@ -444,6 +444,10 @@ fn writes(changes: &[Change]) -> String {
         Change::Barrier(name, _) => format!("barrier {}", name.name),
         Change::BarrierGone(name) => format!("-barrier {}", name.name),
         Change::Keyspace(keyspace) => format!("keyspace {}", keyspace.name),
+        Change::Record(record) => match record.encode() {
+            (name, serde_json::Value::Null) => format!("-record {name}"),
+            (name, _) => format!("record {name}"),
+        },
         Change::EtcdKey(pair) => format!("etcd {}", pair.key.escape_ascii()),
         Change::EtcdKeyGone(key) => format!("-etcd {}", key.escape_ascii()),
         Change::EtcdRevision(revision) => format!("etcd revision {revision}"),
@@ -575,14 +579,18 @@ fn parse_peer(text: &str) -> Peer {
     Peer { id: number(id), store_id: number(store), role: role.into() }
 }
 
+mod backups;
 mod collection;
 mod coverage;
 mod etcd_tenants;
 mod extremes;
+mod fixture;
 mod invariants;
 mod merges;
 mod model;
+mod ownership;
 mod placement;
+mod records;
 mod rules;
 mod splits;
 mod world;

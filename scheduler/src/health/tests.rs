@@ -10,13 +10,14 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, StoreId, Ts};
 use skerry_raftstore::engine::format;
 
-use super::backup_log::{STANDBY_KEY, Standby};
 use super::{Facts, Survey};
 use crate::cluster::Cluster;
 use crate::config::SchedulerConfig;
 use crate::gc::Report;
 use crate::persist::Change;
+use crate::state::backup::Standby;
 use crate::state::moment::Moment;
+use crate::state::records::Record;
 
 const STORE: StoreId = StoreId::new(1);
 
@@ -288,8 +289,8 @@ fn a_quota_is_compared_with_the_sum_of_all_stores_and_estimates_for_silent_ones(
         assert_eq!(titles(&facts(&cluster, 2)), if state.is_empty() { "" } else { &title });
     }
     for (writer, is_enforced) in [(7, false), (0, true)] {
-        let standby: Standby = Standby { writer, ..Standby::default() };
-        cluster.install(cluster.etcd_put_json(STANDBY_KEY.into(), &standby).changes, at(2));
+        let standby = Standby { writer, ..Standby::default() };
+        cluster.install(vec![Change::Record(Record::Standby(Some(standby)))], at(2));
         assert_eq!(is_over(&cluster, 2), Some(is_enforced));
     }
     for bytes in [30, 70] {

@@ -5,7 +5,8 @@ use skerry_proto::etcdserverpb::RangeRequest;
 
 use super::harness::{Served, region, within_patience};
 use super::http::{ask, send, tell};
-use crate::cluster::etcd::save_events;
+use crate::cluster::Decision;
+use crate::state::records::Record;
 
 async fn get(served: &Served, path: &str) -> Value {
     let (status, body) = ask(served, "GET", path).await;
@@ -96,10 +97,11 @@ async fn a_history_needs_a_known_span_and_a_number_for_its_store() {
 #[tokio::test]
 async fn clients_do_not_see_the_events_among_their_etcd_keys() {
     let served = with_two_regions().await;
-    let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
-    let seen = || served.leader_state.cluster().etcd_range(&all).expect("a range");
-    let (before, log) = (seen(), r#"{"events":[{"text":"about a tenant"}]}"#);
-    served.leader_state.decide(|_, _| Ok(save_events(log.into()))).await.expect("it leads");
+    let log = serde_json::from_str(r#"{"events":[{"text":"about a tenant"}]}"#).expect("a log");
+    let save = Decision::saving(Record::Events(log));
+    served.leader_state.decide(|_, _| Ok(save)).await.expect("it leads");
     assert_eq!(get(&served, "/pd/api/v1/events").await[0]["text"], "about a tenant");
-    assert_eq!(seen(), before);
+
+    let request = RangeRequest { key: "/skerry/events".into(), ..RangeRequest::default() };
+    assert!(served.leader_state.cluster().etcd_range(&request).is_err());
 }

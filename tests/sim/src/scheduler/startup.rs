@@ -211,7 +211,8 @@ impl World {
     /// Checks the alarms after a heartbeat, and disarms them.
     fn check_alarms(&mut self) -> Result<(), Broken> {
         let is_old_copy = std::mem::take(&mut self.scheduler.startup.is_old_copy);
-        let Decision { answer: alarms, changes } = self.scheduler.cluster.disarm();
+        let now = self.scheduler.by_the_clock(self.now);
+        let Decision { answer: alarms, changes } = self.scheduler.cluster.disarm(now);
         if is_old_copy {
             self.scheduler.install(changes);
         }

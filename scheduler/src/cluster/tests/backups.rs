@@ -1,0 +1,118 @@
+//! The conditions of the calls that change the records of backups, restores and standbys.
+
+use super::fixture::{Fixture, at};
+use crate::cluster::backups::BackupChange;
+use crate::state::backup::{
+    LogStatus, RecoveryWindow, Replaced, RestoreRecord, STANDBY_RESTORE, Schedule, Standby, Status,
+};
+
+fn set_schedule(url: &str) -> BackupChange {
+    BackupChange::SetSchedule(Schedule {
+        url: url.into(),
+        interval_seconds: 60,
+        has_log: true,
+        ..Schedule::default()
+    })
+}
+
+fn standby(writer: u64, version: u64) -> Standby {
+    Standby { writer, version, ..Standby::default() }
+}
+
+fn save_restore(name: &str) -> BackupChange {
+    let record = RestoreRecord {
+        source: "/backups".into(),
+        moment: Some((3, 9)),
+        ..RestoreRecord::default()
+    };
+    BackupChange::SaveRestore { name: name.into(), record }
+}
+
+#[test]
+fn only_reports_about_the_scheduled_location_are_saved() {
+    let mut fixture = Fixture::new();
+    fixture.change(set_schedule("new"));
+
+    for (url, is_applied) in [("old", false), ("new", true)] {
+        for change in [
+            BackupChange::SaveStatus(Status { url: url.into(), ..Status::default() }),
+            BackupChange::SaveLog(LogStatus { url: url.into(), ..LogStatus::default() }),
+            BackupChange::SaveWindow(RecoveryWindow {
+                url: url.into(),
+                ..RecoveryWindow::default()
+            }),
+            BackupChange::MarkReplaced(Replaced { url: url.into(), by_cluster_id: 8 }),
+        ] {
+            assert_eq!(fixture.change(change.clone()), is_applied, "{change:?}");
+        }
+    }
+    assert!(!fixture.change(BackupChange::ForgetLog), "the log is running");
+
+    fixture.change(BackupChange::StopSchedule);
+    assert_eq!(fixture.cluster.backup_state().status, None);
+    assert!(fixture.change(BackupChange::ForgetLog));
+    assert!(!fixture.cluster.backup_state().has_stopped_log);
+}
+
+#[test]
+fn allowing_writes_ends_only_the_schedule_of_the_promoted_location() {
+    for (url, is_kept) in [("promoted", false), ("other", true)] {
+        let mut fixture = Fixture::new();
+        fixture.change(set_schedule("promoted"));
+        assert!(!fixture.change(BackupChange::AllowWrites));
+
+        fixture.change(BackupChange::MarkReplaced(Replaced {
+            url: "promoted".into(),
+            by_cluster_id: 8,
+        }));
+        fixture.change(set_schedule(url));
+        assert!(fixture.cluster.is_replaced());
+
+        assert!(fixture.change(BackupChange::AllowWrites));
+        assert!(!fixture.cluster.is_replaced());
+        assert_eq!(fixture.cluster.backup_state().schedule.is_some(), is_kept);
+    }
+}
+
+#[test]
+fn only_the_present_writer_changes_a_standby() {
+    let take_over =
+        |previous, writer| BackupChange::TakeOverStandby { previous, standby: standby(writer, 0) };
+    let mut fixture = Fixture::new();
+    assert!(fixture.change(take_over(None, 1)));
+    assert!(fixture.change(take_over(None, 1)), "the response was lost");
+    assert!(fixture.cluster.change_backups(set_schedule("own"), at(0)).is_err());
+
+    assert!(fixture.change(BackupChange::SaveStandby(standby(1, 2))));
+    assert!(!fixture.change(BackupChange::SaveStandby(standby(1, 1))), "it was delayed");
+    assert!(!fixture.change(take_over(Some((1, 0)), 2)), "it has read an earlier version");
+
+    assert!(fixture.change(take_over(Some((1, 2)), 2)));
+    assert!(!fixture.change(BackupChange::SaveStandby(standby(1, 3))));
+    assert!(!fixture.change(BackupChange::EndStandby { writer: 1 }));
+
+    assert!(fixture.change(BackupChange::EndStandby { writer: 2 }));
+    assert!(!fixture.change(BackupChange::SaveStandby(standby(2, 1))));
+    assert_eq!(fixture.cluster.standby_writer(), 0);
+}
+
+#[test]
+fn an_interrupted_restore_is_an_alarm_until_it_ends_or_is_disarmed() {
+    let mut fixture = Fixture::new();
+    fixture.change(save_restore("a"));
+    fixture.change(save_restore(STANDBY_RESTORE));
+    assert!(fixture.cluster.alarms(at(29)).is_empty(), "it may be running");
+
+    let alarms = fixture.cluster.alarms(at(30));
+    assert_eq!(alarms.len(), 1);
+    assert_eq!(alarms[0].title, "The restore of backup 3 from /backups was interrupted");
+
+    assert_eq!(fixture.decide(|cluster| Ok(cluster.disarm(at(30)))).unwrap(), alarms);
+    assert!(fixture.cluster.alarms(at(30)).is_empty());
+    assert!(fixture.cluster.backup_state().restores.contains_key("a"), "it can be resumed");
+
+    fixture.change(save_restore("a"));
+    assert_eq!(fixture.cluster.alarms(at(30)), alarms, "it was interrupted again");
+    fixture.change(BackupChange::EndRestore { name: "a".into() });
+    assert!(fixture.cluster.alarms(at(30)).is_empty());
+}
