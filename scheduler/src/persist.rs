@@ -43,7 +43,7 @@
 //! | `y` | temporary settings and pauses of balancers, as JSON | when one is set |
 //!
 //! Version 0.1.0 kept the records among the clients' pairs. They become typed rows when they are loaded, and no client
-//! reaches them. Their place on disk has stayed, so that schedulers of both versions can form a group.
+//! changes them. Their place on disk has stayed, so that schedulers of both versions can form a group.
 //!
 //! Numbers are big-endian. A [`Change`] is one row; the cluster decides changes, this file makes them
 //! durable, and then the cluster installs them. Start-up installs the same changes, read back.

@@ -33,17 +33,38 @@ const KEYLESS: [&str; 9] = [
     "/pd/api/v1/members/",
 ];
 
+/// Returns what to add to the refusal of a path, if anything.
+type Advice = Arc<dyn Fn(&str) -> Option<String> + Send + Sync>;
+
 /// See the module docs.
 #[derive(Clone)]
 pub struct Guard<S> {
     security: Security,
+    advice: Option<Advice>,
     inner: S,
 }
 
 impl Security {
     /// Returns the layer for a server whose connections come from [`Security::accept`].
     pub fn guard(&self) -> Guard<()> {
-        Guard { security: self.clone(), inner: () }
+        Guard { security: self.clone(), advice: None, inner: () }
+    }
+}
+
+impl<S> Guard<S> {
+    /// Adds the text that `advice` returns for a path to each refusal of that path by role.
+    pub fn with_advice(
+        self,
+        advice: impl Fn(&str) -> Option<String> + Send + Sync + 'static,
+    ) -> Guard<S> {
+        Guard { advice: Some(Arc::new(advice)), ..self }
+    }
+
+    fn add_advice(&self, status: Status, path: &str) -> Status {
+        match self.advice.as_ref().and_then(|advice| advice(path)) {
+            Some(advice) => Status::new(status.code(), format!("{} ({advice})", status.message())),
+            None => status,
+        }
     }
 }
 
@@ -51,7 +72,7 @@ impl<S> Layer<S> for Guard<()> {
     type Service = Guard<S>;
 
     fn layer(&self, inner: S) -> Guard<S> {
-        Guard { security: self.security.clone(), inner }
+        Guard { security: self.security.clone(), advice: self.advice.clone(), inner }
     }
 }
 
@@ -84,6 +105,7 @@ where
         let target = request.uri().path_and_query().map_or(path, |target| target.as_str());
         let access = table::of_request(request.method().as_str(), target);
         let checked = if peer.is_certified() { peer.check(access, path) } else { Ok(()) };
+        let checked = checked.map_err(|status| self.add_advice(status, path));
         match checked {
             Err(status) => Either::Right(ready(Ok(refusal(status, &request))).boxed()),
             Ok(()) if access == Some(Access::Admin) => {

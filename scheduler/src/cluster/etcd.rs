@@ -1,12 +1,14 @@
 //! The clients' etcd keys, plus the special keys where client libraries look for the txn safe points of the cluster
-//! and of each keyspace. Writing such a key requests collection up to its value.
+//! and of each keyspace. Writing such a key requests collection up to its value. `etcd_access.rs` says which keys are
+//! served.
 
+use serde_json::{Value, json};
 use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse, TxnRequest, TxnResponse};
 
 use super::{Cluster, Decision};
 use crate::cluster::etcd_keys::EtcdKeys;
 use crate::gc::Scope;
-use crate::persist::Change;
+use crate::persist::{Change, RECORD_PREFIX};
 use crate::state::moment::Moment;
 use crate::{Error, Result};
 
@@ -23,6 +25,19 @@ impl Cluster {
 
     /// Reads a range.
     pub fn etcd_range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+        if request.range_end.is_empty() && request.key.starts_with(RECORD_PREFIX.as_bytes()) {
+            let mut keys = self.etcd_keys.clone();
+            let record = self.record_for_old_ctl(&request.key);
+            if let Some(value) = record.as_ref().filter(|value| !value.is_null()) {
+                keys.show(request.key.clone(), value.to_string().into());
+            }
+            // Version 0.1.0 has also accepted the keys of clients below this prefix.
+            if record.is_some() || keys.keys().any(|key| key == &request.key[..]) {
+                return keys.range(request);
+            }
+        }
+        self.check_etcd_read(&request.key, &request.range_end)?;
+
         // Every client polls its own key, and there can be thousands of keyspaces.
         let (is_one, own) = (request.range_end.is_empty(), scope_of(&request.key));
         self.etcd_view(|scope| !is_one || own == Some(scope)).range(request)
@@ -30,6 +45,8 @@ impl Cluster {
 
     /// Compares and writes.
     pub fn etcd_txn(&self, request: &TxnRequest, now: Moment) -> Result<Decision<TxnResponse>> {
+        self.check_etcd_txn(request)?;
+
         let (answer, written) = self.etcd_view(|_| true).txn(request)?;
         let (mut changes, mut has_advanced) = (Vec::with_capacity(written.len()), false);
         for change in written {
@@ -53,8 +70,23 @@ impl Cluster {
         Ok(Decision { answer, changes })
     }
 
+    /// Returns the record with this key, if `skerry ctl` of version 0.1.0 reads it. Null means that it is not set.
+    fn record_for_old_ctl(&self, key: &[u8]) -> Option<Value> {
+        let records = &self.records;
+        let value = match str::from_utf8(key).ok()?.strip_prefix(RECORD_PREFIX)? {
+            "backup/schedule" => json!(records.backup_schedule),
+            "backup/status" => json!(records.backup_status),
+            "backup/log" => json!(records.backup_log),
+            "backup/standby" => json!(records.standby),
+            name => json!(records.restores.get(name.strip_prefix("restore/")?)),
+        };
+        Some(value)
+    }
+
     fn etcd_view(&self, is_wanted: impl Fn(Scope) -> bool) -> EtcdKeys {
-        let (mut keys, marks) = (self.etcd_keys.clone(), &self.collection.marks);
+        // A record of a newer release is loaded as a pair.
+        let mut keys = self.etcd_keys.without_prefix(RECORD_PREFIX);
+        let marks = &self.collection.marks;
         let keyspaces = self.has_keyspaces().then(|| self.keyspaces.living()).into_iter().flatten();
         for scope in keyspaces.map(Some).chain([None]).filter(|scope| is_wanted(*scope)) {
             let safe_point = scope.map_or(marks.txn(), |id| marks.points(id).txn);

@@ -51,6 +51,17 @@ impl EtcdKeys {
         self.revision = self.revision.max(revision);
     }
 
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &[u8]> {
+        self.pairs.keys().map(|key| &key[..])
+    }
+
+    /// Returns a copy without the pairs below `prefix`.
+    pub(crate) fn without_prefix(&self, prefix: &str) -> EtcdKeys {
+        let mut copy = self.clone();
+        copy.pairs.retain(|key, _| !key.starts_with(prefix.as_bytes()));
+        copy
+    }
+
     /// Overlays a pair that is stored elsewhere.
     pub(crate) fn show(&mut self, key: Bytes, value: Bytes) {
         self.shown += 1;

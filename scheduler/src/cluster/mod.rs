@@ -79,6 +79,7 @@ pub(crate) mod control;
 pub mod corruption;
 mod decision;
 pub(crate) mod etcd;
+mod etcd_access;
 pub(crate) mod etcd_keys;
 pub mod etcd_tenants;
 pub(crate) mod explain;

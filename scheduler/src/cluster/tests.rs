@@ -582,6 +582,7 @@ fn parse_peer(text: &str) -> Peer {
 mod backups;
 mod collection;
 mod coverage;
+mod etcd_access;
 mod etcd_tenants;
 mod extremes;
 mod fixture;

@@ -44,7 +44,10 @@ pub(super) const CHECKS: [Check; 14] = [
     ("schedulers", schedulers),
     ("clocks", clocks),
     ("backups", |facts| {
-        backups::findings(&facts.backups, facts.leading_since_ms, facts.now.wall_ms)
+        let mut findings =
+            backups::findings(&facts.backups, facts.leading_since_ms, facts.now.wall_ms);
+        findings.extend(foreign_etcd_keys(facts));
+        findings
     }),
     ("certificates", certificates),
     ("gc", |facts| Vec::from_iter(collection(facts))),
@@ -220,6 +223,20 @@ fn old_lock(facts: &Facts) -> Option<Finding> {
         regions: vec![lock.region_id],
         ..finding.with(command("List the locks", "txn locks"))
     })
+}
+
+fn foreign_etcd_keys(facts: &Facts) -> Option<Finding> {
+    let count = facts.foreign_etcd_keys;
+    if count == 0 {
+        return None;
+    }
+
+    let title = "The scheduler holds etcd keys that are in no backup";
+    let advice = format!(
+        "An etcd client has written to the scheduler's port (keys: {count}). Copy its keys to the etcd port of a \
+         store, usually 20200. When you have checked the copy, delete them at the scheduler's port."
+    );
+    Some(Finding::new(Level::Warning, title, advice).of("etcd-keys"))
 }
 
 fn certificates(facts: &Facts) -> Vec<Finding> {

@@ -110,6 +110,7 @@ pub struct Facts {
     corruptions: Vec<Corruption>,
     alarms: Vec<Alarm>,
     oldest_lock: Option<OldLock>,
+    foreign_etcd_keys: usize,
 }
 
 /// Returns the oldest lock that a responding store reports, with its tenants named for operators.
@@ -153,6 +154,7 @@ impl Facts {
             corruptions: cluster.corruptions(now).collect(),
             alarms: cluster.alarms(now),
             oldest_lock: oldest_lock(cluster, now),
+            foreign_etcd_keys: cluster.foreign_etcd_keys().count(),
         }
     }
 

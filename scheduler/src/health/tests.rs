@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
 use skerry_proto::nodepb::{NodeReport, OldLock, Share, StoreReport, Usage, Watermark};
@@ -340,4 +341,20 @@ fn the_names_of_watches_are_plain_and_few() {
     for (name, checkpoint) in [("0", Some(2)), ("0", None), ("new", Some(2))] {
         assert!(set_watch(cluster, name, checkpoint, 2));
     }
+}
+
+#[test]
+fn foreign_etcd_keys_are_a_warning_until_they_are_deleted() {
+    let cluster = &mut cluster("");
+    for key in ["/tidb/note", "/config/a"] {
+        let pair = KeyValue { key: key.into(), ..KeyValue::default() };
+        cluster.install(vec![Change::EtcdKey(pair)], at(0));
+    }
+    assert_eq!(
+        after(cluster, 1, leading()),
+        "Warning: The scheduler holds etcd keys that are in no backup"
+    );
+
+    cluster.install(vec![Change::EtcdKeyGone("/config/a".into())], at(1));
+    assert_eq!(after(cluster, 1, leading()), "");
 }

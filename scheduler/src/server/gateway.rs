@@ -25,6 +25,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use http_body_util::{BodyExt as _, BodyStream, Full, StreamBody};
+use skerry_proto::etcd::is_etcd_call;
 use skerry_proto::etcdpb::tenants_server::TenantsServer;
 use skerry_proto::etcdserverpb::cluster_server::ClusterServer;
 use skerry_proto::etcdserverpb::kv_server::KvServer;
@@ -179,8 +180,15 @@ impl Gateway {
     {
         let request_bytes_max = self.config.request_size_max.length().min(CLIENT_REQUEST_BYTES_MAX);
         let admission = Admission::new(request_bytes_max, BUDGET_BYTES, "the scheduler's 128 MiB");
+
+        // A bare refusal by role would invite the user of an etcd client to try the admin's certificate.
+        let gateway = Arc::clone(self);
+        let guard = self.security.guard().with_advice(move |path| {
+            is_etcd_call(path).then(|| etcd_compat::advice(gateway.leader_state().as_deref()))
+        });
+
         let server = Server::builder()
-            .layer(self.security.guard())
+            .layer(guard)
             .layer(admission.layer())
             .accept_http1(true)
             .max_concurrent_streams(self.config.requests_per_connection_max)

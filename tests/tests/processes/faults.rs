@@ -4,6 +4,7 @@
 mod clocks;
 mod old_copies;
 mod verdict;
+mod wrong_port;
 
 use std::net::SocketAddr;
 

@@ -32,7 +32,6 @@ use super::endpoint::endpoint;
 use crate::error::{Error, Result};
 use crate::status::describe;
 
-mod etcd;
 mod fence;
 mod leader;
 

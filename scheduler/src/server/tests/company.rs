@@ -54,18 +54,18 @@ async fn clients_read_and_write_the_safe_point_among_keys_of_their_own() {
         ..PutRequest::default()
     };
     etcd.put(put(SAVED_SAFE_POINT, "77")).await.expect("it is raised");
-    etcd.put(put("/note", "mine")).await.expect("it is kept");
+    etcd.put(put("/tidb/note", "mine")).await.expect("it is kept");
     assert_eq!(read(&mut etcd, SAVED_SAFE_POINT).await.kvs[0].value, "77");
-    assert_eq!(read(&mut etcd, "/note").await.kvs[0].value, "mine");
+    assert_eq!(read(&mut etcd, "/tidb/note").await.kvs[0].value, "mine");
     let state = GetGcStateRequest { header: served.header(), ..GetGcStateRequest::default() };
     let state = served.client().await.get_gc_state(state).await.expect("a state").into_inner();
     assert_eq!(state.gc_state.expect("always").txn_safe_point, 77);
     let refused = etcd.put(put(SAVED_SAFE_POINT, "soon")).await.expect_err("that is no number");
     assert!(refused.message().contains("decimal"), "{refused:?}");
 
-    let gone = DeleteRangeRequest { key: "/note".into(), ..DeleteRangeRequest::default() };
+    let gone = DeleteRangeRequest { key: "/tidb/note".into(), ..DeleteRangeRequest::default() };
     assert_eq!(etcd.delete_range(gone).await.expect("it goes").into_inner().deleted, 1);
-    let left = read(&mut etcd, "/note").await;
+    let left = read(&mut etcd, "/tidb/note").await;
     assert_eq!((left.count, left.header.expect("always").revision), (0, 4));
 }
 

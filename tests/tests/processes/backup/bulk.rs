@@ -2,8 +2,6 @@
 
 use skerry_client::grpc::SchedulerClient;
 use skerry_proto::codec::decode_bytes;
-use skerry_proto::etcdserverpb::RangeRequest;
-use skerry_proto::etcdserverpb::kv_client::KvClient;
 use skerry_tests::client::{self, http};
 use skerry_tests::s3::{BUCKET, S3};
 use skerry_tests::wait::until;
@@ -19,20 +17,10 @@ fn ingested_tables(process: &Process) -> u64 {
 /// Runs a command slowly, and kills it once it has saved some progress.
 fn interrupt(at: SocketAddr, words: &str) {
     let process = command(at, &format!("{words} --rate 1")).start_until("");
-    let saved = async || {
-        let request = RangeRequest {
-            key: "/skerry/restore/".into(),
-            range_end: "/skerry/restore0".into(),
-            ..Default::default()
-        };
-        let pair =
-            KvClient::new(client::channel(at)).range(request).await.ok()?.into_inner().kvs.pop()?;
-        serde_json::from_slice::<Value>(&pair.value).ok()?["checkpoint"]["done"]
-            .as_u64()
-            .filter(|done| *done > 0)
-    };
-    tokio::task::block_in_place(|| {
-        until("it has a checkpoint", || tokio::runtime::Handle::current().block_on(saved()))
+    until("it has a checkpoint", || {
+        let state: Value = serde_json::from_str(&http(at, "GET", "/pd/api/v1/backup").1).ok()?;
+        let has_progress = |restore: &Value| restore["checkpoint"]["done"].as_u64() > Some(0);
+        state["restores"].as_object()?.values().any(has_progress).then_some(())
     });
     process.kill();
 }

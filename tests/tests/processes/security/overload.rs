@@ -263,12 +263,12 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
     cluster.until_schedulers_healthy();
     let mut friend = KvClient::new(client::channel(cluster.scheduler(1).scheduler_address()));
     let put = etcdserverpb::PutRequest {
-        key: "k".into(),
+        key: "/tidb/k".into(),
         value: vec![7; 60_000].into(),
         ..Default::default()
     };
     friend.put(put).await.expect("a put");
-    let range = etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() };
+    let range = etcdserverpb::RangeRequest { key: "/tidb/k".into(), ..Default::default() };
     let deaf = endpoint(&cluster.scheduler(1).scheduler_address().to_string())
         .expect("an address")
         .initial_stream_window_size(0)
