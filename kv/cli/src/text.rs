@@ -83,12 +83,15 @@ fn digit(byte: u8) -> Option<u8> {
     char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
 }
 
+/// No cell is padded beyond this. `format!` panics at a width above 65,535.
+const COLUMN_WIDTH_MAX: usize = 1_000;
+
 /// Formats rows with aligned columns. The first row is the heading.
 pub fn table(rows: &[Vec<String>]) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| {
         let cells = rows.iter().filter_map(|row| row.get(column));
-        cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
+        cells.map(|cell| cell.chars().count()).max().unwrap_or(0).min(COLUMN_WIDTH_MAX)
     };
     let widths: Vec<usize> = (0..columns).map(width).collect();
     let mut text = String::new();
@@ -148,5 +151,11 @@ mod tests {
     fn columns_stand_under_each_other() {
         let row = |cells: [&str; 2]| cells.map(String::from).to_vec();
         assert_eq!(table(&[row(["id", "name"]), row(["10", ""])]), "id  name\n10\n");
+    }
+
+    #[test]
+    fn a_huge_cell_is_printed_in_full() {
+        let name = "x".repeat(1 << 20);
+        assert_eq!(table(&[vec![name.clone(), "7".to_string()]]), format!("{name}  7\n"));
     }
 }

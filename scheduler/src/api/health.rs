@@ -66,8 +66,9 @@ async fn alarms(State(api): State<Api>) -> Json<Vec<Alarm>> {
 
 async fn raise_alarm(State(api): State<Api>, body: Bytes) -> Answer<()> {
     let alarm = parsed::<Alarm>(&body)?;
+    api.leader_state.decide(|cluster, _| cluster.report_alarm(&alarm)).await?;
     warn!(api.leader_state.logger, "{}. {}", alarm.title, alarm.advice);
-    Ok(Json(api.leader_state.decide(|cluster, _| Ok(cluster.raise_alarm(&alarm))).await?))
+    Ok(Json(()))
 }
 
 async fn disarm(State(api): State<Api>) -> Answer<Vec<Alarm>> {

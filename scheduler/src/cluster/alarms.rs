@@ -3,12 +3,17 @@
 //!
 //! A restore that was interrupted is an alarm too. That one also ends when the restore is resumed.
 
-use super::{Cluster, Decision};
+use super::{Cluster, Decision, invalid};
+use crate::Result;
 use crate::persist::Change;
 use crate::state::backup::{RestoreRecord, STANDBY_RESTORE};
 use crate::state::moment::Moment;
 pub use crate::state::records::Alarm;
 use crate::state::records::Record;
+
+/// Limits for the alarms that other processes report. Every verdict on health carries all alarms.
+pub(super) const ALARMS_MAX: usize = 256;
+const ALARM_BYTES_MAX: usize = 8 << 10;
 
 impl Cluster {
     pub fn alarms(&self, now: Moment) -> Vec<Alarm> {
@@ -20,6 +25,19 @@ impl Cluster {
                 .to_string(),
         });
         self.records.alarms.values().cloned().chain(of_restores).collect()
+    }
+
+    /// Raises the alarm of another process, within the limits.
+    pub fn report_alarm(&self, alarm: &Alarm) -> Result<Decision<()>> {
+        if alarm.name.len() + alarm.title.len() + alarm.advice.len() > ALARM_BYTES_MAX {
+            return Err(invalid(format!("an alarm has at most {ALARM_BYTES_MAX} bytes")));
+        }
+
+        let alarms = &self.records.alarms;
+        if alarms.len() >= ALARMS_MAX && !alarms.contains_key(&alarm.name) {
+            return Err(invalid(format!("there are {ALARMS_MAX} alarms already")));
+        }
+        Ok(self.raise_alarm(alarm))
     }
 
     pub fn raise_alarm(&self, alarm: &Alarm) -> Decision<()> {

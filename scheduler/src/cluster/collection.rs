@@ -27,6 +27,31 @@ const AHEAD_MAX: Duration = Duration::from_secs(60);
 /// How long after its last request a client counts as driving collection.
 const DRIVES_SECONDS: i64 = 24 * 3_600;
 
+/// The most barriers of one [`BarrierOwner`]. All are in memory, and many calls copy them.
+pub(super) const BARRIERS_MAX: usize = 2_048;
+const BARRIER_NAME_BYTES_MAX: usize = 256;
+
+/// Each has its own limit, so that the barriers of clients cannot stop backups.
+#[derive(PartialEq, Eq)]
+enum BarrierOwner {
+    ScheduledBackup,
+    ManualBackup,
+    Client,
+}
+
+impl BarrierOwner {
+    fn of(name: &BarrierName) -> BarrierOwner {
+        let is_of_cluster = name.scope.is_none() && !name.is_global;
+        if is_of_cluster && name.name.starts_with("scheduled-backup") {
+            BarrierOwner::ScheduledBackup
+        } else if is_of_cluster && name.name.starts_with("backup-") {
+            BarrierOwner::ManualBackup
+        } else {
+            BarrierOwner::Client
+        }
+    }
+}
+
 /// A safe point before and after it was raised.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Advance {
@@ -163,6 +188,7 @@ impl Cluster {
         if name.name.is_empty() || name.name == DRIVER {
             return Err(invalid(format!("a barrier cannot be called {:?}", name.name)));
         }
+        self.check_barrier_limits(&name, now)?;
         if ts < txn || ttl_seconds <= 0 {
             let text = format!(
                 "{}barrier {:?} at {ts} for {ttl_seconds} s: the txn safe point is {txn} already, and the time must \
@@ -174,6 +200,30 @@ impl Cluster {
         }
         let barrier = Barrier::standing(ts, ttl_seconds, now.wall_ms);
         Ok(Decision { answer: barrier, changes: vec![Change::Barrier(name, barrier)] })
+    }
+
+    fn check_barrier_limits(&self, name: &BarrierName, now: Moment) -> Result<()> {
+        // An existing barrier can always be moved, or it would hold back collection.
+        let marks = &self.collection.marks;
+        if marks.barrier(name, now.wall_ms).is_some() {
+            return Ok(());
+        }
+        if name.name.len() > BARRIER_NAME_BYTES_MAX {
+            return Err(invalid(format!(
+                "the name of a barrier or service has at most {BARRIER_NAME_BYTES_MAX} bytes"
+            )));
+        }
+
+        let owner = BarrierOwner::of(name);
+        let others = marks
+            .barriers(now.wall_ms)
+            .filter(|(other, _)| other.name != DRIVER && BarrierOwner::of(other) == owner);
+        if others.count() >= BARRIERS_MAX {
+            return Err(invalid(format!(
+                "there are {BARRIERS_MAX} barriers already; `skerry ctl gc status` lists them"
+            )));
+        }
+        Ok(())
     }
 
     /// Deletes a barrier, and returns it if it was active.
@@ -216,7 +266,7 @@ impl Cluster {
         } else if ttl_seconds <= 0 {
             let name = BarrierName::within(scope, name);
             marks.remove_barrier(&name);
-            changes.push(Change::BarrierGone(name));
+            changes = self.delete_barrier(name, now)?.changes;
         } else if ts >= marks.txn() {
             let Decision { answer, changes: put_up } =
                 self.set_barrier(BarrierName::within(scope, name), ts, ttl_seconds, now)?;

@@ -587,6 +587,7 @@ mod etcd_tenants;
 mod extremes;
 mod fixture;
 mod invariants;
+mod limits;
 mod merges;
 mod model;
 mod ownership;
