@@ -35,6 +35,7 @@ mod events;
 mod gauge;
 mod gc;
 mod health;
+mod keyspace;
 mod locks;
 mod members;
 mod named;
@@ -96,6 +97,9 @@ enum Command {
     /// Inspect and control garbage collection of old transaction versions
     #[command(subcommand)]
     Gc(gc::Command),
+    /// List, rename and enable keyspaces
+    #[command(subcommand)]
+    Keyspace(keyspace::Command),
     /// Show and limit what keyspaces and limited clients store
     #[command(subcommand)]
     Quota(quota::Command),
@@ -172,6 +176,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Scheduler(command) => balancer::run(command, &http).await,
             Command::Config(arguments) => settings::run(arguments, &http).await,
             Command::Gc(command) => gc::run(command, &http).await,
+            Command::Keyspace(command) => keyspace::run(command, &http).await,
             Command::Quota(command) => quota::run(command, &http).await,
             Command::Etcd(command) => {
                 etcd::run(*command, &addresses, arguments.certs.as_deref(), is_json).await

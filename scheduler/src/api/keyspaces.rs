@@ -15,7 +15,7 @@ use skerry_proto::types::KeyspaceId;
 use super::handler::{Answer, Api, Json, Refusal};
 use super::input::{Parameters, parsed, refused, standby_writer};
 use super::paths;
-use super::requests::{KeyspaceConfig, NewKeyspace, NewState, Quota};
+use super::requests::{KeyspaceConfig, NewKeyspace, NewName, NewState, Quota};
 use super::routing::{get, patch, put};
 use super::shapes::{KeyspaceShape, KeyspacesShape};
 use super::text::size;
@@ -32,6 +32,7 @@ pub(super) fn router() -> Router<Api> {
         .route("/keyspaces/id/{id}", get(by_id))
         .route(paths::KEYSPACE, get(by_name))
         .route(paths::KEYSPACE_CONFIG, patch(configure))
+        .route(paths::KEYSPACE_NAME, put(rename))
         .route(paths::KEYSPACE_STATE, put(set_state))
 }
 
@@ -110,6 +111,21 @@ async fn configure(
     let KeyspaceConfig { config } = parsed(&body)?;
     let decided =
         api.leader_state.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
+    Ok(KeyspaceShape::new(decided.await?))
+}
+
+async fn rename(
+    State(api): State<Api>,
+    Path(name): Path<String>,
+    uri: Uri,
+    body: Bytes,
+) -> Answer<KeyspaceShape> {
+    let NewName { name: new_name } = parsed(&body)?;
+    let writer = standby_writer(&uri)?;
+    let decided = api.leader_state.decide(move |cluster, _| {
+        cluster.check_standby_writer(writer)?;
+        cluster.rename_keyspace(&name, &new_name)
+    });
     Ok(KeyspaceShape::new(decided.await?))
 }
 

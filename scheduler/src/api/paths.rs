@@ -55,6 +55,7 @@ pub const UPGRADE_FINISH: &str = "/upgrade/finish";
 pub const KEYSPACES: &str = "/keyspaces";
 pub const KEYSPACE: &str = "/keyspaces/{name}";
 pub const KEYSPACE_CONFIG: &str = "/keyspaces/{name}/config";
+pub const KEYSPACE_NAME: &str = "/keyspaces/{name}/name";
 pub const KEYSPACE_STATE: &str = "/keyspaces/{name}/state";
 
 // Without a prefix.

@@ -126,6 +126,12 @@ pub struct KeyspaceConfig {
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
+pub struct NewName {
+    pub name: String,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
 pub struct NewState {
     pub state: String,
 }

@@ -1,4 +1,4 @@
-//! Creates, looks up, configures and disables keyspaces, following PD's rules.
+//! Creates, looks up, configures and disables keyspaces, following PD's rules. Renaming is Skerry's own.
 
 use std::collections::BTreeMap;
 
@@ -72,6 +72,23 @@ impl Cluster {
             config,
         };
         Ok(changed(keyspace))
+    }
+
+    /// Keys, quotas, barriers and connected clients refer to the id, and so stay with the keyspace.
+    pub fn rename_keyspace(&self, name: &str, new_name: &str) -> Result<Decision<KeyspaceMeta>> {
+        let keyspace = self.keyspace_by_name(name)?;
+        if name == new_name {
+            return Ok(Decision { answer: keyspace, changes: Vec::new() });
+        }
+
+        check_name(new_name)?;
+        if name == DEFAULT_NAME {
+            return Err(invalid(format!("keyspace {name:?} cannot be renamed")));
+        }
+        if self.keyspaces.by_name(new_name).is_ok() {
+            return Err(invalid(format!("there is a keyspace {new_name:?} already")));
+        }
+        Ok(changed(KeyspaceMeta { name: new_name.to_string(), ..keyspace }))
     }
 
     /// Sets or deletes entries of a keyspace's configuration. Only clients interpret them.

@@ -21,6 +21,7 @@ use super::group::{EPOCH, REGION};
 use crate::cluster::range_deletions::unknown_before;
 use crate::persist::{self, Change, Layout};
 use crate::recovery::rebuild::TIME_UNSEEN_MS;
+use crate::state::records::{Alarm, Record};
 use crate::{Error, Result};
 
 /// Sorts above raftstore's keys, and below the rows of a single scheduler.
@@ -116,6 +117,7 @@ impl Recovery {
             Change::MemberList(member_list),
             Change::IdBound(id_bound),
             Change::TimestampLimit(limit_ms),
+            alarm_row(),
         ]);
         // It may have missed records of range deletions too.
         if rows.iter().any(|row| matches!(row, Change::Format(format::HISTORY..))) {
@@ -132,4 +134,16 @@ impl Recovery {
         batch.delete(ColumnFamily::Raft, KEY);
         Ok(engine.write(batch, Durability::Synced)?)
     }
+}
+
+fn alarm_row() -> Change {
+    let alarm = Alarm {
+        name: "lost-majority".to_string(),
+        title: "The scheduler was recovered from one member, and may have lost changes".to_string(),
+        advice: "Check the backup schedule with `skerry ctl backup status`. If its location is refused, back up to a \
+                 NEW location, and keep the old one for restores. Check placement rules and removed stores. Compare \
+                 quotas, online settings and keyspaces with `skerry ctl --json backup describe LOCATION`."
+            .to_string(),
+    };
+    Change::Record(Record::Alarm(alarm.name.clone(), Some(alarm)))
 }

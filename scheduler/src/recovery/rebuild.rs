@@ -17,7 +17,8 @@
 //!
 //! What it does not do: restore runtime settings, placement rules, balancers, store weights and limits, barriers, or
 //! the names, states, configuration and safe points of keyspaces. The cluster goes on in the first data format, until
-//! an operator finishes its upgrade again.
+//! an operator finishes its upgrade again. The backup schedule, the timelines and the quotas are lost too. An alarm
+//! says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,6 +31,7 @@ use crate::persist::{Change, Storage};
 use crate::state::ids::ID_MAX;
 use crate::state::keyspace::{DEFAULT_ID, default_keyspace};
 use crate::state::moment::WALL_MS_MAX;
+use crate::state::records::{Alarm, Record};
 use crate::{Error, Result};
 
 /// Margin for ids that no store has seen: those issued to clients or reserved in a batch.
@@ -100,6 +102,7 @@ pub fn rows(
         Change::IdBound(ids + IDS_UNSEEN),
         Change::TimestampLimit(witnessed_ms.max(now_ms) + TIME_UNSEEN_MS),
         Change::Keyspace(default_keyspace(now_ms)),
+        alarm_row(),
     ];
     changes.extend(keyspaces(witnesses, now_ms).into_iter().map(Change::Keyspace));
     if safe_point > 0 {
@@ -124,6 +127,20 @@ pub fn rows(
         })
     }));
     Ok(changes)
+}
+
+fn alarm_row() -> Change {
+    let alarm = Alarm {
+        name: "rebuilt-scheduler".to_string(),
+        title: "The scheduler was rebuilt from the stores, and has lost any backup schedule".to_string(),
+        advice: "No key is lost. Run `skerry ctl upgrade finish`, and schedule backups to a NEW location; keep the old \
+                 one for restores. Quotas, online settings and the names of keyspaces are lost too: `skerry ctl --json \
+                 backup describe LOCATION` shows them. Keyspaces are disabled and named recovered-ID; `skerry ctl \
+                 keyspace` renames and enables them. Set placement rules and GC barriers again. If this cluster was a \
+                 standby, or was replaced by one, it has forgotten that: keep applications away from it."
+            .to_string(),
+    };
+    Change::Record(Record::Alarm(alarm.name.clone(), Some(alarm)))
 }
 
 /// Returns a record for each keyspace but the default, so that no new tenant gets its id and data. Regions are split at

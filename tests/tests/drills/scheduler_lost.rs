@@ -44,6 +44,8 @@ async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stor
     let again = cluster_id(&mut scheduler(cluster.address())).await.expect("it is there");
     assert_eq!(again, known, "the stores would refuse another cluster");
     assert!(cluster.timestamp() > before);
+    assert!(cluster.run("alarm list").contains("rebuilt from the stores"));
+    cluster.run("alarm disarm");
     cluster.until_replicated(3);
     let status = cluster.ctl("upgrade status").stdout;
     assert!(status.contains("uses data format 1"), "it cannot know more: {status}");

@@ -3,6 +3,7 @@
 
 mod clocks;
 mod old_copies;
+mod rebuilt_scheduler;
 mod verdict;
 mod wrong_port;
 

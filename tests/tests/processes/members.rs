@@ -112,6 +112,8 @@ fn a_lost_majority_is_recovered_from_one_member() {
     cluster.scheduler(0).spawn();
     load.until_served();
     assert!(cluster.ctl("config get store-limit").stdout.contains("77"));
+    assert!(cluster.run("alarm list").contains("recovered from one member"));
+    cluster.run("alarm disarm");
     for number in [1, 2] {
         cluster
             .scheduler(number)

@@ -24,7 +24,7 @@ use crate::config::address::from_here;
 const ADDRESSES_MAX: usize = 32;
 /// A client that was unused for this long is dropped when the next one is made.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// How long a keyspace is taken to stay enabled.
+/// How long a keyspace is taken to stay enabled and to keep its name.
 const KEYSPACE_AGE_MAX: Duration = Duration::from_secs(2);
 
 pub(super) struct Callers {

@@ -21,6 +21,7 @@ const GROUP: &str = "needs three schedulers; tests/tests/processes/members.rs ru
 const ELSEWHERE: &str =
     "needs a bucket or another cluster; tests/tests/processes/backup.rs runs it";
 const TENANTS: &str = "needs tenants; tests/tests/processes/security/quotas.rs runs it";
+const REBUILT: &str = "tests/tests/processes/faults/rebuilt_scheduler.rs runs it";
 const SILENT: &str = "the store must have not responded for 20 seconds";
 
 pub(super) const LISTED: &[(&str, Care)] = &[
@@ -30,6 +31,9 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ),
     ("skerry demo ...", Understood("tests/tests/processes/demo.rs runs it, half a minute")),
     ("skerry scheduler --recover ...", Understood("tests/tests/drills/scheduler_lost.rs runs it")),
+    ("skerry ctl --json backup describe LOCATION", Understood(ELSEWHERE)),
+    ("skerry ctl keyspace rename ...", Understood(REBUILT)),
+    ("skerry ctl keyspace enable ...", Understood(REBUILT)),
     ("skerry ctl recover --lost 2,3", Understood("tests/tests/processes/recover.rs runs it")),
     ("skerry ctl recover --lost STORE,...", Left("the same, with a placeholder for a list")),
     ("skerry node", Understood("the name of a command")),
