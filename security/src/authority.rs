@@ -181,6 +181,15 @@ impl Authority {
     pub fn open_or_create(folder: &Folder) -> Result<Authority> {
         let home = folder.authority();
         if !home.ca().exists() && !folder.ca().exists() {
+            // The nodes have copies of the authority's certificate, but this may be the only copy of its key.
+            if home.key("ca").exists() {
+                return Err(Error(format!(
+                    "{} is missing; put it back, or move {} aside to create a new authority",
+                    home.ca().display(),
+                    home.key("ca").display()
+                )));
+            }
+
             let key = new_key()?;
             // Two authorities need different names while one replaces the other.
             let tail = key.public_key_raw().iter().rev().take(4);

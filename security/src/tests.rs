@@ -312,3 +312,15 @@ async fn a_host_is_reached_at_its_second_address() {
     assert_eq!(dial::connect(&addresses[..]).await.unwrap().peer_addr().unwrap(), addresses[1]);
     assert!(dial::connect(&addresses[..1]).await.is_err());
 }
+
+#[test]
+fn the_key_of_an_authority_is_never_overwritten() {
+    let site = Site::new();
+    let home = site.folder.authority();
+    let key = std::fs::read(home.key("ca")).unwrap();
+    std::fs::remove_file(home.ca()).unwrap();
+    std::fs::remove_file(site.folder.ca()).unwrap();
+
+    assert!(Authority::open_or_create(&site.folder).is_err());
+    assert_eq!(std::fs::read(home.key("ca")).unwrap(), key);
+}

@@ -29,6 +29,7 @@ mod answering;
 mod backup;
 mod balancer;
 mod behind;
+mod confirm;
 mod diagnose;
 mod etcd;
 mod events;

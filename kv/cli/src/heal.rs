@@ -170,7 +170,8 @@ impl Healer<'_> {
         let region = corruption.split_once(" is ").map_or("a region", |(region, _)| region);
         let advice = format!(
             "To keep these writes, stop the region's other stores, delete {}, start store {store_id} and run `skerry \
-             ctl recover --lost` with the others. To give them up, empty its data directory.",
+             ctl recover --lost` with the others. To give them up, move its data directory aside and start \
+             it empty: that directory may hold their only copy.",
             self.directory.join(NOTE).display()
         );
         let alarm = Alarm {

@@ -148,7 +148,7 @@ pub(crate) fn conf_state(region: &metapb::Region) -> ConfState {
 /// The error for a corrupt raft log.
 pub(crate) fn corrupted(region_id: RegionId, reason: String) -> Error {
     let reason = format!(
-        "{reason}; put its current files back, or empty the data directory and let it join anew"
+        "{reason}; put its current files back, or move the data directory aside and let it join anew"
     );
     Error::Corrupted { what: format!("the raft log of {region_id}"), reason }
 }

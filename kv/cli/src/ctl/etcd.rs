@@ -20,6 +20,7 @@ use skerry_security::authority::Folder;
 
 use self::clients::Certificate;
 use super::answer::{Answer, titled};
+use super::confirm::confirm;
 use crate::cert::DAYS;
 use crate::error::{Error, Result};
 use crate::http::{Http, decoded, http_client};
@@ -60,7 +61,13 @@ pub(super) enum Command {
         days: u64,
     },
     /// Delete a tenant with all its keys; its certificates open nothing afterwards
-    Delete(Name),
+    Delete {
+        #[command(flatten)]
+        tenant: Name,
+        /// Do not ask for confirmation on a terminal
+        #[arg(long)]
+        yes: bool,
+    },
     /// Create a tenant as a copy of a running etcd, with its leases
     Import {
         #[command(flatten)]
@@ -169,7 +176,10 @@ pub(super) async fn run(
             let text = format!("Issued a certificate for {days} days. Earlier ones stay valid.\n");
             clients::describe(admin, &tenant, certificate, text).await
         }
-        Command::Delete(Name { name }) => {
+        Command::Delete { tenant: Name { name }, yes } => {
+            if !yes {
+                confirm(&format!("Delete the etcd tenant {name} with all its keys?"))?;
+            }
             let tenant = admin.delete(&name).await?;
             let rest =
                 if tenant.state == "deleted" { "" } else { " Its data is still to be removed." };

@@ -236,13 +236,15 @@ impl Member {
         };
         if other.cluster_id != own.cluster_id {
             return Ok(Some(
-                "another scheduler belongs to a different cluster; remove its data to let it join",
+                "another scheduler belongs to a different cluster; check --join, or move its data directory aside \
+                 to let it join",
             ));
         }
         if other.generation > own.generation {
             let (address, path) = (&answer.address, self.directory.path().display());
             return Err(Error::Startup(format!(
-                "the scheduler at {address} was recovered without this one; remove {path} and start again with --join"
+                "the scheduler at {address} was recovered without this one; move {path} aside and start again \
+                 with --join"
             )));
         }
         Ok(None)
