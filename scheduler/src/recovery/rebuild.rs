@@ -134,10 +134,11 @@ fn alarm_row() -> Change {
         name: "rebuilt-scheduler".to_string(),
         title: "The scheduler was rebuilt from the stores, and has lost any backup schedule".to_string(),
         advice: "No key is lost. Run `skerry ctl upgrade finish`, and schedule backups to a NEW location; keep the old \
-                 one for restores. Quotas, online settings and the names of keyspaces are lost too: `skerry ctl --json \
-                 backup describe LOCATION` shows them. Keyspaces are disabled and named recovered-ID; `skerry ctl \
-                 keyspace` renames and enables them. Set placement rules and GC barriers again. If this cluster was a \
-                 standby, or was replaced by one, it has forgotten that: keep applications away from it."
+                 one for restores. Quotas, online settings and the names of keyspaces are lost too: \
+                 `skerry ctl --json backup describe LOCATION` shows them. Keyspaces are disabled and named \
+                 recovered-ID; use `skerry ctl keyspace rename NAME NEW_NAME` and `skerry ctl keyspace enable NAME`. \
+                 Set placement rules and GC barriers again. If this cluster was a standby, or was replaced by one, \
+                 it has forgotten that: keep applications away from it."
             .to_string(),
     };
     Change::Record(Record::Alarm(alarm.name.clone(), Some(alarm)))

@@ -1,8 +1,8 @@
 //! An etcd client uses its default port, which is the scheduler's.
 
+use skerry_client::blocking::block_on;
 use skerry_proto::etcdserverpb::DeleteRangeRequest;
 use skerry_tests::etcd::{Etcd, everything};
-use skerry_tests::wait::block_on;
 
 use super::{builder, start_paused};
 
