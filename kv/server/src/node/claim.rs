@@ -80,7 +80,8 @@ pub(crate) async fn claim(
 fn advice(failure: &Failure, has_moved: bool) -> &'static str {
     match failure {
         Failure::Refused(error) if error.r#type() == ErrorType::StoreTombstone => {
-            ". Nothing in its data directory is needed any more: with an empty one it joins as a new store"
+            // A store that was declared lost may have writes that no other store has.
+            ". Move its data directory aside: with an empty one it joins as a new store"
         }
         _ if has_moved => {
             ". If its data directory was copied from another store or exchanged with it, put it back or choose \
