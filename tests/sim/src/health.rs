@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_raftstore::peer::PeerStatus;
-use skerry_scheduler::health::backups::Schedule;
+use skerry_scheduler::state::backup::Schedule;
 
 use crate::Settings;
 use crate::clients::{KEYS, key};
@@ -43,8 +43,12 @@ impl World {
         let (status, corruption) =
             self.transactions.as_ref().and_then(Transactions::last_backup).unzip();
         let mut facts = self.scheduler.facts(self.now);
-        let schedule = Schedule { interval_seconds: 3_600, ..Schedule::default() };
-        facts.backups = status.map(|status| (schedule, Some(status)));
+        facts.backups.schedule = status.as_ref().map(|status| Schedule {
+            interval_seconds: 3_600,
+            set_ms: status.began_ms,
+            ..Schedule::default()
+        });
+        facts.backups.status = status;
         if self.scheduler.is_away(self.now) || !facts.verdict().healthy {
             self.health.unhealthy_at = self.now;
         }

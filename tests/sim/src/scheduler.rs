@@ -29,6 +29,7 @@ use skerry_raftstore::engine::Durability;
 use skerry_raftstore::engine::memory::MemoryEngine;
 use skerry_raftstore::message::effects::{OrphanedPeer, RegionReport, SplitAsk};
 use skerry_raftstore::region::check_merge;
+use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use skerry_scheduler::cluster::{Cluster, Decision, Instruction};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::persist::{Change, Storage};
@@ -304,6 +305,10 @@ impl Scheduler {
 
     pub(super) fn declare_lost(&mut self, store: StoreId, now: Moment) {
         self.decide(|cluster| cluster.declare_lost(store, reading(now)));
+    }
+
+    pub(super) fn check_owner(&mut self, check: &OwnerCheck) -> OwnerVerdict {
+        self.decide(|cluster| cluster.check_owner(check))
     }
 
     /// Takes `count` ids.

@@ -16,18 +16,24 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::LocalBoxFuture;
-use skerry_backup::create::{Cluster, Created, Options, create};
+use futures_util::stream::LocalBoxStream;
+use skerry_backup::cluster::{Call, Cluster};
+use skerry_backup::create::{Created, Options, create};
 use skerry_backup::expire::expire;
 use skerry_backup::jobs::Workers;
 use skerry_backup::log::BARRIER;
 use skerry_backup::manifest::{About, Gap, is_raw};
 use skerry_backup::{Error, Manifest, Meter, Moment, Repository, Result};
+use skerry_base::time::splitmix64;
 use skerry_proto::backuppb::Record;
 use skerry_proto::codec::encode_bytes;
+use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportRequest, ExportResponse};
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
-use skerry_scheduler::health::backups::Status;
+use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
+use skerry_scheduler::state::backup::Status;
 use tokio::sync::oneshot;
 
 use super::client::App;
@@ -71,6 +77,16 @@ impl Cluster for Simulated {
         1
     }
 
+    fn random(&self) -> u64 {
+        splitmix64(self.link.shared.time.get())
+    }
+
+    fn check_owner(&self, check: OwnerCheck) -> Call<'_, OwnerVerdict> {
+        let (reply, answer) = oneshot::channel();
+        self.link.outbox.push(Effect::CheckOwner(check, reply));
+        Box::pin(async { answer.await.ok().flatten().ok_or_else(away) })
+    }
+
     fn set_barrier(
         &self,
         name: String,
@@ -103,6 +119,18 @@ impl Cluster for Simulated {
 
     fn about(&self) -> LocalBoxFuture<'_, Result<About>> {
         Box::pin(async { Ok(About::default()) })
+    }
+
+    fn etcd_tenants(&self) -> Call<'_, Vec<EtcdTenantShape>> {
+        Box::pin(async { Ok(Vec::new()) })
+    }
+
+    fn etcd_changes(&self, _: ChangesRequest) -> Call<'_, ChangesResponse> {
+        unreachable!("no tenant is listed")
+    }
+
+    fn export_etcd(&self, _: ExportRequest) -> LocalBoxStream<'_, Result<ExportResponse>> {
+        unreachable!("no tenant is listed")
     }
 }
 

@@ -15,7 +15,7 @@ use skerry_base::random::Rng;
 use skerry_client::{Error, Options, Result, Scan, Transaction};
 use skerry_proto::kvrpcpb::BatchRollbackRequest;
 use skerry_proto::types::Ts;
-use skerry_scheduler::health::backups::Status;
+use skerry_scheduler::state::backup::Status;
 use tokio_stream::StreamExt;
 
 use super::deletions::Model;

@@ -13,6 +13,7 @@ use skerry_client::message::Response;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::{Peer, Region};
 use skerry_proto::types::Ts;
+use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
 use tokio::sync::oneshot;
 
 use super::server::Message;
@@ -70,6 +71,8 @@ pub(super) enum Effect {
     /// List the deletions in a range and above a timestamp, unless the scheduler is away.
     /// A slot would not do: a backup polls its pieces only when they are woken.
     Deletions(RangeDeletion, oneshot::Sender<Option<Vec<RangeDeletion>>>),
+    /// Ask whether the cluster owns a backup location, unless the scheduler is away.
+    CheckOwner(OwnerCheck, oneshot::Sender<Option<OwnerVerdict>>),
     /// Send a request.
     Send(Rpc),
     /// Add a line to the trace.

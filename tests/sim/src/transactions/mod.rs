@@ -41,7 +41,7 @@ use skerry_proto::gcpb::{RangeDeletion, ReportResponse};
 use skerry_proto::kvrpcpb;
 use skerry_proto::metapb::Peer;
 use skerry_proto::types::Ts;
-use skerry_scheduler::health::backups::Status;
+use skerry_scheduler::state::backup::Status;
 
 use super::invariants::cycles::Cycles;
 use super::invariants::records::Records;
@@ -463,6 +463,11 @@ impl World {
                 let is_there = !self.scheduler.is_away(self.now);
                 let found = is_there.then(|| self.scheduler.range_deletions(&after));
                 self.answer_client(client, life, Box::new(move || drop(reply.send(found))));
+            }
+            Effect::CheckOwner(check, reply) => {
+                let is_there = !self.scheduler.is_away(self.now);
+                let verdict = is_there.then(|| self.scheduler.check_owner(&check));
+                self.answer_client(client, life, Box::new(move || drop(reply.send(verdict))));
             }
             Effect::Send(rpc) => self.send_rpc(client, life, rpc),
             Effect::Trace(line) => {
