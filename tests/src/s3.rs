@@ -40,6 +40,7 @@ struct State {
     /// Each with the time since it was written.
     objects: BTreeMap<String, (Vec<u8>, Stopwatch)>,
     requests: u64,
+    ignores_conditions: bool,
 }
 
 struct Request {
@@ -77,6 +78,11 @@ impl S3 {
             ("AWS_SECRET_ACCESS_KEY", "test".to_string()),
             ("NO_PROXY", "127.0.0.1".to_string()),
         ]
+    }
+
+    /// Makes conditional writes overwrite, as some servers do.
+    pub fn ignore_conditions(&self) {
+        self.shared.state().ignores_conditions = true;
     }
 
     /// Returns how many requests it has refused or left without a response.
@@ -139,15 +145,14 @@ impl State {
             return (403, b"<Error><Code>AccessDenied</Code></Error>".to_vec());
         };
         let key = key.trim_start_matches('/').to_string();
+        let is_conditional = headers.contains_key("if-none-match") && !self.ignores_conditions;
         match method.as_str() {
             "GET" if key.is_empty() => (200, self.list(&query).into()),
             "GET" | "HEAD" => self
                 .objects
                 .get(&key)
                 .map_or((404, Vec::new()), |(content, _)| (200, content.clone())),
-            "PUT" if headers.contains_key("if-none-match") && self.objects.contains_key(&key) => {
-                (412, Vec::new())
-            }
+            "PUT" if is_conditional && self.objects.contains_key(&key) => (412, Vec::new()),
             "PUT" => {
                 self.objects.insert(key, (body, Stopwatch::start()));
                 (200, Vec::new())

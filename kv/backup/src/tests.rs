@@ -269,9 +269,16 @@ fn a_missing_file_is_found_at_once_and_a_corrupt_one_in_its_turn() {
     block_on(at.delete_data_file(&files[3].name)).unwrap();
     let mut verified_to = String::new();
     let found = [(); 7].map(|()| {
-        block_on(verify_in_turn(at, files.iter().collect(), 4, &mut verified_to, &Meter::silent()))
-            .unwrap()
-            .len()
+        block_on(verify_in_turn(
+            at,
+            files.iter().collect(),
+            None,
+            4,
+            &mut verified_to,
+            &Meter::silent(),
+        ))
+        .unwrap()
+        .len()
     });
     assert_eq!(found, [1, 1, 2, 1, 1, 1, 2]);
 }
@@ -309,7 +316,7 @@ fn progress_is_saved_in_increments_and_stale_ones_are_ignored() {
             past: Past::Retired(vec![piece]),
             gaps: Vec::new(),
         });
-        block_on(draft.save(at, run)).unwrap();
+        block_on(draft.save(at, run, Default::default())).unwrap();
         let saved = block_on(at.unfinished()).unwrap().unwrap();
         assert_eq!(Draft::resumed(saved.clone()).unfinished(), draft.unfinished());
         saved.saves
@@ -337,4 +344,49 @@ fn the_list_of_corrupted_files_keeps_its_stored_name() {
     let manifest: Manifest = serde_json::from_str(r#"{"damaged": ["a"]}"#).unwrap();
     assert_eq!(manifest.corrupted, ["a"]);
     assert_eq!(serde_json::json!(manifest)["damaged"][0], "a");
+}
+
+#[test]
+fn verify_names_a_lost_manifest_but_no_expired_one() {
+    let findings = |repository: &Repository| -> Vec<String> {
+        let verified = block_on(verify(repository, None, &Meter::silent())).unwrap();
+        verified.corrupted.iter().map(ToString::to_string).collect()
+    };
+    for number in [1, 2] {
+        let repository = example();
+        block_on(repository.delete_manifest(number)).unwrap();
+        assert_eq!(
+            findings(&repository),
+            [format!("memory/backups/00000{number} is corrupted: it is missing")]
+        );
+    }
+
+    let repository = example();
+    block_on(expire(&repository, 30, 1)).unwrap();
+    assert!(findings(&repository).is_empty());
+}
+
+#[test]
+fn nothing_expires_while_the_newest_backup_is_damaged() {
+    let repository = example();
+    let newest = block_on(repository.find(None)).unwrap();
+    let file = newest.files().find(|file| File::written_at(&file.name) == Some(30)).unwrap();
+
+    let same_size = vec![0; file.stored_bytes as usize];
+    block_on(repository.store.put(&format!("data/{}", file.name).into(), same_size.into()))
+        .unwrap();
+    let meter = Meter::silent();
+    let by_hand = block_on(crate::expire::verify_and_expire(
+        &repository,
+        std::time::Duration::ZERO,
+        1,
+        &meter,
+    ));
+    block_on(repository.delete_data_file(&file.name)).unwrap();
+    let scheduled = block_on(expire(&repository, 30, 1));
+
+    for refused in [by_hand, scheduled] {
+        assert!(refused.unwrap_err().to_string().contains("Nothing was deleted"));
+    }
+    assert_eq!(pairs_at(&repository, 10), "a=1 b=1 m=1 r=1");
 }

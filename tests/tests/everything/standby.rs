@@ -73,7 +73,7 @@ impl Standby {
         self.catch_up(cluster);
         finish(&cluster.ctl("backup stop"));
         let (follower, address) = (cluster.take("follower"), self.scheduler.to_string());
-        finish(&cluster.ctl_at(&address).words("backup promote"));
+        finish(&cluster.ctl_at(&address).words("backup promote --detach"));
         save_log("follower", &follower.end().stderr);
 
         let promoted =

@@ -2,6 +2,7 @@
 //! share.
 
 mod bulk;
+mod disasters;
 mod empty_key;
 mod incremental;
 mod load;
@@ -10,6 +11,7 @@ mod log;
 mod mishaps;
 mod moments;
 mod moving;
+mod ownership;
 mod range_deletions;
 mod replaced;
 mod restorable;
@@ -56,6 +58,14 @@ fn json(address: SocketAddr, words: &str) -> Value {
 fn parsed(ended: Ended) -> Value {
     ended.assert_clean();
     serde_json::from_str(&ended.stdout).expect("it prints JSON")
+}
+
+#[track_caller]
+fn until_health_says(address: SocketAddr, words: &str) {
+    skerry_tests::wait::until(words, || {
+        let health = ctl(address, "health");
+        (health.stdout + &health.stderr).contains(words).then_some(())
+    });
 }
 
 fn place(ground: &Ground, name: &str) -> String {

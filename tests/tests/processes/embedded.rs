@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use skerry_kv::embedded::{Db, Error, Settings};
-use skerry_tests::process::{Ground, free_ports};
+use skerry_tests::process::{Ground, ctl, free_ports};
 use tikv_client::{RawClient, TransactionClient};
 
 /// How often the writer is started and killed.
@@ -196,4 +196,24 @@ fn a_database_of_one_server_can_grow_to_three() {
     Db::open(ground.path("data")).and_then(|db| db.put("k", "v")).expect("a put");
     let db = Db::from_config(config(&ground, 3).0).expect("three servers start");
     assert_eq!(db.get("k"), Ok(Some(b"v".to_vec())));
+}
+
+#[test]
+fn an_embedded_cluster_runs_its_backup_schedule_also_after_it_is_opened_again() {
+    let ground = Ground::new();
+    let folder = ground.path("backups").display().to_string();
+    let (file, port) = config(&ground, 3);
+    let scheduler = ([127, 0, 0, 1], port).into();
+    let db = Db::from_config(&file).expect("three servers start");
+    ctl(scheduler, &format!("backup every 1s {folder}")).assert_clean();
+    db.close().expect("it closes");
+
+    let db = Db::from_config(&file).expect("it opens again");
+    db.put("apple", "red").expect("a put");
+    skerry_tests::wait::until("a backup has the key", || {
+        ctl(scheduler, &format!("backup describe {folder}")).stdout.contains("1 raw").then_some(())
+    });
+    ctl(scheduler, &format!("backup restore {folder} --into-prefix copy/")).assert_clean();
+    assert_eq!(db.get("copy/apple"), Ok(Some(b"red".to_vec())));
+    db.close().expect("it closes");
 }

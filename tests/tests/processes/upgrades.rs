@@ -38,7 +38,7 @@ fn assert_has_the_pairs(process: &Process, has_etcd: bool) {
 fn the_data_and_the_backup_of_every_release_are_read() {
     let files = std::fs::read_dir(releases()).unwrap().map(|it| it.unwrap().file_name());
     let names = files.filter_map(|it| Some(it.to_str()?.strip_suffix(".tar.gz")?.to_string()));
-    let versions = Vec::from_iter(names.filter(|it| !it.starts_with("format-")));
+    let versions = Vec::from_iter(names.filter(|name| name.starts_with(char::is_numeric)));
     assert!(versions.contains(&"0.1.0".to_string()), "{versions:?}");
     for version in versions {
         let (ground, other) = (unpack(&version), Ground::new());
@@ -48,6 +48,33 @@ fn the_data_and_the_backup_of_every_release_are_read() {
         assert!(ctl(empty.addresses().scheduler, &restore).status.success());
         assert_has_the_pairs(&empty, true);
     }
+}
+
+/// The archive was made by `tests/releases/make-records`.
+#[test]
+fn the_schedule_quota_and_setting_of_the_first_release_stay_in_effect() {
+    let ground = unpack("records-0.1.0");
+    let s3 = skerry_tests::s3::S3::start();
+    let process =
+        ground.playground().with("--api-version", "2").environment(s3.environment()).start();
+    let output = |words| ctl(process.addresses().scheduler, words).stdout;
+
+    assert!(output("--json quota list").contains(&(7_u64 << 30).to_string()));
+    assert!(output("config show").contains("777"));
+    wait::until("the schedule makes a backup", || {
+        output("backup status").contains("recovery point").then_some(())
+    });
+}
+
+#[test]
+fn a_cluster_of_the_first_release_goes_on_with_its_location() {
+    let ground = unpack("0.1.0");
+    let process = ground.playground().start();
+    for verb in ["create", "verify"] {
+        let words = format!("backup {verb} {}", ground.path("backups").display());
+        ctl(process.addresses().scheduler, &words).assert_clean();
+    }
+    assert!(ground.path("backups/owner").exists());
 }
 
 #[test]

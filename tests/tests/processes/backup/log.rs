@@ -12,13 +12,13 @@ use skerry_tests::wait::until;
 use super::range_deletions::delete;
 use super::*;
 
-fn now(at: SocketAddr) -> u64 {
+pub(super) fn now(at: SocketAddr) -> u64 {
     json(at, "tso")["ts"].as_u64().expect("a timestamp")
 }
 
 /// Waits until the `log` or the `standby` has all changes up to `ts`. Returns its status.
 #[track_caller]
-fn reach(at: SocketAddr, copy: &str, ts: u64) -> Value {
+pub(super) fn reach(at: SocketAddr, copy: &str, ts: u64) -> Value {
     until(copy, || {
         skerry_tests::wait::let_pass(std::time::Duration::from_millis(300));
         let status: Value = serde_json::from_str(&ctl(at, "--json backup status").stdout).ok()?;
@@ -29,7 +29,7 @@ fn reach(at: SocketAddr, copy: &str, ts: u64) -> Value {
     })
 }
 
-fn follow(launch: Launch) -> Process {
+pub(super) fn follow(launch: Launch) -> Process {
     launch.argument("--follow").start_until("is a standby")
 }
 
@@ -272,10 +272,11 @@ fn a_half_restored_standby_opens_only_with_its_repository() {
     until("a backup is made", || {
         run(from, &admin("backup status")).contains("taken").then_some(())
     });
-    // The follower ends when it misses the backup's files.
+    // The follower waits for the backup's files.
     let rename = |old, new| std::fs::rename(ground.path(old), ground.path(new)).unwrap();
     rename("backups/data", "away");
-    ctl(to, &admin(&format!("backup restore {folder} --follow"))).assert_failed(&["is missing"]);
+    let _follower =
+        command(to, &admin(&format!("backup restore {folder} --follow"))).start_until("is missing");
     source.kill();
     ctl(to, &admin("backup promote --as-is")).assert_failed(&["half a transaction"]);
     rename("away", "backups/data");

@@ -48,6 +48,8 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry ctl backup restore s3:// ...", Understood(ELSEWHERE)),
     ("skerry ctl backup every 1h s3:// ...", Understood(ELSEWHERE)),
     ("skerry ctl backup promote", Understood(ELSEWHERE)),
+    ("skerry ctl backup promote --detach", Understood(ELSEWHERE)),
+    ("skerry ctl backup confirm-move", Understood(ELSEWHERE)),
     ("skerry ctl import tikv://10.0.0.1:2379 --txn", Understood(ELSEWHERE)),
     ("skerry ctl page ...", Understood("tests/tests/processes/page/tls.rs runs it")),
     ("openssl pkcs12 -export -name ...", Left("tests/tests/processes/page/tls.rs runs it")),

@@ -1,0 +1,217 @@
+//! Locations that lose files, and restores that must work when they are needed.
+
+use std::time::Duration;
+
+use skerry_tests::client::{http, http_with_body};
+use skerry_tests::etcd::Etcd;
+use skerry_tests::wait::{until, until_within};
+
+use super::log::{follow, now, reach};
+use super::*;
+
+fn remove_segment(folder: &str, number: u64) {
+    std::fs::remove_file(format!("{folder}/log/000000/{number:03}")).expect("it was written");
+}
+
+fn segment_with_all_writes(at: SocketAddr) -> u64 {
+    reach(at, "log", now(at))["segment"].as_u64().expect("a number")
+}
+
+#[test]
+fn a_lost_segment_is_reported_and_a_new_backup_closes_the_gap() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let (_source, from) = cluster(&ground, "source");
+    run(from, &format!("backup every 1h {folder} --log"));
+    let lost = segment_with_all_writes(from);
+    run(from, "txn put later 1");
+    let written_ts = now(from);
+    until("the log goes on", || (segment_with_all_writes(from) > lost + 1).then_some(()));
+    remove_segment(&folder, lost);
+
+    until_health_says(from, "are corrupted");
+    let point = until("the new backup is inspected", || {
+        Some(json(from, "backup status")["recovery_point"].take())
+            .filter(|point| point["backup"] != 1)
+    });
+    assert!(point["ts"].as_u64() > Some(written_ts), "{point}");
+
+    let (_target, to) = cluster(&ground, "target");
+    run(to, &format!("backup restore {folder} --at {}", point["ts"]));
+    assert_eq!(run(to, "txn get later"), "1");
+}
+
+#[test]
+fn a_restart_erases_a_standby_only_for_a_verified_copy_that_is_as_new() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let (source, from) = cluster(&ground, "source");
+    let (_standby, to) = cluster(&ground, "standby");
+    run(from, "txn put a 1");
+    run(from, &format!("backup every 1h {folder} --log"));
+    let follower = follow(command(to, &format!("backup restore {folder}")));
+    let first = segment_with_all_writes(from);
+    run(from, "txn put b 2");
+    reach(to, "standby", now(from));
+    source.kill();
+    follower.kill();
+
+    let restart = |flags| ctl(to, &format!("backup restore {folder} --follow {flags}"));
+    std::fs::rename(ground.path("backups/data"), ground.path("away")).unwrap();
+    restart("--restart --force").assert_failed(&["is missing", "promote --as-is"]);
+
+    std::fs::rename(ground.path("away"), ground.path("backups/data")).unwrap();
+    let last = std::fs::read_dir(ground.path("backups/log/000000")).unwrap().count() as u64;
+    for number in first + 1..=last {
+        // The last file may be one that the kill has left half written, under another name.
+        let _ = std::fs::remove_file(format!("{folder}/log/000000/{number:03}"));
+    }
+    restart("--restart").assert_failed(&["has later changes", "Nothing was erased"]);
+
+    std::fs::remove_dir_all(&folder).unwrap();
+    assert!(run(to, "backup promote --as-is").contains("Make sure that it stays stopped"));
+    assert_eq!(run(to, "txn get a b"), "a\t1\nb\t2");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_that_is_killed_within_a_step_is_promoted_without_its_location() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let (source, from) = cluster(&ground, "source");
+    let (_standby, to) = cluster(&ground, "standby");
+    run(from, &format!("backup every 1h {folder} --log"));
+    let slowly = command(to, &format!("backup restore {folder} --rate 1"));
+    let follower = follow(slowly.clone());
+    reach(to, "standby", now(from));
+    follower.kill();
+
+    let client = connect(from).await;
+    fill_raw(&client, 4_000).await;
+    let expected = raw_pairs(&client).await;
+    let written_ts = now(from);
+    reach(from, "log", written_ts);
+    source.kill();
+
+    let follower = follow(slowly);
+    until("it applies that step", || {
+        let state: Value = serde_json::from_str(&http(to, "GET", "/pd/api/v1/backup").1).ok()?;
+        state["standby"]["progress"]["pending"]["log"]["ts"].as_u64().filter(|ts| *ts >= written_ts)
+    });
+    follower.kill();
+    std::fs::remove_dir_all(&folder).unwrap();
+
+    run(to, "backup promote --as-is");
+    assert!(raw_pairs(&connect(to).await).await == expected);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let (_source, from) = cluster(&ground, "source");
+    let (_target, to) = cluster(&ground, "target");
+    fill_raw(&connect(from).await, 4_000).await;
+    run(from, &format!("backup create {folder}"));
+
+    let slow = command(to, &format!("backup restore {folder} --rate 1")).spawn();
+    until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
+    slow.kill();
+    // A restart that is refused must not make the cluster forget.
+    ctl(to, &format!("backup restore {folder} --restart")).assert_failed(&["there already"]);
+    until_within(Duration::from_secs(90), "it is unhealthy", || {
+        (!ctl(to, "health").status.success()).then_some(())
+    });
+    until_health_says(to, "was interrupted");
+
+    run(to, &format!("backup restore {folder} --resume"));
+    run(to, "health");
+}
+
+#[test]
+fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probed() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let start = |name| {
+        started(
+            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+        )
+    };
+    let (source, from) = start("source");
+    let (target, to) = start("target");
+    let (standby, beside) = start("standby");
+    for probed in [&target, &standby] {
+        assert_eq!(Etcd::at(probed.etcd_address()).get("k").unwrap(), None);
+    }
+
+    assert_eq!(http_with_body(from, "POST", "/pd/api/v2/keyspaces", r#"{"name":"old"}"#).0, 200);
+    run(from, &format!("backup every 1h {folder} --log"));
+    let _follower = follow(command(beside, &format!("backup restore {folder}")));
+
+    // Only the log has these.
+    Etcd::at(source.etcd_address()).put("k", "v").unwrap();
+    run(from, "keyspace rename old shop");
+    run(from, "quota set keyspace/shop 7GiB");
+    run(from, "config set server.slow-request-ms 777");
+    until("it is reported", || (json(from, "etcd show default")["revision"] == 2).then_some(()));
+    reach(beside, "standby", now(from));
+    source.kill();
+
+    assert_eq!(json(to, &format!("backup restore {folder} --with-settings"))["pairs"], 1);
+    assert!(run(to, "config show").contains("777"));
+    assert!(
+        run(beside, "backup promote --force").contains("not applied: server.slow-request-ms 777")
+    );
+    for (process, at) in [(&target, to), (&standby, beside)] {
+        let value = until("the tenant serves", || Etcd::at(process.etcd_address()).get("k").ok());
+        assert_eq!(value.as_deref(), Some("v"));
+        let quotas = json(at, "quota list");
+        let shop =
+            quotas.as_array().unwrap().iter().find(|usage| usage["tenant"] == "keyspace/shop");
+        assert_eq!(shop.expect("it has the new name")["quota_bytes"], 7_u64 << 30);
+        assert!(!quotas.to_string().contains("keyspace/old"), "{quotas}");
+    }
+}
+
+#[test]
+fn a_foreign_restore_leaves_the_history_of_a_cluster_in_use() {
+    let ground = Ground::new();
+    let own = place(&ground, "own");
+    let foreign = place(&ground, "foreign");
+    let (_other, other) = cluster(&ground, "other");
+    let (_main, main) = started(ground.playground().with("--api-version", "2"));
+    run(other, "txn put guest 1");
+    run(other, &format!("backup create {foreign}"));
+    run(main, &format!("backup create {own} --next-within 1h"));
+    run(main, "txn put a good");
+    let moment = now(main);
+
+    run(main, &format!("backup restore {foreign} --into-keyspace guest"));
+    run(main, &format!("backup create {own}"));
+    run(
+        main,
+        &format!("backup restore {own} --at {moment} --keyspace DEFAULT --into-prefix undo/"),
+    );
+    assert_eq!(run(main, "txn get undo/a"), "good");
+}
+
+#[test]
+fn a_tenant_is_backed_up_across_a_broken_link() {
+    let source = skerry_tests::cluster::Cluster::builder().separate(1, 3).proxies().start();
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    source.until_replicated(3);
+    source.run("etcd create shop");
+    until("it serves", || {
+        Etcd::at(source.store(0).etcd_address()).tenant("shop").put("k", "v").ok()
+    });
+    source.until_replicated(3);
+    source.transfer_all_leaders(1);
+    source.cut_from_outside(1);
+
+    source.run(&format!("backup every 1h {folder}"));
+    let status = until_within(Duration::from_secs(120), "a backup ends", || {
+        Some(source.json("backup status")["status"].take()).filter(|status| !status.is_null())
+    });
+    assert_eq!(status["error"], Value::Null);
+    assert_eq!(source.json(&format!("backup describe {folder}"))["etcd_keys"], 1);
+}

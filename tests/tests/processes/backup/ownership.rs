@@ -1,0 +1,133 @@
+//! One owner and one history for each location: rollbacks, clones, strangers and promotions.
+
+use skerry_tests::corruption::copy_directory;
+use skerry_tests::s3::S3;
+use skerry_tests::wait::until;
+
+use super::log::{follow, now, reach};
+use super::*;
+
+#[test]
+fn a_cluster_that_is_rolled_back_leaves_its_location_as_it_was() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let launch = ground.playground().with("--data-dir", ground.path("source"));
+    let (source, from) = started(launch.clone());
+    run(from, "txn put alice 100 bob 100 carol 100");
+    run(from, &format!("backup every 1h {folder} --log"));
+    reach(from, "log", 0);
+    source.kill();
+    copy_directory(&ground.path("source"), &ground.path("snapshot"));
+
+    // An ordinary restart keeps the location.
+    let source = launch.start();
+    run(from, "txn put alice 0 bob 200");
+    reach(from, "log", now(from));
+    source.kill();
+
+    std::fs::remove_dir_all(ground.path("source")).unwrap();
+    std::fs::rename(ground.path("snapshot"), ground.path("source")).unwrap();
+    let _source = launch.start();
+    run(from, "txn put alice 0 carol 200");
+    until_health_says(from, "holds a history that this cluster lacks");
+    ctl(from, &format!("backup create {folder}")).assert_failed(&["back up to a new one"]);
+
+    let (_target, to) = cluster(&ground, "target");
+    run(to, &format!("backup verify {folder}"));
+    run(to, &format!("backup restore {folder}"));
+    assert_eq!(run(to, "txn get alice bob carol"), "alice\t0\nbob\t200\ncarol\t100");
+
+    run(from, &format!("backup every 1h {} --log", place(&ground, "new")));
+    until("it is healthy", || ctl(from, "health").status.success().then_some(()));
+}
+
+#[test]
+fn a_copy_of_a_cluster_writes_only_after_a_confirmation_and_then_alone() {
+    let ground = Ground::new();
+    let create = format!("backup create {}", place(&ground, "backups"));
+    let (source, from) = cluster(&ground, "source");
+    run(from, "txn put a 1");
+    run(from, &create);
+    source.stop().assert_clean();
+    copy_directory(&ground.path("source"), &ground.path("copy"));
+
+    let (copy, at) = cluster(&ground, "copy");
+    ctl(at, &create).assert_failed(&["If this cluster is a copy"]);
+    run(at, &format!("backup create {}", place(&ground, "elsewhere")));
+    ctl(at, &create).assert_failed(&["confirm-move"]);
+    run(at, "backup confirm-move");
+    run(at, &create);
+    copy.kill();
+
+    let (_source, from) = cluster(&ground, "source");
+    ctl(from, &create).assert_failed(&["holds a history that this cluster lacks"]);
+}
+
+#[test]
+fn a_location_has_one_owner_and_files_of_another_are_not_combined_with_its_own() {
+    let ground = Ground::new();
+    let (_one, one) = cluster(&ground, "one");
+    let (_two, two) = cluster(&ground, "two");
+    let folder = place(&ground, "backups");
+    run(one, &format!("backup every 1h {folder} --log"));
+    reach(one, "log", 0);
+    run(two, &format!("backup create {}", place(&ground, "other")));
+    reach(one, "log", now(one));
+    run(one, "backup stop");
+
+    // Without its manifest, the location looks as it does during a first backup.
+    std::fs::remove_dir_all(ground.path("other/backups")).unwrap();
+    ctl(one, &format!("backup create {}", place(&ground, "other")))
+        .assert_failed(&["holds backups of cluster"]);
+
+    run(two, &format!("backup create {}", place(&ground, "other")));
+    std::fs::remove_dir_all(ground.path("backups/backups")).unwrap();
+    copy_directory(&ground.path("other/backups"), &ground.path("backups/backups"));
+    for verb in ["verify", "restore"] {
+        ctl(two, &format!("backup {verb} {folder}")).assert_failed(&["different histories"]);
+    }
+}
+
+#[test]
+fn an_object_store_that_ignores_conditional_writes_is_refused() {
+    let ground = Ground::new();
+    let s3 = S3::start();
+    s3.ignore_conditions();
+    let (_source, from) = cluster(&ground, "source");
+    let create = command(from, "backup create s3://bucket/skerry").environment(s3.environment());
+    create.run_to_end().assert_failed(&["ignores conditional writes"]);
+}
+
+#[test]
+fn a_promotion_beside_a_live_cluster_needs_force_and_stops_its_writes() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let (_source, from) = cluster(&ground, "source");
+    run(from, "txn put a 1");
+    run(from, &format!("backup every 1h {folder} --log"));
+    let standbys = ["first", "second", "drill"].map(|name| cluster(&ground, name));
+    let [first, second, drill] = standbys.each_ref().map(|(_, address)| *address);
+    let _followers =
+        [first, second, drill].map(|at| follow(command(at, &format!("backup restore {folder}"))));
+    reach(first, "standby", 1);
+
+    // Neither a refusal nor a drill disturbs the other cluster or its standby.
+    for words in ["backup promote", "backup promote --as-is"] {
+        ctl(first, words).assert_failed(&["still writing"]);
+    }
+    run(drill, "backup promote --detach");
+    run(drill, "txn put a drill");
+    run(from, "txn put a 2");
+    reach(first, "standby", now(from));
+
+    run(first, "backup promote --force");
+    assert_eq!(run(first, "txn get a"), "2");
+    until_health_says(from, "was replaced");
+    until("it refuses writes", || (!ctl(from, "raw put b 1").status.success()).then_some(()));
+    assert_eq!(run(from, "txn get a"), "2");
+    ctl(second, "backup promote").assert_failed(&["promoted already"]);
+
+    run(from, "backup allow-writes");
+    until("it takes writes", || ctl(from, "raw put b 1").status.success().then_some(()));
+    ctl(from, &format!("backup create {folder}")).assert_failed(&["was promoted"]);
+}
