@@ -49,6 +49,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry ctl backup every 1h s3:// ...", Understood(ELSEWHERE)),
     ("skerry ctl backup promote", Understood(ELSEWHERE)),
     ("skerry ctl backup promote --detach", Understood(ELSEWHERE)),
+    ("skerry ctl backup allow-writes", Understood(ELSEWHERE)),
     ("skerry ctl backup confirm-move", Understood(ELSEWHERE)),
     ("skerry ctl import tikv://10.0.0.1:2379 --txn", Understood(ELSEWHERE)),
     ("skerry ctl page ...", Understood("tests/tests/processes/page/tls.rs runs it")),
@@ -97,5 +98,12 @@ pub(super) fn care(command: &str) -> Option<(&'static str, Care)> {
 }
 
 /// Placeholder values that suit any cluster; [`super::Stage::values`] has the others.
-pub(super) const VALUES: [(&str, &str); 5] =
-    [("NAME", "backup"), ("SECONDS", "60"), ("LEADERS", "2"), ("REPLICAS", "2"), ("RATE", "30")];
+pub(super) const VALUES: [(&str, &str); 7] = [
+    ("NAME", "backup"),
+    ("SECONDS", "60"),
+    ("LEADERS", "2"),
+    ("REPLICAS", "2"),
+    ("RATE", "30"),
+    ("LOCATION", "backups"),
+    ("NEW_NAME", "shop"),
+];
