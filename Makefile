@@ -26,7 +26,8 @@ run: setup ## Run a whole cluster on this machine; data in ./data, or ARGS="--ep
 	@cargo build --locked --bin skerry $(shell .ci/setup --jobs)
 	@exec "$(TARGET)/debug/skerry" playground $(if $(DATA),--data-dir "$(DATA)") $(ARGS)
 
-install: setup ## Compile a release binary and install it in ~/.cargo/bin, or in another bin (PREFIX=/usr/local)
+install: ## Compile a release binary and install it in ~/.cargo/bin, or in another bin (PREFIX=/usr/local)
+	@.ci/setup --release
 	@cargo install --locked --path kv/cli $(if $(PREFIX),--root "$(PREFIX)") $(shell .ci/setup --jobs)
 
 test: setup ## Run the quick tests, which need only the compiler (FILTER=mvcc::)
@@ -68,7 +69,8 @@ site: ## Build the documents as a site with search, in target/site, and check it
 	@.ci/setup --site
 	@.ci/check site
 
-dist: setup ## Make what others download, in dist/: archive, .deb, image; compiles for release
+dist: ## Make what others download, in dist/: archive, .deb, image; compiles for release
+	@.ci/setup --release
 	@packaging/dist
 
 setup: ## Check what a build needs and install what is missing (silent when all is there)
