@@ -254,8 +254,12 @@ class Chart:
             self.type("Five schedulers")
 
     def back_up_and_restore(self):
-        Path("s3/my-bucket").mkdir(parents=True)
-        daemon(f"rclone serve s3 s3 --addr {HOST}:9000 --auth-key my-key-id,my-secret")
+        Path("s3").mkdir()
+        daemon("env AWS_ACCESS_KEY_ID=my-key-id AWS_SECRET_ACCESS_KEY=my-secret weed server -dir=s3 -s3 -s3.port=9000 "
+               f"-ip={HOST} -master.peers=none -master.volumeSizeLimitMB=64 -volume.max=30")
+        until("the bucket exists", lambda: sh(
+            "curl -sSf -X PUT --noproxy '*' --aws-sigv4 aws:amz:us-east-1:s3 -u my-key-id:my-secret -w '%{http_code}' "
+            f"-H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' http://{HOST}:9000/my-bucket"))
         Path("s3.env").write_text(f"AWS_ENDPOINT=http://{HOST}:9000\nAWS_ALLOW_HTTP=true\nAWS_REGION=us-east-1\n"
                                   "AWS_ACCESS_KEY_ID=my-key-id\nAWS_SECRET_ACCESS_KEY=my-secret\n")
         saved = list(self.writer.keys)

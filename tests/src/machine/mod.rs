@@ -14,7 +14,7 @@ use std::process::{Child, Command, Stdio};
 use crate::network::Network;
 use crate::process::{Ground, binary};
 
-const TOOLS: &str = "dpkg-shlibdeps strip adduser nsenter setpriv curl prometheus rclone";
+const TOOLS: &str = "dpkg-shlibdeps strip adduser nsenter setpriv curl prometheus weed";
 
 /// Fills a folder as `packaging/dist` does, but with empty documents. Unlike a release, the program may need RocksDB as
 /// a library. `public` is an authority that all machines trust.

@@ -40,7 +40,7 @@ fn drill(name: &str, tools: &[&str]) {
 #[test]
 fn the_chart_works_as_its_page_says() {
     let control_plane = ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler"];
-    drill("chart", &[control_plane, ["helm", "kubectl", "openssl", "rclone"]].concat());
+    drill("chart", &[control_plane, ["helm", "kubectl", "openssl", "weed"]].concat());
 }
 
 #[test]

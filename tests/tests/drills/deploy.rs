@@ -109,8 +109,12 @@ impl Operator {
     }
 
     fn backs_up(&mut self) {
-        self.machines.run("admin", "mkdir -p /var/s3/my-bucket; systemctl start s3");
-        self.until("curl -s https://s3.example.com && echo answered", "answered");
+        self.machines.run("admin", "mkdir -p /var/s3; systemctl start s3");
+        self.until(
+            "curl -sSf -X PUT --aws-sigv4 aws:amz:us-east-1:s3 -u my-key-id:my-secret \
+             -H 'x-amz-content-sha256: UNSIGNED-PAYLOAD' https://s3.example.com/my-bucket && echo the bucket exists",
+            "the bucket exists",
+        );
         self.follow("5. Backups");
         self.until("skerry ctl backup status", ", taken ");
         // Only the backup has the old value now.
