@@ -42,18 +42,26 @@ impl Repository {
         };
         match self.create(&path_of(head.number), self.compute(encode).await?).await? {
             true => Ok(()),
-            false => Err(Error::Refused(format!(
-                "another scheduler has written segment {} to {}",
-                head.number,
-                self.location()
-            ))),
+            false => Err(self.taken(head.number)),
         }
+    }
+
+    fn taken(&self, number: u64) -> Error {
+        Error::Refused(format!(
+            "another scheduler has written segment {number} to {}",
+            self.location()
+        ))
     }
 
     /// Fails unless the segment before `head` is in its place. If its file is as `known`, it need not be read.
     pub(super) async fn check_predecessor(&self, head: &Head, known: Option<Listed>) -> Result<()> {
         let begins_run = head.opened_ts == head.since;
         let before = head.number - 1;
+
+        // If a failing gateway has hidden the log, the run would take the numbers of expired segments.
+        if begins_run && self.last_segment().await? > head.number {
+            return Err(self.taken(head.number));
+        }
         if begins_run || known.is_some() && self.stat(&path_of(before)).await? == known {
             return Ok(());
         }

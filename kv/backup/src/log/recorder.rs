@@ -102,9 +102,11 @@ impl<'a> Recorder<'a> {
     async fn open(cluster: &'a dyn Cluster, repository: &'a Repository) -> Result<Recorder<'a>> {
         let owner = Owner::claim(cluster, repository).await?;
         let number = repository.last_segment().await?;
-        let last = match repository.log_head(number).await {
+        let last = match repository.segment(number).await {
             Err(Error::Corrupted { .. }) => None,
-            head => Some(head?),
+            // It was there a moment ago, so a gateway may be failing. A new run would leave every standby behind.
+            Ok(None) if number > 0 => return Err(repository.missing(number)),
+            segment => segment?.map(|(head, _)| head),
         };
         if let Some(mut head) = last {
             // The stores may lack the last raw changes of that segment, so their keys are copied anew. The scheduler

@@ -69,6 +69,11 @@ impl Head {
         Ts::from(self.checkpoint()).physical_ms().saturating_sub(self.cluster.clock_lead_ms)
     }
 
+    /// Whether a tenant that was created before `ts` is known to be deleted.
+    pub(crate) fn has_outlived_tenant(&self, id: u32, ts: u64) -> bool {
+        self.etcd_ts > ts && !self.tenants.contains_key(&id)
+    }
+
     pub(crate) fn origin(&self) -> Origin {
         Origin {
             name: format!("segment {} of the log", self.number),

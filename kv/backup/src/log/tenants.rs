@@ -171,6 +171,11 @@ impl TenantFilter {
 
     /// Returns the part of `entry` that is to be applied.
     pub fn admit(&mut self, mut entry: TenantEntry) -> Option<TenantEntry> {
+        // Ids only rise. The log may never have listed the earlier tenant, and then lacks its deletion.
+        if self.tenants.get(&entry.name).is_some_and(|(id, _)| *id < entry.id) {
+            self.tenants.remove(&entry.name);
+        }
+
         let (id, reached) = self.tenants.get(&entry.name).copied().unwrap_or((entry.id, 0));
         let last = self.revision_max.unwrap_or(i64::MAX);
         let revision = match &mut entry.change {

@@ -152,6 +152,15 @@ fn no_segment_follows_one_that_is_gone_or_replaced() {
 }
 
 #[test]
+fn no_run_begins_among_expired_segments() {
+    let repository = example();
+    block_on(repository.delete(&path_of(1))).unwrap();
+    let first_of_run = |number| Head { number, ..Head::default() };
+    assert!(block_on(repository.check_predecessor(&first_of_run(1), None)).is_err());
+    assert!(block_on(repository.check_predecessor(&first_of_run(5), None)).is_ok());
+}
+
+#[test]
 fn a_segment_is_taken_back_only_from_an_empty_location() {
     for (repository, stays) in [(example(), true), (Repository::in_memory(), false)] {
         block_on(repository.append(&head(6), vec![])).unwrap();
@@ -210,4 +219,5 @@ fn a_tenant_takes_only_the_revisions_that_continue_it() {
     };
     let admitted = [admit(1, 5, 6), admit(2, 6, 7), admit(2, 3, 6), admit(2, 6, 9)];
     assert_eq!(admitted, [None, None, Some(vec![6]), Some(vec![7, 8])]);
+    assert_eq!(admit(3, 0, 2), Some(vec![1, 2]), "a later tenant has taken the name");
 }

@@ -14,7 +14,7 @@ use crate::etcd::{
     is_unused_default, living_tenants, load_parts, open_tenant, parts_of, read_part, settings_of,
 };
 use crate::log::{MEMORY_BYTES, Replay, TenantChange, TenantFilter, Write};
-use crate::manifest::EtcdTenant;
+use crate::manifest::{EtcdTenant, Manifest};
 use crate::meter::Meter;
 use crate::moment::Moment;
 use crate::repository::Repository;
@@ -61,8 +61,11 @@ impl EtcdRestore {
             ..EtcdRestore::default()
         };
         if let Some(replay) = replay.filter(|replay| replay.etcd_last > replay.from.last) {
-            with_log_advice(repository, restore.add_log(repository, replay, selection).await)
-                .await?;
+            with_log_advice(
+                repository,
+                restore.add_log(repository, manifest, replay, selection).await,
+            )
+            .await?;
         }
 
         let Some(TenantSelection { name, new_name, revision }) = selection else {
@@ -90,11 +93,13 @@ impl EtcdRestore {
     async fn add_log(
         &mut self,
         repository: &Repository,
+        backup: &Manifest,
         replay: Replay,
         selection: Option<&TenantSelection>,
     ) -> Result<()> {
         let replay = Replay { ts: replay.from.ts, last: replay.etcd_last, raw_last: 0, ..replay };
-        let listed = repository.log_head(replay.last).await?.tenants;
+        let head = repository.log_head(replay.last).await?;
+        let listed = &head.tenants;
         if listed.is_empty() && self.tenants.is_empty() {
             return Ok(());
         }
@@ -115,6 +120,10 @@ impl EtcdRestore {
             Ok(())
         };
         replay.run(repository, MEMORY_BYTES, &Meter::silent(), check).await?;
+
+        // The log has no deletion for a tenant that lived only between two of its listings.
+        let backup_end_ts = backup.origin().ts;
+        filter.tenants.retain(|_, (id, _)| !head.has_outlived_tenant(*id, backup_end_ts));
 
         let mut in_backup: BTreeMap<u32, EtcdTenant> =
             self.tenants.drain(..).map(|tenant| (tenant.id, tenant)).collect();

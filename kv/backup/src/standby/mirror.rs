@@ -237,12 +237,17 @@ impl<'a> Mirror<'a> {
 
     async fn change_tenant(
         &mut self,
-        TenantEntry { id, name, change, .. }: TenantEntry,
+        TenantEntry { id, name, previous, change, .. }: TenantEntry,
     ) -> Result<()> {
         if let Some(TenantChange::Deleted(())) = change {
             if self.tenants.remove(&name).is_some() {
                 self.cluster.delete_tenant(&name).await?;
             }
+            return Ok(());
+        }
+
+        // These are the last changes of a tenant that was deleted before the backup could read it.
+        if previous > 0 && !self.tenants.contains_key(&name) {
             return Ok(());
         }
 

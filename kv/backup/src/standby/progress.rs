@@ -54,6 +54,9 @@ pub(super) struct Step {
 pub(super) struct Reached {
     /// The number and the timestamp of the backup that the standby began with.
     pub(super) backup: (u64, u64),
+    /// When that backup had read its last tenant.
+    #[serde(default)]
+    pub(super) backup_end_ts: u64,
     pub(super) position: Position,
     /// Of the last backup or segment. Version 0.1.0 records none.
     pub(super) origin: Option<Origin>,
@@ -62,9 +65,9 @@ pub(super) struct Reached {
     pub(super) revision: i64,
     /// The tenants of which the log has only the names. They must not be opened empty.
     pub(super) unread: Vec<String>,
-    /// The ids and revisions of the tenants that are newer in the backup than in the log so far.
+    /// The ids and revisions of the tenants that are newer in the backup than in the log so far, by name.
     #[serde(default)]
-    pub(super) tenants_ahead: Vec<(u32, i64)>,
+    pub(super) tenants_ahead: BTreeMap<String, (u32, i64)>,
     /// The ids of the keyspaces in the other cluster, by name.
     #[serde(default)]
     pub(super) keyspaces: BTreeMap<String, u32>,
@@ -92,9 +95,13 @@ impl Reached {
         let tenants = &manifest.etcd_tenants;
         let mut reached = Reached {
             backup: (manifest.number, manifest.ts),
+            backup_end_ts: manifest.origin().ts,
             position,
             revision: tenants.iter().map(|tenant| tenant.revision).fold(1, i64::max),
-            tenants_ahead: tenants.iter().map(|tenant| (tenant.id, tenant.revision)).collect(),
+            tenants_ahead: tenants
+                .iter()
+                .map(|tenant| (tenant.name.clone(), (tenant.id, tenant.revision)))
+                .collect(),
             ..Reached::default()
         };
         reached.note_cluster(manifest.origin(), &manifest.cluster);
@@ -108,21 +115,15 @@ impl Reached {
         self.note_cluster(head.origin(), &head.cluster);
 
         // The log may not have heard yet of a tenant that the backup has.
-        self.tenants_ahead.retain(|(id, revision)| {
+        self.tenants_ahead.retain(|_, (id, revision)| {
             head.tenants.get(id).is_none_or(|tenant| tenant.revision < *revision)
         });
         self.revision =
             head.tenants.values().map(|tenant| tenant.revision).fold(self.revision, i64::max);
-        let unread = head
-            .tenants
-            .iter()
-            .filter(|(id, tenant)| tenant.revision == 0 && self.revision_in_backup(**id).is_none());
-        self.unread = unread.map(|(_, tenant)| tenant.name.clone()).collect();
-    }
-
-    /// Returns the revision of a tenant that is ahead of the log.
-    pub(super) fn revision_in_backup(&self, tenant_id: u32) -> Option<i64> {
-        self.tenants_ahead.iter().find(|(id, _)| *id == tenant_id).map(|(_, revision)| *revision)
+        let unread = head.tenants.values().filter(|tenant| {
+            tenant.revision == 0 && !self.tenants_ahead.contains_key(&tenant.name)
+        });
+        self.unread = unread.map(|tenant| tenant.name.clone()).collect();
     }
 
     fn note_cluster(&mut self, origin: Origin, about: &About) {

@@ -196,6 +196,10 @@ async fn catch_up(
 async fn apply_rest(writer: &mut Writer, repository: &Repository, meter: &Meter<'_>) -> Result<()> {
     // A failing gateway makes the next segment look as if it were not written yet, so the end is found first.
     let last = repository.last_segment().await?;
+    let applied = writer.progress.reached.position.last;
+    if last < applied.max(1) {
+        return Err(repository.missing(applied.max(1)));
+    }
     while writer.advance(repository, meter).await? {}
 
     let position = writer.progress.reached.position;

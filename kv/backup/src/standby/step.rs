@@ -214,6 +214,7 @@ impl<'a> StepReader<'a> {
             Write::Tenant(entry) => self.add_tenant_change(entry).await,
         };
         let position = replay.run(repository, MEMORY_BYTES, meter, add).await?.position;
+        self.delete_unlisted_tenants(head).await?;
 
         // The segments are read several times, and the recorder writes a lost one anew.
         if position.closed_ts != head.closed_ts || repository.log_head(head.number).await? != *head
@@ -256,24 +257,49 @@ impl<'a> StepReader<'a> {
     }
 
     async fn add_tenant_change(&mut self, mut entry: TenantEntry) -> Result<()> {
+        // The backup may have another tenant of this name. Ids only rise.
+        match self.reached.tenants_ahead.get(&entry.name) {
+            Some((id, _)) if entry.id < *id => return Ok(()),
+            Some((id, _)) if entry.id > *id => self.delete_tenant_of_backup(&entry.name).await?,
+            _ => {}
+        }
+
         let change = entry.change.take();
         if let Some(TenantChange::Export(_) | TenantChange::Deleted(())) = change {
-            self.reached.tenants_ahead.retain(|(id, _)| *id != entry.id);
+            self.reached.tenants_ahead.remove(&entry.name);
         }
 
         match change {
             Some(TenantChange::Export(json)) => {
-                self.add_whole_tenant(&entry, &parts_of(&json)?).await
+                self.add_whole_tenant(&TenantEntry { previous: 0, ..entry }, &parts_of(&json)?)
+                    .await
             }
             Some(TenantChange::Revisions(mut load)) => {
                 // An older change would mix two revisions, until the log has caught up with the backup.
-                let known = self.reached.revision_in_backup(entry.id).unwrap_or(0);
+                let (_, known) =
+                    self.reached.tenants_ahead.get(&entry.name).copied().unwrap_or_default();
                 load.changes.retain(|change| change.mod_revision > known);
                 let change = (!load.changes.is_empty()).then_some(TenantChange::Revisions(load));
                 self.add_tenant(&entry, change).await
             }
             other => self.add_tenant(&entry, other).await,
         }
+    }
+
+    /// The log has no deletion for a tenant that lived only between two of its listings, but a backup may have read it.
+    async fn delete_unlisted_tenants(&mut self, head: &Head) -> Result<()> {
+        for (name, (id, _)) in self.reached.tenants_ahead.clone() {
+            if head.has_outlived_tenant(id, self.reached.backup_end_ts) {
+                self.delete_tenant_of_backup(&name).await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn delete_tenant_of_backup(&mut self, name: &str) -> Result<()> {
+        self.reached.tenants_ahead.remove(name);
+        let tenant = TenantEntry { name: name.to_string(), ..TenantEntry::default() };
+        self.add_tenant(&tenant, Some(TenantChange::Deleted(()))).await
     }
 
     async fn add_whole_tenant(&mut self, tenant: &TenantEntry, parts: &[EtcdPart]) -> Result<()> {
