@@ -219,7 +219,7 @@ impl Default for Disk {
 }
 
 /// A directory in memory if there is one: syncing it costs nothing.
-fn snapshot_directory() -> tempfile::TempDir {
+pub(crate) fn snapshot_directory() -> tempfile::TempDir {
     let builder = tempfile::Builder::new();
     let in_memory = Path::new("/dev/shm");
     let directory = match in_memory.is_dir() {

@@ -42,6 +42,8 @@
 //!
 //! In some runs the nodes are schedulers that form a group ([`members`]).
 //!
+//! In some runs several clusters back up, restore and follow each other through an object store (`disaster`).
+//!
 //! A test may drive a world itself instead of leaving it to a seed ([`script`]): the labs do.
 //!
 //! What it does not do: it has no threads, so it finds no data races, and its disks never lose synced data.
@@ -61,6 +63,7 @@ pub mod checker;
 pub mod clients;
 mod clocks;
 mod connection;
+mod disaster;
 pub mod disk;
 mod etcd;
 pub mod faults;
@@ -118,6 +121,8 @@ pub struct Settings {
     pub members: bool,
     /// Whether the stores also serve etcd's tenants.
     pub etcd: bool,
+    /// Whether the run has several clusters of one store each, which share backup locations.
+    pub disaster: bool,
     /// A bug in every store, to show that it is found.
     pub planted: Option<Planted>,
     /// A bug in the scheduler, likewise.
@@ -165,6 +170,7 @@ impl Settings {
             lasting: false,
             members: false,
             etcd: false,
+            disaster: false,
             planted: None,
             planted_above: None,
             planted_txn: None,
@@ -214,6 +220,9 @@ impl fmt::Display for Failure {
 /// Runs one seed.
 pub fn run(settings: Settings) -> Result<Summary, Failure> {
     let _planted = settings.plant();
+    if settings.disaster {
+        return disaster::run(&settings);
+    }
     if settings.members { members::run(&settings) } else { World::new(settings).run() }
 }
 

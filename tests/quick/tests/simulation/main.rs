@@ -251,6 +251,66 @@ fn backup_seeds_hold() {
     BACKUP.hold(&[("backup: moment restored", 100)]);
 }
 
+const DISASTER: Kind = Kind {
+    name: "disaster",
+    settings: |seed| Settings { disaster: true, dangerous: 90 * SECOND, ..Settings::of_seed(seed) },
+    usual: 100,
+    kept: &[],
+    is_thin: |summary| {
+        !summary.counts.contains_key("restore: recovery point") || summary.faults < 10
+    },
+    events: &[
+        "fault: clone at another path",
+        "fault: clone at the same path",
+        "fault: clone starts first",
+        "fault: conditional writes ignored",
+        "fault: follower crashes",
+        "fault: location fails",
+        "fault: location hangs",
+        "fault: location responds 404",
+        "fault: location responds 404 for a moment",
+        "fault: object lost",
+        "fault: object overwritten",
+        "fault: promotion crashes",
+        "fault: response to a put lost",
+        "fault: response to an admin call lost",
+        "fault: restart",
+        "fault: restart of the standby",
+        "fault: restore crashes",
+        "fault: rollback",
+        "fault: second cluster in the location",
+        "fault: two scheduler leaders overlap",
+        "owner: backup expired",
+        "owner: diverged",
+        "owner: location inherited by a copy",
+        "owner: moved",
+        "owner: new location",
+        "promotion: detached",
+        "promotion: forced",
+        "promotion: location lost too",
+        "promotion: primary lost",
+        "restore: recovery point",
+        "restore: resumed",
+        "restore: uninterrupted",
+        "standby: caught up",
+        "standby: caught up by a forced restart",
+        "standby: caught up by a restart",
+        "standby: follower deposed",
+        "standby: promoted within a restart",
+        "standby: promoted within a step",
+        "standby: promoted without the location",
+        "standby: restart meets damage",
+        "workload: range deleted",
+    ],
+};
+
+/// Restores and standbys hold a state of one history, whatever happens to the clusters, commands and locations.
+#[test]
+fn disaster_seeds_hold() {
+    DISASTER
+        .hold(&[("restore: recovery point", 300), ("standby: promoted without the location", 500)]);
+}
+
 const WATCH: Kind = Kind {
     name: "watch",
     settings: |seed| Settings {

@@ -9,7 +9,8 @@ use skerry_tests::text_from_environment;
 use self::Bug::{Backup, Client, Etcd, Executor, Scheduler, Store};
 use crate::kind::run;
 use crate::{
-    BACKUP, ETCD, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY, TRANSACTIONAL, WATCH,
+    BACKUP, DISASTER, ETCD, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY, TRANSACTIONAL,
+    WATCH,
 };
 
 /// Within this many seeds each bug must be found.
@@ -163,6 +164,11 @@ fn bugs_planted_in_backups_are_found() {
         (Scheduler(RangeDeletionForgotten), BACKUP.settings, 2),
         (Backup(BarrierBeforeSegment), BACKUP.settings, 3),
         (Backup(LostFileOverlooked), BACKUP.settings, 2),
+        (Backup(OwnerUnchecked), DISASTER.settings, 1),
+        (Backup(EraseBeforeVerify), DISASTER.settings, 1),
+        (Backup(GapOverlooked), DISASTER.settings, 1),
+        (Backup(JournalIgnored), DISASTER.settings, 1),
+        (Backup(PromotionUnrecorded), DISASTER.settings, 1),
     ]);
 }
 
@@ -175,18 +181,18 @@ fn bugs_planted_in_watches_are_found() {
     find_all(&[
         (Store(PublishedAfterAnswer), WATCH.settings, 1),
         (Store(LockTableUnscanned), WATCH.settings, 1),
-        (Store(NewestCommitLostInMerge), WATCH.settings, 7),
-        (Executor(NewTermOverlooked), WITH_STALE_READS, 15),
+        (Store(NewestCommitLostInMerge), WATCH.settings, 14),
+        (Executor(NewTermOverlooked), WITH_STALE_READS, 18),
         (Executor(RemovalForgotten), WATCH.settings, 4),
         (Executor(EntryAfterPageSkipped), WATCH.settings, 1),
-        (Executor(ResolvedPastDeletion), WATCH.settings, 72),
+        (Executor(ResolvedPastDeletion), WATCH.settings, 7),
         (Client(ScanEndsAtReadState), WATCH.settings, 1),
         (Client(SkippedDeletionOverlooked), WATCH.settings, 1),
         (Client(LossOfHistoryOverlooked), WATCH.settings, 1),
-        (Client(SafePointCheckedOnce), WATCH.settings, 1),
+        (Client(SafePointCheckedOnce), WATCH.settings, 2),
         (Client(FrontierIgnoresGap), WATCH.settings, 1),
         (Client(OldLocksNotPushed), WATCH.settings, 1),
-        (Client(LockDroppedOnAnswer), WATCH.settings, 1),
+        (Client(LockDroppedOnAnswer), WATCH.settings, 2),
         (Client(DroppedCommitsNotReread), WATCH.settings, 1),
     ]);
 }

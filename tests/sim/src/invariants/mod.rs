@@ -122,6 +122,15 @@ invariants! {
     LEADER_INSTRUCTS = "a deposed scheduler instructs no region";
     TIME_IS_SANE = "one wrong clock does not move the cluster's time";
     GROUP_HEALS = "a group becomes whole again by itself";
+    // Disaster recovery.
+    COPY_HAS_ONE_HISTORY = "a restored or promoted cluster holds a state of one history";
+    LOCATION_HAS_ONE_HISTORY = "no cluster extends the backups of another history";
+    OWNER_STAYS = "a cluster loses its backup location only to a copy of itself";
+    RECOVERY_POINT_RESTORES = "the recovery point of a healthy cluster can be restored";
+    STANDBY_STAYS_WHOLE = "a complete standby can be promoted, and never to an older state";
+    ONE_PRIMARY = "a primary becomes read-only if and only if its standby replaces it";
+    BACKUPS_HEAL = "backups become healthy again by themselves";
+    STANDBY_CATCHES_UP = "a standby catches up";
     // Transactions, where there are any.
     COMMIT_AFTER_START = "a commit lies after the start of its transaction";
     ONE_COMMIT = "a timestamp of a key belongs to one transaction";

@@ -1,0 +1,254 @@
+//! Runs of several clusters around their backup locations: `make sim KIND=disaster SEED=7`.
+//!
+//! The schedule, the restore, the standby and its promotion are the shipped code, and so are each cluster's scheduler
+//! state, store and client.
+//!
+//! 1. A primary serves a `workload`, and backs up to a `bucket`.
+//! 2. `faults` restart, clone and roll back clusters, and disturb and damage the location. Meanwhile `restores` and the
+//!    commands of a `standby` run, crash and are repeated. Each result is compared with the true `history`.
+//! 3. The faults end. The primary must become healthy, and the standby must catch up.
+//! 4. The standby is promoted (`promotion`).
+//!
+//! What it does not do: a `site` has one store and two fixed regions, collects no garbage, and has a correct clock.
+//! Other kinds of seed cover those. Etcd's `tenants` are a model, and no run lasts the hour after which segments expire.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use futures_util::future::join4;
+use skerry_backup::service;
+use skerry_raftstore::engine::Engine as _;
+use skerry_scheduler::health::backups::DETECTION_TIME;
+use skerry_scheduler::state::backup::Schedule;
+use skerry_storage::storage::ApiVersion;
+
+use self::admin::Connection;
+use self::bucket::Bucket;
+use self::history::{ACCOUNTS, Promise};
+use self::runtime::{Process, check, count, now, percent, pick, set_faults, sleep, tell};
+use self::site::Site;
+use self::standby::Standby;
+use crate::invariants::{BACKUPS_HEAL, COPY_HAS_ONE_HISTORY};
+use crate::trace::{Moment, SECOND};
+use crate::{Failure, Settings, Summary};
+
+mod admin;
+mod bucket;
+mod faults;
+mod history;
+mod network;
+mod promotion;
+mod restores;
+mod runtime;
+mod scheduler;
+mod site;
+mod standby;
+mod store;
+mod tenants;
+mod workload;
+
+const DETECTED_WITHIN: Moment = DETECTION_TIME.as_secs() * SECOND;
+/// Outlasts the pause after a failed backup, and two inspections.
+const HEALED_WITHIN: Moment = 150 * SECOND;
+
+struct World {
+    api_version: ApiVersion,
+    faults_end: Moment,
+    /// The cluster that the operator takes for the original.
+    primary: RefCell<Arc<Site>>,
+    /// All clusters that have served the workload, by name.
+    sources: RefCell<BTreeMap<String, Arc<Site>>>,
+    /// The backup service of each source that runs.
+    services: RefCell<BTreeMap<String, Process>>,
+    buckets: Rc<RefCell<BTreeMap<String, Bucket>>>,
+    /// Whether a copy of the primary may rightly have taken its location.
+    has_forked: Cell<bool>,
+}
+
+pub(super) fn run(settings: &Settings) -> Result<Summary, Failure> {
+    runtime::run(settings, Box::pin(scenario(settings.dangerous)))
+}
+
+async fn scenario(faults_end: Moment) {
+    let api_version = pick(&[ApiVersion::V1, ApiVersion::V2]);
+    let world = Rc::new(World {
+        api_version,
+        faults_end,
+        primary: RefCell::new(Arc::new(Site::new("primary", api_version))),
+        sources: RefCell::default(),
+        services: RefCell::default(),
+        buckets: Rc::default(),
+        has_forked: Cell::new(false),
+    });
+    world.start_source(&world.primary());
+    sleep(5 * SECOND).await;
+
+    if percent(15) {
+        let bucket = world.new_bucket();
+        lock(&bucket.state).ignores_conditions = true;
+        count(&bucket.url, "fault: conditional writes ignored");
+        set_schedule(&world.primary(), &bucket).await;
+    }
+    set_schedule(&world.primary(), &world.new_bucket()).await;
+
+    let standby = Standby::new(&world);
+    set_faults(true);
+    join4(
+        Box::pin(faults::inject(&world, &standby.site)),
+        Box::pin(standby.operate()),
+        Box::pin(restores::restore_repeatedly(&world)),
+        Box::pin(restores::audit_repeatedly(&world)),
+    )
+    .await;
+    set_faults(false);
+
+    Box::pin(world.heal()).await;
+    let _follower = Box::pin(standby.catch_up()).await;
+    Box::pin(promotion::promote_and_check(&world, &standby.site)).await;
+}
+
+impl World {
+    fn primary(&self) -> Arc<Site> {
+        self.primary.borrow().clone()
+    }
+
+    fn running_sources(&self) -> Vec<Arc<Site>> {
+        self.sources.borrow().values().filter(|site| site.is_running()).cloned().collect()
+    }
+
+    fn new_bucket(&self) -> Bucket {
+        let bucket = Bucket::new(format!("s3://{}", self.buckets.borrow().len()));
+        self.buckets.borrow_mut().insert(bucket.url.clone(), bucket.clone());
+        bucket
+    }
+
+    fn bucket(&self, url: &str) -> Bucket {
+        self.buckets.borrow()[url].clone()
+    }
+
+    /// Returns the location of the primary's schedule.
+    fn location(&self) -> Bucket {
+        self.bucket(
+            &self.primary().backup_state().schedule.expect("it is set before the faults").url,
+        )
+    }
+
+    fn start_source(&self, site: &Arc<Site>) {
+        site.start();
+        let workload = Box::pin(workload::run(site.clone(), self.faults_end));
+        lock(&site.running).as_ref().expect("it has started").process.spawn(workload);
+        self.sources.borrow_mut().insert(site.name.clone(), site.clone());
+        self.start_service(site);
+    }
+
+    /// Returns the service of the previous leader.
+    fn start_service(&self, site: &Arc<Site>) -> Option<Process> {
+        let connection = Connection::to(site);
+        let lineage = lock(&site.history).lineage.clone();
+        let buckets = self.buckets.clone();
+        let process = Process::start(Box::pin(async move {
+            let open =
+                |url: &str, _: Option<&Path>| Ok(buckets.borrow()[url].open(Some(lineage.clone())));
+            service::run(&connection, &open, &slog::Logger::root(slog::Discard, slog::o!())).await;
+        }));
+        self.services.borrow_mut().insert(site.name.clone(), process)
+    }
+
+    fn stop_source(&self, site: &Site) {
+        self.services.borrow_mut().remove(&site.name);
+        site.stop();
+    }
+
+    fn stop_rivals(&self) {
+        for rival in self.running_sources().iter().filter(|site| site.name != self.primary().name) {
+            self.stop_source(rival);
+        }
+    }
+
+    /// Step 3 for the primary. The operator stops its rivals, and gives it a new location if it has lost its own.
+    async fn heal(&self) {
+        let primary = self.primary();
+        self.stop_rivals();
+
+        // By then `health` has no excuse for a recovery point that does not restore.
+        let damaged_at = lock(&self.location().state).damaged_at;
+        let detected_at = damaged_at.map_or(0, |at| at + DETECTED_WITHIN);
+        let ts = primary.timestamp().get();
+        let is_healthy = || {
+            primary.health_faults().is_empty()
+                && primary.backup_state().recovery_point().is_some_and(|point| point.ts > ts)
+        };
+        let has_lost_location = || self.has_forked.get() && primary.refusal().is_some();
+
+        wait_until(HEALED_WITHIN, &|| is_healthy() && now() > detected_at || has_lost_location())
+            .await;
+        if has_lost_location() {
+            count(&primary.name, "owner: new location");
+            set_schedule(&primary, &self.new_bucket()).await;
+            wait_until(HEALED_WITHIN, &is_healthy).await;
+        }
+        check(is_healthy(), BACKUPS_HEAL, || format!("{:?}", primary.backup_state()));
+        restores::audit(self, &primary).await;
+    }
+
+    /// Checks that a restored or promoted cluster holds a state of one source.
+    async fn check_copy(&self, copy: &Arc<Site>, promise: Promise) {
+        let name = &copy.name;
+        let read = Box::pin(workload::read_all(copy)).await;
+        check(read.is_ok(), COPY_HAS_ONE_HISTORY, || format!("{name} serves no clients: {read:?}"));
+        let Ok(found) = read else { return };
+
+        let accounts = ACCOUNTS.iter().filter_map(|account| found.transactional.get(*account));
+        let sum: i64 = accounts.map(|value| workload::balance(value)).sum();
+        check(sum == 0, COPY_HAS_ONE_HISTORY, || format!("{name} has half a transfer: {found:?}"));
+        check(copy.timestamp().get() > promise.ts, COPY_HAS_ONE_HISTORY, || {
+            format!("{name} issues old timestamps again")
+        });
+
+        let difference_to = |source: &Arc<Site>| {
+            let difference = lock(&source.history).difference(
+                &*source.engine.view(),
+                &source.txn_keys(),
+                &found,
+                promise,
+            )?;
+            Some(format!("\n  not of {}: {difference}", source.name))
+        };
+        let differences: Option<String> =
+            self.sources.borrow().values().map(difference_to).collect();
+        check(differences.is_none(), COPY_HAS_ONE_HISTORY, || {
+            format!("{name} has {found:?} for {promise:?}{}", differences.unwrap_or_default())
+        });
+    }
+}
+
+async fn set_schedule(site: &Arc<Site>, bucket: &Bucket) {
+    // With the longest interval, only an inspection can notice damage.
+    let interval_seconds = pick(&[15, 40, 3_600]);
+    let schedule = Schedule {
+        url: bucket.url.clone(),
+        interval_seconds,
+        keep_seconds: percent(60).then_some(2 * interval_seconds),
+        bytes_per_second: 1 << 30,
+        has_log: true,
+        ..Schedule::default()
+    };
+    let result = service::set_schedule(&Connection::to(site), schedule).await;
+    tell(&site.name, format_args!("backup every: {result:?}"));
+}
+
+/// Returns whether the condition came true in time.
+async fn wait_until(time: Moment, condition: &dyn Fn() -> bool) -> bool {
+    let end = now() + time;
+    while !condition() && now() < end {
+        sleep(SECOND / 2).await;
+    }
+    condition()
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.try_lock().expect("a run has one thread, and holds no lock while it waits")
+}

@@ -1,0 +1,98 @@
+//! Carries the requests of the shipped client to a [site](super::site).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use skerry_base::time::Clock as _;
+use skerry_client::message::{Request, Response};
+use skerry_client::transport::BoxFuture;
+use skerry_client::{Error, Result, Transport};
+use skerry_proto::gcpb::{CheckTimelineRequest, CheckTimelineResponse};
+use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::types::{StoreId, Ts};
+use tokio::sync::oneshot;
+
+use super::lock;
+use super::runtime::{VirtualClock, between, is_unlucky, sleep, spawn, unique_number};
+use super::site::Site;
+use crate::trace::{MILLISECOND, Moment};
+
+pub(super) struct Network(pub(super) Arc<Site>);
+
+impl Network {
+    async fn reach(&self) -> Result<&Site> {
+        sleep(latency()).await;
+        if self.0.is_running() { Ok(&self.0) } else { Err(down()) }
+    }
+
+    /// The request is a task of the site, so it outlives its client.
+    fn submit(&self, request: Request) -> Result<oneshot::Receiver<Result<Response>>> {
+        let running = lock(&self.0.running);
+        let running = running.as_ref().ok_or_else(down)?;
+        let store = running.store.clone();
+        let (sender, receiver) = oneshot::channel();
+        running.process.spawn(Box::pin(async move {
+            sleep(latency()).await;
+            let _ = sender.send(store.drive(Box::pin(request.serve(&store.service))).await);
+        }));
+        Ok(receiver)
+    }
+}
+
+impl Transport for Network {
+    fn send(&self, _: StoreId, request: Request) -> BoxFuture<'_, Result<Response>> {
+        Box::pin(async move {
+            match self.submit(request)?.await {
+                Ok(response) if self.0.is_reliable || !is_unlucky(5) => response,
+                _ => Err(Error::Unknown("the connection broke".to_string())),
+            }
+        })
+    }
+
+    fn region<'a>(&'a self, boundary: &'a [u8]) -> BoxFuture<'a, Result<(Region, Option<Peer>)>> {
+        Box::pin(async move {
+            let region =
+                self.reach().await?.regions.iter().find(|region| region.contains_key(boundary));
+            let region = region.expect("the regions cover all keys");
+            Ok((region.clone(), Some(region.peers[0])))
+        })
+    }
+
+    fn timestamp(&self) -> BoxFuture<'_, Result<Ts>> {
+        Box::pin(async { Ok(self.reach().await?.timestamp()) })
+    }
+
+    fn check_timeline(
+        &self,
+        timeline: u64,
+        ts: Ts,
+    ) -> BoxFuture<'_, Result<Option<CheckTimelineResponse>>> {
+        Box::pin(async move {
+            let point = CheckTimelineRequest { header: None, timeline, ts: ts.get() };
+            let mut scheduler = lock(&self.reach().await?.scheduler);
+            let decision = scheduler.cluster.check_timeline(&point, unique_number());
+            scheduler.save(decision.changes);
+            Ok(Some(decision.answer))
+        })
+    }
+
+    fn now(&self) -> Duration {
+        VirtualClock.monotonic()
+    }
+
+    fn sleep(&self, time: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(sleep(time.as_micros() as Moment))
+    }
+
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        spawn(task);
+    }
+}
+
+pub(super) fn latency() -> Moment {
+    between(MILLISECOND / 10, 10 * MILLISECOND)
+}
+
+pub(super) fn down() -> Error {
+    Error::Busy("the cluster is down".to_string())
+}

@@ -1,0 +1,126 @@
+//! Restores into new clusters: those of an operator, which meet all faults, and audits of the reported recovery point.
+
+use std::sync::Arc;
+
+use skerry_backup::Meter;
+use skerry_backup::jobs::Workers;
+use skerry_backup::restore::{At, Request, Restored, restore};
+use skerry_proto::types::Ts;
+
+use super::admin::{Connection, DELAY_MAX};
+use super::history::Promise;
+use super::runtime::{between, check, count, crash_after, now, percent, sleep, tell};
+use super::site::Site;
+use super::{DETECTED_WITHIN, World, lock};
+use crate::clocks::true_ms;
+use crate::invariants::{COPY_HAS_ONE_HISTORY, OWNER_STAYS, RECOVERY_POINT_RESTORES};
+use crate::trace::SECOND;
+
+const ATTEMPTS_MAX: usize = 4;
+/// About as many as a restore needs.
+const POLLS_MAX: u64 = 400;
+
+pub(super) async fn restore_repeatedly(world: &World) {
+    while now() < world.faults_end {
+        sleep(between(SECOND, 20 * SECOND)).await;
+        let target = Arc::new(Site::new("target", world.api_version));
+        target.start();
+        restore_with_crashes(world, &target).await;
+        target.stop();
+    }
+}
+
+async fn restore_with_crashes(world: &World, target: &Arc<Site>) {
+    let bucket = world.location();
+    let at_ts = percent(40).then(|| Ts::compose(true_ms(between(now() / 2, now())), 0).get());
+    let mut request =
+        Request { at: at_ts.map(At::Timestamp), skip_log: percent(15), ..Request::default() };
+    let workers = Workers::default();
+    let meter = Meter::silent();
+
+    for _ in 0..ATTEMPTS_MAX {
+        request.destination.resume = !target.backup_state().restores.is_empty();
+        let connection = Connection::to(target);
+        let repository = bucket.open(None);
+        let command = restore(&connection, &repository, &workers, &request, &meter);
+        match crash_after(between(1, POLLS_MAX), command).await {
+            None => count(&target.name, "fault: restore crashes"),
+            Some(Err(error)) => tell(&target.name, format_args!("restore: {error}")),
+            Some(Ok(restored)) => {
+                let event = if request.destination.resume {
+                    "restore: resumed"
+                } else {
+                    "restore: uninterrupted"
+                };
+                count(&target.name, event);
+                return check_restored(world, target, at_ts, &restored).await;
+            }
+        }
+
+        if percent(30) {
+            target.start();
+        }
+        sleep(DELAY_MAX).await;
+    }
+}
+
+pub(super) async fn audit_repeatedly(world: &World) {
+    while now() < world.faults_end {
+        sleep(between(SECOND, 30 * SECOND)).await;
+        let refusal = world.primary().refusal();
+        check(world.has_forked.get() || refusal.is_none(), OWNER_STAYS, || format!("{refusal:?}"));
+        for site in world.running_sources() {
+            audit(world, &site).await;
+        }
+    }
+}
+
+/// If the cluster is healthy, restores its recovery point from the objects that exist in this moment.
+pub(super) async fn audit(world: &World, site: &Site) {
+    let Some(window) = site.backup_state().window else { return };
+    let Some(point) = window.recovery_point.filter(|_| site.health_faults().is_empty()) else {
+        return;
+    };
+    let bucket = world.bucket(&window.url);
+    let damaged_at = lock(&bucket.state).damaged_at;
+    let is_excused = damaged_at.is_some_and(|at| now() < at + DETECTED_WITHIN);
+
+    let target = Arc::new(Site { is_reliable: true, ..Site::new("audit", world.api_version) });
+    target.start();
+    let request = Request { at: Some(At::Timestamp(point.ts)), ..Request::default() };
+    match restore(
+        &Connection::to(&target),
+        &bucket.reliable_copy(),
+        &Workers::default(),
+        &request,
+        &Meter::silent(),
+    )
+    .await
+    {
+        Ok(restored) => {
+            count(&site.name, "restore: recovery point");
+            check_restored(world, &target, Some(point.ts), &restored).await;
+        }
+        Err(error) => check(is_excused, RECOVERY_POINT_RESTORES, || {
+            format!("{} reports {point:?}: {error}", site.name)
+        }),
+    }
+    target.stop();
+}
+
+async fn check_restored(
+    world: &World,
+    target: &Arc<Site>,
+    at_ts: Option<u64>,
+    restored: &Restored,
+) {
+    tell(&target.name, format_args!("{restored:?}"));
+    check(at_ts.is_none_or(|ts| ts == restored.ts), COPY_HAS_ONE_HISTORY, || {
+        format!("{at_ts:?} was asked for: {restored:?}")
+    });
+
+    // Between two backups, the tenants are those of the earlier one.
+    let etcd_ts = if restored.raw_backup == restored.backup { restored.backup_ts } else { 0 };
+    let promise = Promise { ts: restored.ts, raw_ts: restored.raw_ts.unwrap_or(etcd_ts), etcd_ts };
+    world.check_copy(target, promise).await;
+}

@@ -1,0 +1,69 @@
+//! The scheduler of a [site](super::site): the production state and timestamp oracle, over rows in a memory engine.
+
+use std::sync::Arc;
+
+use skerry_proto::types::{ClusterId, Ts};
+use skerry_raftstore::engine::Durability;
+use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_scheduler::Result;
+use skerry_scheduler::cluster::{Cluster, Decision};
+use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::persist::{Change, Storage, timestamp_limit};
+use skerry_scheduler::state::moment::Moment;
+use skerry_scheduler::tso::{Allocation, Oracle};
+
+use super::runtime::VirtualClock;
+
+pub(super) struct Scheduler {
+    pub(super) cluster: Cluster,
+    pub(super) engine: Arc<MemoryEngine>,
+    oracle: Oracle,
+}
+
+impl Scheduler {
+    pub(super) fn load(cluster_id: u64, engine: Arc<MemoryEngine>) -> Scheduler {
+        let config = SchedulerConfig::default();
+        let rows = Storage::new(engine.clone()).load().expect("memory is read");
+        let oracle = Oracle::restore(timestamp_limit(&rows), config.tso_window_ms, reading());
+        let cluster = Cluster::restore(ClusterId::new(cluster_id), &config, rows, reading());
+        Scheduler { cluster, engine, oracle }
+    }
+
+    /// Persists the changes of a decision, and then installs them, as the server does.
+    pub(super) fn decide<T>(
+        &mut self,
+        decide: impl FnOnce(&mut Cluster) -> Result<Decision<T>>,
+    ) -> Result<T> {
+        let Decision { answer, changes } = decide(&mut self.cluster)?;
+        self.save(changes);
+        Ok(answer)
+    }
+
+    pub(super) fn save(&mut self, changes: Vec<Change>) {
+        Storage::new(self.engine.clone())
+            .write(&changes, Durability::Synced)
+            .expect("memory takes everything");
+        self.cluster.install(changes, reading());
+    }
+
+    pub(super) fn timestamp(&mut self) -> Ts {
+        loop {
+            if let Allocation::Granted(ts) = self.oracle.allocate(1, reading()) {
+                return ts;
+            }
+            let limit = self.oracle.wanted_limit(reading()).expect("no run uses up a millisecond");
+            self.save(self.cluster.end_earlier_timelines().changes);
+            self.save(vec![Change::TimestampLimit(limit)]);
+            self.oracle.saved(limit);
+        }
+    }
+
+    pub(super) fn raise_timestamps(&mut self, ts: Ts) {
+        self.oracle.raise_above(ts, reading());
+        self.timestamp();
+    }
+}
+
+pub(super) fn reading() -> Moment {
+    Moment::now(&VirtualClock)
+}

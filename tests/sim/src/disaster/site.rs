@@ -1,0 +1,218 @@
+//! One cluster of a disaster seed: its disks, and its store while that runs. A copy of the disks is another site.
+
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use skerry_client::keys::KeyForm;
+use skerry_proto::codec::{KeyMode, encode_bytes};
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::metapb::{self, Peer, Region, RegionEpoch, StoreLabel};
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{KeyspaceId, Ts};
+use skerry_raftstore::engine::log::memory::MemoryLog;
+use skerry_raftstore::engine::log::{LogEngine as _, LogOperation};
+use skerry_raftstore::engine::memory::MemoryEngine;
+use skerry_raftstore::engine::{Durability, format};
+use skerry_raftstore::store::bootstrap::bootstrap;
+use skerry_scheduler::health::{Finding, Level, backups};
+use skerry_scheduler::state::backup::BackupState;
+use skerry_scheduler::state::keyspace::VERSION_LABEL;
+use skerry_storage::storage::ApiVersion;
+
+use super::history::{ACCOUNTS, History};
+use super::lock;
+use super::runtime::{Process, unique_number};
+use super::scheduler::{Scheduler, reading};
+use super::store::{RunningStore, STORE_ID};
+use super::tenants::Tenants;
+
+pub(super) struct Site {
+    pub(super) name: String,
+    pub(super) cluster_id: u64,
+    pub(super) api_version: ApiVersion,
+    pub(super) deploy_path: String,
+    /// Whether the requests to it meet no faults.
+    pub(super) is_reliable: bool,
+    /// They never change.
+    pub(super) regions: Vec<Region>,
+    pub(super) engine: Arc<MemoryEngine>,
+    pub(super) log: Arc<MemoryLog>,
+    pub(super) scheduler: Mutex<Scheduler>,
+    pub(super) tenants: Mutex<Tenants>,
+    pub(super) history: Mutex<History>,
+    pub(super) running: Mutex<Option<Running>>,
+}
+
+pub(super) struct Running {
+    /// Has all tasks that end with the site.
+    pub(super) process: Process,
+    pub(super) store: Arc<RunningStore>,
+}
+
+impl Site {
+    pub(super) fn new(role: &str, api_version: ApiVersion) -> Site {
+        let cluster_id = unique_number();
+        let mut history = History::default();
+        history.lineage.branch = cluster_id;
+        let mut site = Site {
+            name: format!("{role} {cluster_id}"),
+            cluster_id,
+            api_version,
+            deploy_path: "/data".to_string(),
+            is_reliable: false,
+            regions: Vec::new(),
+            engine: Arc::new(MemoryEngine::new()),
+            log: Arc::default(),
+            scheduler: Mutex::new(Scheduler::load(cluster_id, Arc::new(MemoryEngine::new()))),
+            tenants: Mutex::default(),
+            history: Mutex::new(history),
+            running: Mutex::default(),
+        };
+
+        // The bank spans two regions, so that some transfers leave locks.
+        let middle = Bytes::from(encode_bytes(&site.txn_keys().wire(ACCOUNTS[2].as_bytes())));
+        site.regions =
+            vec![region(2, Bytes::new(), middle.clone()), region(4, middle, Bytes::new())];
+        for region in &site.regions {
+            bootstrap(&*site.engine, &*site.log, region).expect("memory takes everything");
+        }
+
+        let first = region(2, Bytes::new(), Bytes::new());
+        lock(&site.scheduler)
+            .decide(|cluster| cluster.bootstrap(Some(site.store_record()), Some(first), reading()))
+            .expect("the cluster is new");
+        site
+    }
+
+    /// Takes a snapshot of all disks at once.
+    pub(super) fn copy(&self, role: &str) -> Site {
+        let mut history = lock(&self.history).clone();
+        history.lineage.ancestors.insert(history.lineage.branch, self.timestamp().get());
+        history.lineage.branch = unique_number();
+        let rows = Arc::new(lock(&self.scheduler).engine.reopen());
+        Site {
+            name: format!("{role} {}", history.lineage.branch),
+            deploy_path: self.deploy_path.clone(),
+            regions: self.regions.clone(),
+            engine: Arc::new(self.engine.reopen()),
+            log: Arc::new(copy_log(&self.log).expect("memory does not fail")),
+            scheduler: Mutex::new(Scheduler::load(self.cluster_id, rows)),
+            tenants: Mutex::new(lock(&self.tenants).clone()),
+            history: Mutex::new(history),
+            running: Mutex::default(),
+            ..*self
+        }
+    }
+
+    pub(super) fn start(self: &Arc<Site>) {
+        self.stop();
+        self.reload_scheduler();
+        lock(&self.scheduler)
+            .decide(|cluster| cluster.put_store(Some(self.store_record()), reading()))
+            .expect("the store is of this cluster");
+
+        let store = Arc::new(RunningStore::open(self));
+        let process = Process::start(Box::pin(store.clone().run_background_tasks(self.clone())));
+        *lock(&self.running) = Some(Running { process, store });
+    }
+
+    pub(super) fn stop(&self) {
+        let running = lock(&self.running).take();
+        drop(running);
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        lock(&self.running).is_some()
+    }
+
+    /// Forgets all that the scheduler has not persisted.
+    pub(super) fn reload_scheduler(&self) {
+        let mut scheduler = lock(&self.scheduler);
+        *scheduler = Scheduler::load(self.cluster_id, scheduler.engine.clone());
+    }
+
+    pub(super) fn timestamp(&self) -> Ts {
+        lock(&self.scheduler).timestamp()
+    }
+
+    pub(super) fn backup_state(&self) -> BackupState {
+        lock(&self.scheduler).cluster.backup_state()
+    }
+
+    /// Returns the faults that `health` reports about backups.
+    pub(super) fn health_faults(&self) -> Vec<Finding> {
+        let leading_since_ms = lock(&self.scheduler).cluster.began().wall_ms;
+        let mut findings =
+            backups::findings(&self.backup_state(), leading_since_ms, reading().wall_ms);
+        findings.retain(|finding| finding.level == Level::Fault);
+        findings
+    }
+
+    /// Returns why the cluster may not write to the location of its schedule.
+    pub(super) fn refusal(&self) -> Option<String> {
+        self.backup_state().window?.refusal
+    }
+
+    pub(super) fn record_range_deletion(&self, range: KeyBounds<'_>) -> Ts {
+        let ts = self.timestamp();
+        lock(&self.scheduler)
+            .decide(|cluster| {
+                cluster.record_range_deletion(RangeDeletion::new(range, ts.get()), &[])
+            })
+            .expect("the cluster is bootstrapped");
+        ts
+    }
+
+    pub(super) fn range_deletions(&self, range: KeyBounds<'_>, ts: u64) -> Vec<RangeDeletion> {
+        lock(&self.scheduler)
+            .cluster
+            .range_deletions(range, ts)
+            .expect("the cluster is bootstrapped")
+    }
+
+    pub(super) fn default_keyspace(&self) -> Option<KeyspaceId> {
+        (self.api_version == ApiVersion::V2).then_some(KeyspaceId::DEFAULT)
+    }
+
+    pub(super) fn txn_keys(&self) -> KeyForm {
+        KeyForm::new(KeyMode::Transactional, self.default_keyspace())
+    }
+
+    fn store_record(&self) -> metapb::Store {
+        let version = if self.api_version == ApiVersion::V2 { "2" } else { "1" };
+        metapb::Store {
+            id: STORE_ID,
+            address: "store:20160".to_string(),
+            version: "8.5.0".to_string(),
+            deploy_path: self.deploy_path.clone(),
+            labels: vec![StoreLabel { key: VERSION_LABEL.to_string(), value: version.to_string() }],
+            newest_format: format::NEWEST,
+            ..metapb::Store::default()
+        }
+    }
+}
+
+fn region(id: u64, start_key: Bytes, end_key: Bytes) -> Region {
+    let peers = vec![Peer { id: id + 1, store_id: STORE_ID, ..Peer::default() }];
+    Region {
+        id,
+        start_key,
+        end_key,
+        region_epoch: Some(RegionEpoch { conf_ver: 1, version: 1 }),
+        peers,
+    }
+}
+
+fn copy_log(log: &MemoryLog) -> skerry_raftstore::Result<MemoryLog> {
+    let mut batch = Vec::new();
+    for region in log.regions()? {
+        if let Some(bounds) = log.bounds(region)? {
+            let entries = log.entries(region, bounds.first, bounds.last + 1, usize::MAX)?;
+            batch.push(LogOperation::Append(region, entries));
+        }
+        batch.extend(log.state(region)?.map(|state| LogOperation::State(region, state)));
+    }
+    let copy = MemoryLog::new();
+    copy.write(batch, Durability::Synced)?;
+    Ok(copy)
+}

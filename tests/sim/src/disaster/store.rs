@@ -1,0 +1,207 @@
+//! The one store of a [site](super::site): the production raftstore, executor and request handlers.
+
+use std::future::{pending, poll_fn};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, LocalBoxFuture, join3};
+use skerry_base::time::Clock as _;
+use skerry_client::grpc::scheduler_client::Fence;
+use skerry_proto::gcpb::RangeDeletion;
+use skerry_proto::pdpb::StoreStats;
+use skerry_proto::region::KeyBounds;
+use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::engine::{Engine as _, format};
+use skerry_raftstore::store::{Store, StoreParts};
+use skerry_server::server::kv_service::{KvService, StoreContext};
+use skerry_storage::raw::{RawLimits, RawStore};
+use skerry_storage::storage::{DiskSpace, Permits, ReadPool, ReplicatedStorage};
+use skerry_storage::txn::commands::delete_range::DeletionLog;
+use skerry_storage::txn::{SafePoints, Timestamps, TxnLimits, TxnStore};
+
+use super::lock;
+use super::runtime::{VirtualClock, between, sleep, timeout, unique_number};
+use super::scheduler::reading;
+use super::site::Site;
+use crate::disk::snapshot_directory;
+use crate::trace::{MILLISECOND, Moment, SECOND};
+
+pub(super) const STORE_ID: u64 = 1;
+/// A single replica holds no elections, and ticks would take most of a run's CPU time.
+const TICK_MS: u64 = 1_000;
+/// Longer timers are the deadlines of requests, which depend on the real clock. The client has its own.
+const TIMER_MAX: Duration = Duration::from_secs(2);
+/// Only reported, so that a standby's journal has several chunks.
+const ENTRY_BYTES_MAX: u64 = 512;
+
+pub(super) struct RunningStore {
+    pub(super) service: KvService,
+    raft: Mutex<Store>,
+    txn: Arc<TxnStore>,
+    reads: Arc<ReadPool>,
+    fence: Arc<Fence>,
+    _snapshots: tempfile::TempDir,
+}
+
+impl RunningStore {
+    pub(super) fn open(site: &Arc<Site>) -> RunningStore {
+        let store_id = StoreId::new(STORE_ID);
+        let clock = Arc::new(VirtualClock);
+        let snapshots = snapshot_directory();
+        let parts = StoreParts {
+            store_id,
+            engine: site.engine.clone(),
+            log: site.log.clone(),
+            snapshots: snapshots.path().to_path_buf(),
+            clock: clock.clone(),
+            config: RaftConfig {
+                tick_ms: TICK_MS,
+                workers: 1,
+                apply_workers: 1,
+                ..RaftConfig::default()
+            },
+            seed: unique_number(),
+            logger: slog::Logger::root(slog::Discard, slog::o!()),
+        };
+        let raft = Store::open(parts).expect("the disk is whole");
+
+        let permits = Permits::new(64, 1 << 20);
+        let storage = ReplicatedStorage::new(
+            store_id,
+            raft.handle().clone(),
+            permits,
+            DiskSpace::new(store_id),
+        );
+        let limits = RawLimits { read_threads: 0, ..RawLimits::default() };
+        let raw = RawStore::new(storage.clone(), site.api_version, clock, limits);
+        let reads = raw.read_pool().clone();
+
+        let link = Arc::new(SchedulerLink(Arc::downgrade(site)));
+        let limits =
+            TxnLimits { key_bytes_max: 100, reply_bytes_max: 1 << 20, lock_wait: TIMER_MAX };
+        let txn =
+            TxnStore::new(storage.clone(), site.api_version, limits, link.clone(), reads.clone())
+                .with_safe_points(SafePoints::none())
+                .with_resolved_ts(store_id, raft.handle().stored())
+                .with_deletion_log(link);
+        let txn = Arc::new(txn);
+
+        let context = StoreContext {
+            timer: Some(Arc::new(timer)),
+            ..StoreContext::bare(store_id, site.engine.clone(), storage)
+        };
+        let fence = context.fence.clone();
+        let service = KvService::new(Arc::new(raw), txn.clone(), context);
+        RunningStore { service, raft: Mutex::new(raft), txn, reads, fence, _snapshots: snapshots }
+    }
+
+    /// Runs a request, and the store's actors whenever it waits for them.
+    pub(super) async fn drive<T>(&self, mut request: LocalBoxFuture<'_, T>) -> T {
+        poll_fn(|context| {
+            let poll = request.as_mut().poll(context);
+            self.run_actors();
+            poll
+        })
+        .await
+    }
+
+    pub(super) async fn run_background_tasks(self: Arc<Self>, site: Arc<Site>) {
+        join3(self.tick(), self.send_heartbeats(&site), self.resolve_timestamps(&site)).await;
+    }
+
+    fn run_actors(&self) {
+        let mut raft = lock(&self.raft);
+        loop {
+            if let Some(actor) = (0..raft.actors()).find(|actor| raft.has_work(*actor)) {
+                raft.turn(actor).expect("the disk does not fail");
+            } else if !self.reads.turn() {
+                return;
+            }
+        }
+    }
+
+    async fn tick(&self) {
+        loop {
+            lock(&self.raft).tick();
+            self.run_actors();
+            sleep(TICK_MS * MILLISECOND).await;
+        }
+    }
+
+    async fn send_heartbeats(&self, site: &Site) {
+        loop {
+            self.send_heartbeat(site);
+            sleep(SECOND).await;
+        }
+    }
+
+    fn send_heartbeat(&self, site: &Site) {
+        let cluster = &mut lock(&site.scheduler).cluster;
+        cluster.store_heartbeat(stats(), reading()).expect("the store has registered");
+        self.fence.set(cluster.standby_writer(), cluster.is_replaced());
+    }
+
+    async fn resolve_timestamps(&self, site: &Site) {
+        let resolved = self.txn.resolved().expect("it was made with them");
+        loop {
+            resolved.finish(resolved.begin(site.timestamp()).expect("memory is read"));
+            timeout(SECOND, Box::pin(resolved.demand())).await;
+            sleep(between(MILLISECOND, 500 * MILLISECOND)).await;
+        }
+    }
+}
+
+pub(super) fn stats() -> StoreStats {
+    StoreStats {
+        store_id: STORE_ID,
+        format: format::NEWEST,
+        entry_size_max: ENTRY_BYTES_MAX,
+        ..StoreStats::default()
+    }
+}
+
+fn timer(time: Duration) -> BoxFuture<'static, ()> {
+    if time > TIMER_MAX {
+        return Box::pin(pending());
+    }
+    Box::pin(sleep(time.as_micros() as Moment))
+}
+
+/// The store's calls to the scheduler. They take no time, so a range deletion that is recorded is also carried out.
+struct SchedulerLink(Weak<Site>);
+
+impl SchedulerLink {
+    fn site(&self) -> Arc<Site> {
+        self.0.upgrade().expect("a site outlives its requests")
+    }
+}
+
+impl Timestamps for SchedulerLink {
+    fn newest(&self) -> BoxFuture<'_, Ts> {
+        Box::pin(async { self.site().timestamp() })
+    }
+
+    fn passed(&self) -> Duration {
+        VirtualClock.monotonic()
+    }
+}
+
+impl DeletionLog for SchedulerLink {
+    fn record<'a>(&'a self, range: KeyBounds<'a>) -> BoxFuture<'a, skerry_storage::Result<Ts>> {
+        Box::pin(async move {
+            let site = self.site();
+            let ts = site.record_range_deletion(range);
+            lock(&site.history).deletions.push((ts.get(), site.engine.view()));
+            Ok(ts)
+        })
+    }
+
+    fn list<'a>(
+        &'a self,
+        range: KeyBounds<'a>,
+        after: Ts,
+    ) -> BoxFuture<'a, skerry_storage::Result<(Vec<RangeDeletion>, Ts)>> {
+        Box::pin(async move { Ok((self.site().range_deletions(range, after.get()), Ts::ZERO)) })
+    }
+}

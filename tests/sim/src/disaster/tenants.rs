@@ -1,0 +1,148 @@
+//! A model of etcd's tenants, as far as backups see them: revisions, compaction, exports and loads. It has no leases.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use prost::Message as _;
+use skerry_backup::{Error, Result};
+use skerry_proto::etcdpb::{ChangesRequest, ChangesResponse, ExportResponse, Load};
+use skerry_proto::etcdserverpb::KeyValue;
+use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
+
+use super::history::text;
+
+#[derive(Clone, Default)]
+pub(super) struct Tenants {
+    pub(super) by_name: BTreeMap<String, Tenant>,
+    last_id: u32,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Tenant {
+    id: u32,
+    pub(super) settings: EtcdSettings,
+    pub(super) is_loading: bool,
+    pub(super) keys: BTreeMap<Bytes, KeyValue>,
+    revision: i64,
+    /// One change for each revision since the last compaction.
+    log: Vec<KeyValue>,
+}
+
+impl Tenants {
+    pub(super) fn list(&self) -> Vec<EtcdTenantShape> {
+        let mut shapes: Vec<_> =
+            self.by_name.iter().map(|(name, tenant)| tenant.shape(name)).collect();
+        shapes.sort_by_key(|shape| shape.id);
+        shapes
+    }
+
+    /// Returns the tenant of that name if there is one.
+    pub(super) fn create(&mut self, new: &NewEtcdTenant) -> &mut Tenant {
+        self.by_name.entry(new.name.clone()).or_insert_with(|| {
+            self.last_id = new.preferred_id.max(self.last_id + 1);
+            Tenant {
+                id: self.last_id,
+                settings: new.settings,
+                is_loading: new.needs_load,
+                revision: 1,
+                ..Tenant::default()
+            }
+        })
+    }
+
+    pub(super) fn by_id(&mut self, id: u32) -> Result<&mut Tenant> {
+        let found = self.by_name.values_mut().find(|tenant| tenant.id == id);
+        found.ok_or_else(|| Error::Refused(format!("there is no etcd tenant {id}")))
+    }
+}
+
+impl Tenant {
+    pub(super) fn shape(&self, name: &str) -> EtcdTenantShape {
+        EtcdTenantShape {
+            name: name.to_string(),
+            id: self.id,
+            state: if self.is_loading { "loading" } else { "serving" }.to_string(),
+            revision: Some(self.revision),
+            settings: self.settings,
+            ..EtcdTenantShape::default()
+        }
+    }
+
+    /// Returns all that a client can read, or `None` if the tenant is closed.
+    pub(super) fn contents(&self) -> Option<String> {
+        let pairs =
+            self.keys.values().map(|pair| format!("{}={} ", text(&pair.key), text(&pair.value)));
+        (!self.is_loading).then(|| pairs.collect())
+    }
+
+    pub(super) fn write(&mut self, key: &'static str, value: Option<String>) {
+        self.revision += 1;
+        let change = KeyValue {
+            key: key.into(),
+            mod_revision: self.revision,
+            version: value.is_some().into(),
+            value: value.unwrap_or_default().into(),
+            ..KeyValue::default()
+        };
+        self.apply(&change);
+        self.log.push(change);
+    }
+
+    pub(super) fn compact(&mut self) {
+        self.log.clear();
+    }
+
+    pub(super) fn changes(&self, request: ChangesRequest) -> ChangesResponse {
+        let compacted = self.revision - self.log.len() as i64;
+        if !(compacted..=self.revision).contains(&request.revision) {
+            return ChangesResponse { needs_export: true, ..ChangesResponse::default() };
+        }
+        let changes = self.log[(request.revision - compacted) as usize..].to_vec();
+        let load = Some(Load { changes, ..Load::default() });
+        ChangesResponse { load, revision: self.revision, ..ChangesResponse::default() }
+    }
+
+    /// Each key is a part. Values are unique, and so serve as digests.
+    pub(super) fn export(&self) -> Vec<ExportResponse> {
+        let parts = self.keys.values().map(|pair| ExportResponse {
+            part: Load { kvs: vec![pair.clone()], ..Load::default() }.encode_to_vec().into(),
+            digest: pair.value.clone(),
+            keys: 1,
+            revision: 0,
+        });
+        let digest = format!("{} {:?}", self.revision, self.contents()).into();
+        parts
+            .chain([ExportResponse {
+                digest,
+                revision: self.revision,
+                ..ExportResponse::default()
+            }])
+            .collect()
+    }
+
+    pub(super) fn load(&mut self, load: &Load) -> Result<()> {
+        if !self.is_loading && load.revision == 0 {
+            return Err(Error::Refused(format!("etcd tenant {} is open", self.id)));
+        }
+        if load.clear {
+            self.keys.clear();
+        }
+        for change in load.kvs.iter().chain(&load.changes) {
+            self.apply(change);
+        }
+        if self.is_loading && load.revision > 0 {
+            self.revision = load.revision;
+            self.is_loading = false;
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, change: &KeyValue) {
+        if change.version == 0 {
+            self.keys.remove(&change.key);
+        } else {
+            self.keys.insert(change.key.clone(), change.clone());
+        }
+    }
+}

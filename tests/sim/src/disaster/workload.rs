@@ -1,0 +1,174 @@
+//! The application of a disaster seed. It makes one write at a time, and no two values are equal, even across clusters.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use skerry_backup::cluster::{Admin as _, Cluster as _, KeyspaceChange};
+use skerry_client::{Client, Result};
+use skerry_proto::kvrpcpb::{self, Context, DeleteRangeRequest};
+use skerry_proto::tikvpb::tikv_server::Tikv as _;
+use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
+
+use super::admin::{Connection, about};
+use super::history::{ACCOUNTS, Contents, DOCUMENTS, text};
+use super::lock;
+use super::runtime::{between, count, now, percent, pick, sleep, tell, unique_number};
+use super::site::Site;
+use crate::trace::{MILLISECOND, Moment, SECOND};
+
+const RAW_KEYS: [&str; 5] = ["raw1", "raw2", "raw3", "raw4", "raw5"];
+/// More than a cluster ever has.
+const PAIRS_MAX: usize = 1_000;
+
+pub(super) async fn run(site: Arc<Site>, busy_until: Moment) {
+    let connection = Connection::to(&site);
+    let client = connection.client();
+    loop {
+        let pause_max = if now() < busy_until { SECOND } else { 4 * SECOND };
+        sleep(between(MILLISECOND, pause_max)).await;
+        // A write may fail. The history then allows both outcomes.
+        match between(0, 99) {
+            0..20 => drop(transfer(client).await),
+            20..30 => drop(write_document(client).await),
+            30..32 => delete_documents(&site).await,
+            32..55 => drop(write_raw(&site, client).await),
+            55 => drop(
+                connection.change_keyspace("shop", KeyspaceChange::Create(BTreeMap::new())).await,
+            ),
+            _ => write_tenant(&site),
+        }
+    }
+}
+
+/// An account begins at 0, and may be overdrawn.
+async fn transfer(client: &Client) -> Result<()> {
+    let amount = between(1, 100) as i64;
+    let mut txn = client.begin().await?;
+    for change in [-amount, amount] {
+        let account = pick(&ACCOUNTS);
+        let old = txn.get(account).await?.map_or(0, |value| balance(&text(&value)));
+        txn.put(account, format!("{} {}", old + change, unique_number()))?;
+    }
+    txn.commit().await
+}
+
+pub(super) fn balance(value: &str) -> i64 {
+    value
+        .split(' ')
+        .next()
+        .and_then(|number| number.parse().ok())
+        .expect("a transfer has written it")
+}
+
+async fn write_document(client: &Client) -> Result<()> {
+    let mut txn = client.begin().await?;
+    match value_or_delete() {
+        Some(value) => txn.put(pick(&DOCUMENTS), value)?,
+        None => txn.delete(pick(&DOCUMENTS))?,
+    }
+    txn.commit().await
+}
+
+/// The shipped client has no such request.
+async fn delete_documents(site: &Site) {
+    let region = site.regions.last().expect("a site has regions");
+    let api_version =
+        site.default_keyspace().map_or(kvrpcpb::ApiVersion::V1, |_| kvrpcpb::ApiVersion::V2);
+    let context = Context {
+        region_id: region.id,
+        region_epoch: region.region_epoch,
+        peer: Some(region.peers[0]),
+        api_version: api_version.into(),
+        ..Context::default()
+    };
+    let request = DeleteRangeRequest {
+        context: Some(context),
+        start_key: site.txn_keys().wire(pick(&DOCUMENTS).as_bytes()),
+        end_key: site.txn_keys().wire(b"document9"),
+        ..DeleteRangeRequest::default()
+    };
+
+    let store =
+        lock(&site.running).as_ref().expect("the workload ends with its site").store.clone();
+    let response = store.drive(store.service.kv_delete_range(tonic::Request::new(request))).await;
+    if response.is_ok_and(|response| response.into_inner() == Default::default()) {
+        count(&site.name, "workload: range deleted");
+    }
+}
+
+async fn write_raw(site: &Site, client: &Client) -> Result<()> {
+    let (keyspace, client) = pick(&clients_by_keyspace(site, client));
+    let value = value_or_delete();
+    let first = between(0, RAW_KEYS.len() as u64 - 1) as usize;
+    let is_range = value.is_none() && percent(30);
+    let keys = if is_range { &RAW_KEYS[first..] } else { &RAW_KEYS[first..=first] };
+
+    tell(&site.name, format_args!("{keyspace}/{keys:?} = {value:?}"));
+    for key in keys {
+        lock(&site.history).begin_write(&format!("{keyspace}/{key}"), value.clone());
+    }
+    match value {
+        Some(value) => client.put(keys[0], value).await?,
+        None if is_range => drop(client.delete_range(keys[0], "raw9").await?),
+        None => client.delete_many(keys).await?,
+    }
+
+    let ts = site.timestamp().get();
+    for key in keys {
+        lock(&site.history).acknowledge(&format!("{keyspace}/{key}"), ts);
+    }
+    Ok(())
+}
+
+fn write_tenant(site: &Site) {
+    let (name, deletion_chance) = pick(&[("tenant1", 3), ("tenant2", 30), ("tenant2", 30)]);
+    let mut tenants = lock(&site.tenants);
+    match tenants.by_name.get_mut(name) {
+        None => {
+            tenants.create(&NewEtcdTenant { name: name.to_string(), ..NewEtcdTenant::default() });
+        }
+        Some(_) if percent(deletion_chance) => drop(tenants.by_name.remove(name)),
+        Some(tenant) => {
+            tenant.write(pick(&["a", "b", "c"]), value_or_delete());
+            if percent(10) {
+                tenant.compact();
+            }
+        }
+    }
+
+    let contents = tenants.by_name.get(name).and_then(|tenant| tenant.contents());
+    tell(&site.name, format_args!("{name} = {contents:?}"));
+    let mut history = lock(&site.history);
+    history.begin_write(name, contents);
+    history.acknowledge(name, site.timestamp().get());
+}
+
+fn value_or_delete() -> Option<String> {
+    percent(80).then(|| unique_number().to_string())
+}
+
+fn clients_by_keyspace(site: &Site, client: &Client) -> Vec<(String, Client)> {
+    let about = about(site);
+    let keyspaces = about.all_keyspaces().into_iter();
+    keyspaces
+        .map(|(id, name)| (name.unwrap_or_default().to_string(), client.in_keyspace(id)))
+        .collect()
+}
+
+/// Reads all data as an ordinary client.
+pub(super) async fn read_all(site: &Arc<Site>) -> Result<Contents> {
+    let connection = Connection::to(site);
+    let mut contents = Contents::default();
+    for (keyspace, client) in clients_by_keyspace(site, connection.client()) {
+        for (key, value) in client.begin().await?.scan("", "", PAIRS_MAX).await? {
+            contents.transactional.insert(text(&key), text(&value));
+        }
+        for (key, value) in client.scan("", "", PAIRS_MAX).await? {
+            contents.registers.insert(format!("{keyspace}/{}", text(&key)), text(&value));
+        }
+    }
+    for (name, tenant) in &lock(&site.tenants).by_name {
+        contents.registers.extend(tenant.contents().map(|pairs| (name.clone(), pairs)));
+    }
+    Ok(contents)
+}
