@@ -5,7 +5,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 
 use super::handler::{Answer, Api, Json};
-use super::input::parsed;
+use super::input::{parsed, refused};
 use super::paths;
 use super::routing::{get, post};
 use crate::cluster::backups::BackupChange;
@@ -27,7 +27,9 @@ async fn state(State(api): State<Api>) -> Answer<BackupState> {
 }
 
 async fn change(State(api): State<Api>, body: Bytes) -> Answer<bool> {
-    let change: BackupChange = parsed(&body)?;
+    // Not `parsed`, which takes only objects: a change without fields is a string.
+    let change: BackupChange = serde_json::from_slice(&body)
+        .map_err(|error| refused(format!("invalid request body: {error}")))?;
     let is_applied =
         api.leader_state.decide(|cluster, now| cluster.change_backups(change, now)).await?;
     api.leader_state.confirm().await?;

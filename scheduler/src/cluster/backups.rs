@@ -88,6 +88,7 @@ impl Cluster {
             standby: records.standby.clone(),
             replaced: records.replaced.clone(),
             restores: records.restores.clone(),
+            last_range_deletion_ts: self.range_deletions.keys().next_back().copied().unwrap_or(0),
         }
     }
 

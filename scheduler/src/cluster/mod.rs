@@ -477,7 +477,7 @@ impl Cluster {
         }
         let known = self.stores.get(StoreId::new(store.id));
         let unchanged = known.is_some_and(|record| record.store == store);
-        let mut changes: Vec<Change> = self.note_rolled_back_store(&store).into_iter().collect();
+        let mut changes = self.note_rolled_back_store(&store)?;
         if !unchanged {
             changes.push(Change::Store(store));
         }

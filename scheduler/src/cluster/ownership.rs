@@ -108,22 +108,26 @@ impl Cluster {
         Ok(Decision { answer, changes })
     }
 
-    /// Returns the row that notes a store whose directory is older than at the last stamp.
-    pub(super) fn note_rolled_back_store(&self, store: &Store) -> Option<Change> {
+    /// Returns the rows that note a store whose directory is older than at the last stamp.
+    pub(super) fn note_rolled_back_store(&self, store: &Store) -> Result<Vec<Change>> {
         let mut ownership = self.records.ownership.clone();
-        let site = ownership.stores.get_mut(&store.id)?;
-        if store.generation >= site.generation {
-            return None;
-        }
+        let site = ownership.stores.get_mut(&store.id);
+        let Some(site) = site.filter(|site| store.generation < site.generation) else {
+            return Ok(Vec::new());
+        };
         site.generation = store.generation;
         ownership.rolled_back_stores.insert(store.id);
 
-        // Raft makes up for a minority of a region's replicas.
-        let replicas = ownership.stores.len().min(self.settings().ok()?.max_peer_count as usize);
-        if 2 * ownership.rolled_back_stores.len() > replicas {
-            ownership.rolled_back_after = Some(ownership.sequence);
+        // Raft makes up for a minority of a region's replicas. Beyond that, it is unknown how much of the history is
+        // left, so the cluster disowns all of it.
+        let replicas = ownership.stores.len().min(self.settings()?.max_peer_count as usize);
+        let has_lost_writes = 2 * ownership.rolled_back_stores.len() > replicas;
+        let mut changes = vec![Change::Record(Record::Ownership(ownership))];
+        if has_lost_writes {
+            let unknown = Timeline { id: 0, first_sequence: 0, end_ms: Some(0) };
+            changes.push(Change::Record(Record::Timelines(vec![unknown])));
         }
-        Some(Change::Record(Record::Ownership(ownership)))
+        Ok(changes)
     }
 
     /// Returns the row that lets a scheduler from an old copy recognise its forgotten stamps.
@@ -204,7 +208,7 @@ fn refusal(
         history.conflicts_with(stamp) || stamp.sequence == newest && !history.contains(stamp)
     };
     let has_foreign = found.iter().filter_map(|object| object.stamp.as_ref()).any(is_foreign);
-    if has_foreign || ownership.rolled_back_after >= Some(newest) {
+    if has_foreign {
         return Some(OwnerVerdict::Diverged);
     }
     (ownership.moved_after >= Some(newest)).then_some(OwnerVerdict::Moved)

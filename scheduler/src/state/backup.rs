@@ -35,6 +35,8 @@ pub struct BackupState {
     pub replaced: Option<Replaced>,
     /// The restores and imports that have not ended, by a hash of their source and destination.
     pub restores: BTreeMap<String, RestoreRecord>,
+    /// The timestamp of the newest range deletion, or 0. A forced recovery records one for all that it may have lost.
+    pub last_range_deletion_ts: u64,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -163,6 +165,8 @@ pub struct RestoreRecord {
     pub moment: Option<(u64, u64)>,
     /// When the command last saved this record.
     pub updated_ms: u64,
+    /// Set if the record was saved without going on with the work.
+    pub is_stopped: bool,
     /// An operator knows that the command was interrupted.
     pub is_disarmed: bool,
     /// Where the next command resumes. Only that command interprets it.
@@ -260,7 +264,8 @@ impl LogStatus {
 
 impl RestoreRecord {
     pub fn is_running(&self, now_ms: u64) -> bool {
-        Duration::from_millis(now_ms.abs_diff(self.updated_ms)) < 6 * RESTORE_HEARTBEAT_INTERVAL
+        let silence = Duration::from_millis(now_ms.abs_diff(self.updated_ms));
+        !self.is_stopped && silence < 6 * RESTORE_HEARTBEAT_INTERVAL
     }
 
     /// Returns a phrase such as `restore of backup 3 from s3://bucket`.

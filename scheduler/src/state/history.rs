@@ -72,8 +72,6 @@ pub struct Ownership {
     pub moved_after: Option<u64>,
     /// The stores that have since registered with an older directory.
     pub rolled_back_stores: BTreeSet<u64>,
-    /// The last stamp before enough stores were rolled back to lose writes, although the scheduler was not.
-    pub rolled_back_after: Option<u64>,
     /// Set when only the scheduler was rolled back: it may have forgotten stamps up to this Unix millisecond.
     pub forgotten_until_ms: u64,
 }

@@ -75,13 +75,14 @@ async fn choose_again(repository: &Repository, request: &Request, saved: Saved) 
     let Some((number, backup_ts)) = saved.moment else {
         return choose_anew(repository, request).await;
     };
-    let source =
-        Source { manifest: repository.find(Some(number)).await?, backup_ts, replay: saved.replay };
-    if saved.backup_ts.is_some_and(|ts| ts != source.manifest.ts) {
+    let is_the_same = |manifest: &Manifest| saved.backup_ts.is_none_or(|ts| ts == manifest.ts);
+    let Some(manifest) = repository.manifest(number).await?.filter(is_the_same) else {
         return Err(Error::Refused(format!(
-            "backup {number} is no longer the one that the interrupted restore began with; restore into an empty place"
+            "backup {number}, which the interrupted restore began with, is gone. Another would be mixed with the keys \
+             that are written already, so restore into a new cluster, keyspace or prefix"
         )));
-    }
+    };
+    let source = Source { manifest, backup_ts, replay: saved.replay };
 
     if request.at.is_some() || request.backup.is_some() {
         let named = choose_anew(repository, request).await?;

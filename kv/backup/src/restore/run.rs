@@ -68,7 +68,8 @@ impl<'a> Run<'a> {
             // The user may have deleted the written part, so no later resume may skip it. The record itself stays:
             // if this run is refused, that part is as incomplete as before.
             Some(saved) if destination.restart => {
-                run.put(Saved { checkpoint: Checkpoint::default(), ..saved }).await?;
+                let record = run.record(Saved { checkpoint: Checkpoint::default(), ..saved });
+                run.put(RestoreRecord { is_stopped: true, ..record }).await?;
                 run.resumed = None;
             }
             Some(saved) if !destination.resume => {
@@ -128,7 +129,7 @@ impl<'a> Run<'a> {
     /// Records the run, before its first write. One that resumes keeps its record.
     pub(super) async fn begin(&self, first: Saved) -> Result<()> {
         let saved = self.resumed.unwrap_or(first);
-        match self.put(saved).await {
+        match self.put(self.record(saved)).await {
             Ok(()) => self.progress.set(Some(saved)),
             Err(Error::Denied(_)) => {}
             Err(error) => return Err(error),
@@ -157,7 +158,7 @@ impl<'a> Run<'a> {
                 if saved == Some(progress) { RESTORE_HEARTBEAT_INTERVAL } else { SAVE_INTERVAL };
             if clock.now() >= saved_at + interval {
                 // A failure costs only time, and only if the command is interrupted too.
-                let _ = self.put(progress).await;
+                let _ = self.put(self.record(progress)).await;
                 saved = Some(progress);
                 saved_at = clock.now();
             }
@@ -180,10 +181,13 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    async fn put(&self, saved: Saved) -> Result<()> {
+    fn record(&self, saved: Saved) -> RestoreRecord {
         let record =
             serde_json::from_value(json!(saved)).expect("a record takes any further fields");
-        let record = RestoreRecord { source: self.source.clone(), ..record };
+        RestoreRecord { source: self.source.clone(), ..record }
+    }
+
+    async fn put(&self, record: RestoreRecord) -> Result<()> {
         self.cluster
             .change_backups(BackupChange::SaveRestore { name: self.name.clone(), record })
             .await?;

@@ -206,6 +206,15 @@ async fn make(
     is_json: bool,
 ) -> Result<Answer> {
     refuse_if_standby(cluster).await?;
+    for restore in
+        cluster.backup_state().await?.restores.values().filter(|restore| !restore.is_disarmed)
+    {
+        eprintln!(
+            "warning: the {} has not ended, so this backup has only a part of its keys",
+            restore.describe()
+        );
+    }
+
     let repository = open_or_create_location(&place.url, place.key_file.as_deref())?;
     let began = SystemClock.monotonic();
     let workers = cluster.workers(&repository).await?;
