@@ -98,7 +98,7 @@ impl Repository {
         self.clone().with_key(None).seal(json.into())
     }
 
-    async fn read_marker<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
+    pub(crate) async fn read_marker<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>> {
         let path = Path::from(name);
         let Some(content) = self.get(&path).await? else { return Ok(None) };
         let json = self.clone().with_key(None).unseal(&path, &content)?;

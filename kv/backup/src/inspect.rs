@@ -4,7 +4,7 @@
 //! 2. Follow the log from that backup to its end, or to the first segment that is lost, corrupted or foreign.
 //!
 //! A schedule does this twice a minute, so it relies on listings. It reads each segment once, and a data file only if
-//! that is newer than its manifest. Both are read again when their size, time or entity tag changes.
+//! that is newer than its manifest or segment. Both are read again when their size, time or entity tag changes.
 //!
 //! **Invariant.** The recovery point could be restored at some time during the inspection. Checked by
 //! `disaster_seeds_hold`.
@@ -21,7 +21,7 @@ use skerry_scheduler::state::backup::{RecoveryPoint, VerifiedObjects};
 use crate::cluster::Call;
 use crate::error::{Error, Result};
 use crate::log::{Head, Replay};
-use crate::manifest::{About, Manifest};
+use crate::manifest::{About, File, Manifest};
 use crate::planted::planted;
 use crate::repository::{Listed, Listing, Repository};
 
@@ -119,7 +119,8 @@ impl Inspector<'_> {
                 .check_follows(&head, previous.as_ref().map(|previous| previous.closed_ts))?;
             head.origin().check_same_history(&manifest.origin())?;
             let named = crate::log::files_of(&entries)?;
-            repository.check_present(named.iter().collect(), files).await?;
+            let written_ms = listing.get(&head.number).map_or(0, |segment| segment.modified_ms);
+            self.check_files(&named, files, written_ms).await?;
             if head.ts > ts_max {
                 return Ok(());
             }
@@ -158,12 +159,25 @@ impl Inspector<'_> {
 
         for number in &known.segments_with_files {
             let named = crate::log::files_of(&self.repository.needed_segment(*number).await?.1)?;
-            if self.repository.check_present(named.iter().collect(), files).await.is_err() {
+            // The files that have the segment's own time were read with it.
+            let later_ms = listing.get(number).map_or(0, |segment| segment.modified_ms + 1);
+            if self.check_files(&named, files, later_ms).await.is_err() {
                 return Ok(first);
             }
         }
         self.found.verified.segments_with_files = known.segments_with_files.clone();
         Ok(known.last_segment)
+    }
+
+    /// Checks that the files of a segment are there, and reads those that were written from `since_ms` on.
+    async fn check_files(&self, named: &[File], files: &Listing, since_ms: i64) -> Result<()> {
+        self.repository.check_present(named.iter().collect(), files).await?;
+        for file in named {
+            if files.get(&file.name).is_some_and(|listed| listed.modified_ms >= since_ms) {
+                self.repository.checked(file).await?;
+            }
+        }
+        Ok(())
     }
 
     fn reach(&mut self, manifest: &Manifest, ts: u64, cluster: &About) {

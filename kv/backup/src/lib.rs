@@ -12,6 +12,7 @@
 //! unfinished            the manifest of an interrupted backup, as far as it got
 //! increments/3          the pieces that it has finished since, in its third further save
 //! log/000012/345        segment 12,345 of the log, if the backup is continuous
+//! abandoned             the cluster has gone on with another schedule, so a silent log does not mean that it is dead
 //! oldest                a hint: the number of the oldest backup, once some have expired
 //! ```
 //!

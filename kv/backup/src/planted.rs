@@ -31,4 +31,6 @@ pub enum Planted {
     JournalIgnored,
     /// A standby is promoted without closing the location.
     PromotionUnrecorded,
+    /// A standby applies the changes of an etcd tenant to another that has the same name in its backup.
+    TenantIdIgnored,
 }

@@ -573,7 +573,7 @@ impl Repository {
         }
     }
 
-    async fn put(&self, path: &Path, content: Bytes) -> Result<()> {
+    pub(crate) async fn put(&self, path: &Path, content: Bytes) -> Result<()> {
         let written = self.store.put(path, content.into()).await;
         written.map(drop).map_err(|error| self.failed("write", path, &error))
     }

@@ -14,7 +14,7 @@ use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
 
-use futures_util::future::{LocalBoxFuture, join3};
+use futures_util::future::{LocalBoxFuture, join4};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::format;
 use skerry_scheduler::cluster::backups::BackupChange;
@@ -96,6 +96,7 @@ pub fn run<'a>(
     logger: &'a Logger,
 ) -> LocalBoxFuture<'a, Infallible> {
     Box::pin(async move {
+        let mut previous = None;
         loop {
             let schedule = read_state(cluster).await.schedule;
             let changed = wait_for_other_schedule(cluster, schedule.as_ref());
@@ -106,8 +107,12 @@ pub fn run<'a>(
 
             let service =
                 Service { cluster, open, logger, schedule, is_inspection_due: Cell::new(false) };
-            let tasks =
-                join3(service.make_backups(), service.record_log(), service.inspect_location());
+            let tasks = join4(
+                service.leave(previous.replace(schedule.clone())),
+                service.make_backups(),
+                service.record_log(),
+                service.inspect_location(),
+            );
             until(changed, Box::pin(tasks)).await;
         }
     })
@@ -164,6 +169,23 @@ struct Service<'a> {
 }
 
 impl Service<'_> {
+    /// Tells the standbys of the previous schedule that their log has not ended by a disaster.
+    async fn leave(&self, previous: Option<Schedule>) {
+        let Some(previous) = previous.filter(|previous| previous.has_log) else { return };
+        if self.schedule.has_log && self.schedule.url == previous.url {
+            return;
+        }
+
+        let left = async {
+            let repository = (self.open)(&previous.url, previous.key_file.as_deref())?;
+            Owner::check(self.cluster, &repository).await?;
+            repository.abandon_log().await
+        };
+        if let Err(error) = left.await {
+            info!(self.logger, "the end of the old log was not recorded"; "url" => previous.url, "because" => %error);
+        }
+    }
+
     async fn make_backups(&self) {
         let url = &self.schedule.url;
         loop {

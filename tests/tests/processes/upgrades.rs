@@ -60,7 +60,9 @@ fn the_schedule_quota_and_setting_of_the_first_release_stay_in_effect() {
     let output = |words| ctl(process.addresses().scheduler, words).stdout;
 
     assert!(output("--json quota list").contains(&(7_u64 << 30).to_string()));
-    assert!(output("config show").contains("777"));
+    wait::until("the store has the setting", || {
+        output("config show").contains("777").then_some(())
+    });
     wait::until("the schedule makes a backup", || {
         output("backup status").contains("recovery point").then_some(())
     });

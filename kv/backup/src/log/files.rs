@@ -18,6 +18,8 @@ use crate::meter::Meter;
 use crate::repository::{Listed, Repository, decompressed};
 
 const LOG: &str = "log";
+/// Has the number of the last segment at the time when the cluster was given a schedule without this log.
+const ABANDONED: &str = "abandoned";
 /// An object store lists this many in one response.
 const FOLDER_SEGMENTS: u64 = 1_000;
 /// Segments that are read, and deleted, at once.
@@ -152,6 +154,20 @@ impl Repository {
             last += 1;
         }
         Ok(last)
+    }
+
+    /// Notes that the log ends here although its cluster lives on.
+    pub(crate) async fn abandon_log(&self) -> Result<()> {
+        match self.last_segment().await? {
+            0 => Ok(()),
+            last => self.put(&ABANDONED.into(), self.encode_marker(&last)?).await,
+        }
+    }
+
+    pub(crate) async fn is_log_abandoned(&self) -> Result<bool> {
+        let Some(noted) = self.read_marker::<u64>(ABANDONED).await? else { return Ok(false) };
+        // One more segment may have been on its way. Any further ones show that the log was taken up again.
+        Ok(self.last_segment().await? <= noted + 1)
     }
 
     /// Returns the head of the newest segment that is not corrupted.

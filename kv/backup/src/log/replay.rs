@@ -117,6 +117,11 @@ impl Replay {
         backup_ts: u64,
         at: Option<u64>,
     ) -> Result<Option<Replay>> {
+        // The caller may have picked a backup that was completed, or became visible, during its search.
+        if at.is_some_and(|at| at < backup_ts) {
+            return Ok(None);
+        }
+
         let is_in_run = |head: &Head| head.since <= backup_ts;
         let [_, first] = repository.search_log(|head| head.newest_ts > backup_ts).await?;
         let Some(first) = first.filter(is_in_run) else { return Ok(None) };

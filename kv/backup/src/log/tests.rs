@@ -152,6 +152,11 @@ fn no_segment_follows_one_that_is_gone_or_replaced() {
 }
 
 #[test]
+fn no_replay_leads_to_a_moment_before_its_backup() {
+    assert_eq!(block_on(Replay::find(&example(), 42, Some(30))).unwrap(), None);
+}
+
+#[test]
 fn no_run_begins_among_expired_segments() {
     let repository = example();
     block_on(repository.delete(&path_of(1))).unwrap();

@@ -8,8 +8,8 @@ use skerry_scheduler::state::backup::{BackupState, LogStatus, Standby};
 
 use super::progress::{Progress, Reached, Stage};
 use super::step::Start;
-use super::writer::{NOT_EMPTY, Writer, check_nothing_is_lost};
-use crate::cluster::{Admin, Call, sleep};
+use super::writer::{NOT_EMPTY, Writer, check_nothing_is_lost, is_same_location};
+use crate::cluster::{Admin, Call, sleep, until};
 use crate::error::{Error, Result};
 use crate::meter::Meter;
 use crate::repository::Repository;
@@ -19,6 +19,8 @@ use crate::service::Open;
 /// How often it asks for the next segment, and after how many times in vain it looks whether that is lost.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLLS_PER_CHECK: u32 = 30;
+/// How long a command tries its key on the location before it takes over.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const ADVICE: &str = "The standby keeps its data. If the other cluster is lost, `skerry ctl backup promote --as-is` \
                       opens it. Otherwise --follow --restart goes on from the newest backup";
@@ -56,7 +58,7 @@ pub fn follow<'a>(
             Some(_) if options.restart => {
                 Box::pin(restart(cluster, &open()?, options, meter)).await?
             }
-            Some(_) => resume(cluster, options).await?,
+            Some(_) => resume(cluster, open(), options).await?,
         };
         notify(Notice::Following);
 
@@ -121,6 +123,7 @@ async fn begin(
         key_file: options.key_file.clone(),
         reached: Reached::at_backup(&start.manifest, start.replay.from),
         pending: None,
+        marker: None,
         has_closed_location: false,
     };
     let choose = |found: Option<&Standby>| match found {
@@ -130,10 +133,21 @@ async fn begin(
     Writer::take_over(cluster, &choose).await
 }
 
-async fn resume(cluster: &dyn Admin, options: &FollowOptions) -> Result<Writer> {
+async fn resume(
+    cluster: &dyn Admin,
+    opened: Result<Repository>,
+    options: &FollowOptions,
+) -> Result<Writer> {
+    // A command with the wrong key must not take over from one that works. An outage is waited out later.
+    let probe = async { opened?.last_whole_head().await };
+    if let Some(Err(error @ Error::Refused(_))) = until(sleep(cluster, PROBE_TIMEOUT), probe).await
+    {
+        return Err(error);
+    }
+
     let choose = |found: Option<&Standby>| {
         let (log, progress) = unless_promoted(found)?;
-        if log.url != options.url {
+        if !is_same_location(&log.url, &options.url) {
             return Err(Error::Refused(format!(
                 "this cluster is a standby of {}; --restart moves it to another location",
                 log.url
@@ -165,7 +179,11 @@ async fn restart(
     };
     let mut writer = Writer::take_over(cluster, &choose).await?;
 
-    writer.finish_step(meter).await?;
+    match writer.finish_step(meter).await {
+        // Data that the standby has lost is about to be replaced anyway.
+        Err(Error::Corrupted { .. }) => {}
+        finished => finished?,
+    }
     if writer.progress.stage == Stage::Claimed {
         writer.advance(repository, meter).await?;
     }

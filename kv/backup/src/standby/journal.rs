@@ -2,6 +2,8 @@
 //!
 //! It is a stream of compressed frames, cut into chunks that are raw keys of the default keyspace. So it is replicated
 //! like the data that it protects. No client sees these keys: a standby serves none, and a promotion deletes them.
+//!
+//! Each finished step also leaves a *marker* key. If that is gone, the stores or the scheduler were rolled back.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures_util::stream::{self, StreamExt as _, TryStreamExt as _};
@@ -78,6 +80,23 @@ impl JournalSpace {
             self.client.delete_range_in("", &range).await?;
         }
         Ok(())
+    }
+
+    pub(super) async fn put_marker(&self, id: u64) -> Result<()> {
+        Ok(self.client.put(self.marker_key(id), "finished").await?)
+    }
+
+    pub(super) async fn has_marker(&self, id: u64) -> Result<bool> {
+        Ok(self.client.get(self.marker_key(id)).await?.is_some())
+    }
+
+    pub(super) async fn delete_marker(&self, id: u64) -> Result<()> {
+        Ok(self.client.delete_many([self.marker_key(id)]).await?)
+    }
+
+    /// After all journals, so that only a promotion deletes it with them.
+    fn marker_key(&self, id: u64) -> Vec<u8> {
+        self.key([u64::MAX - 1, id, 0])
     }
 
     fn chunk_key(&self, journal: Journal, chunk: u64) -> Vec<u8> {

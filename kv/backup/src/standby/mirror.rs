@@ -34,10 +34,15 @@ static ALL: Keys =
 pub(super) struct StepHeader {
     /// For a restart: all data is erased first, and only the tenants of these names keep their ids and certificates.
     pub(super) erases_all_but: Option<Vec<String>>,
-    /// The old and the new name of each keyspace that was renamed.
-    pub(super) renamed: Vec<(String, String)>,
+    /// New names of the standby's keyspaces, by their own ids. Renames by name would not be safe to repeat.
+    pub(super) renamed: BTreeMap<u32, String>,
     pub(super) keyspaces: BTreeMap<String, KeyspaceSettings>,
     pub(super) tenants: BTreeMap<String, EtcdSettings>,
+}
+
+/// Returns a name for a keyspace of the standby that is in the way. Keyspaces cannot be deleted.
+pub(super) fn unused_name(id: u32) -> String {
+    format!("unused-{id}")
 }
 
 pub(super) struct Mirror<'a> {
@@ -96,8 +101,8 @@ impl<'a> Mirror<'a> {
         if let Some(kept_tenants) = &header.erases_all_but {
             self.erase_all(kept_tenants).await?;
         }
-        for (old, new) in &header.renamed {
-            self.rename_keyspace(old, new).await?;
+        for (id, name) in &header.renamed {
+            self.rename_keyspace(*id, name).await?;
         }
         self.update_keyspaces(&header.keyspaces, &step.reached.keyspaces).await?;
 
@@ -157,12 +162,23 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    async fn rename_keyspace(&mut self, old: &str, new: &str) -> Result<()> {
-        // Otherwise an earlier attempt at this step has done it.
-        if self.own.keyspaces.contains_key(old) && !self.own.keyspaces.contains_key(new) {
-            self.cluster.change_keyspace(old, KeyspaceChange::Rename(new.to_string())).await?;
-            self.own = self.cluster.keyspaces().await?;
+    async fn rename_keyspace(&mut self, id: u32, new_name: &str) -> Result<()> {
+        let old_name =
+            self.own.keyspaces.iter().find(|(_, own_id)| **own_id == id).map(|(name, _)| name);
+        let Some(old_name) = old_name.filter(|old_name| *old_name != new_name) else {
+            return Ok(());
+        };
+
+        // If the original still has the keyspace that holds the name, it gets its own new one in this step too.
+        if let Some(holder) = self.own.keyspaces.get(new_name) {
+            self.cluster
+                .change_keyspace(new_name, KeyspaceChange::Rename(unused_name(*holder)))
+                .await?;
         }
+        self.cluster
+            .change_keyspace(old_name, KeyspaceChange::Rename(new_name.to_string()))
+            .await?;
+        self.own = self.cluster.keyspaces().await?;
         Ok(())
     }
 

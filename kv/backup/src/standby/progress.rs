@@ -22,7 +22,7 @@ pub(super) enum Stage {
     AtCheckpoint,
     /// A step is being applied. Version 0.1.0 keeps no journal of it, so the step is then read again.
     Replaying,
-    /// Likewise for a restart.
+    /// Likewise for a restart. A standby that has lost data of its own restarts too.
     Erasing,
     /// A promotion has passed the point of no return.
     Opening,
@@ -36,9 +36,20 @@ pub(super) struct Progress {
     pub(super) reached: Reached,
     /// The step that is being applied.
     pub(super) pending: Option<Step>,
+    /// Missing until a step is finished, and after a loss of data.
+    pub(super) marker: Option<Marker>,
     /// Whether a promotion has closed the location.
     #[serde(default)]
     pub(super) has_closed_location: bool,
+}
+
+/// What the standby's own cluster must still have, or it has lost a part of what was applied.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Marker {
+    /// Of a key beside the journals.
+    pub(super) id: u64,
+    /// A standby serves no client, so only a recovery records a later one.
+    pub(super) last_range_deletion_ts: u64,
 }
 
 /// A step whose changes are all in a journal, and the state after it.

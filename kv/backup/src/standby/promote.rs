@@ -74,7 +74,7 @@ pub fn promote<'a>(
             let progress = Progress::of(standby)?;
             if options.as_is && !options.force && !progress.is_complete() {
                 return Err(Error::refused(
-                    "the standby has no complete copy yet, and may have half a transaction. It needs its location to \
+                    "the standby has no complete copy, and may have half a transaction. It needs its location to \
                      finish; or add --force",
                 ));
             }
@@ -118,6 +118,9 @@ async fn check_location(
             _ if options.force || options.detach => None,
             Some(promotion) => {
                 (promotion.new_cluster_id != cluster.id()).then(|| already_promoted(&repository))
+            }
+            None if in_time(cluster, &repository, repository.is_log_abandoned()).await? => {
+                Some(abandoned(&repository))
             }
             None => is_log_growing(cluster, &repository, meter)
                 .await?
@@ -172,6 +175,8 @@ async fn catch_up(
         // The stores will never take this step, or its journal is lost.
         Err(Error::Corrupted { .. } | Error::Cluster(skerry_client::Error::Invalid(_)))
             if options.as_is && options.force => {}
+        // The standby has lost data, which the location replaces.
+        Err(Error::Corrupted { .. }) if !options.as_is => {}
         finished => finished?,
     }
 
@@ -306,6 +311,14 @@ fn still_writing(repository: &Repository) -> Error {
     Error::Refused(format!(
         "the other cluster is still writing to {}. Stop it first. Or add --force, which makes it read-only and loses \
          its last writes; or --detach, which opens this standby as a copy and leaves the other cluster alone",
+        repository.location()
+    ))
+}
+
+fn abandoned(repository: &Repository) -> Error {
+    Error::Refused(format!(
+        "the other cluster was given a new schedule, which writes no log to {}. It may be running, and have newer \
+         backups elsewhere. If it is stopped and this standby is the best copy, add --force",
         repository.location()
     ))
 }

@@ -10,15 +10,16 @@ use skerry_proto::etcdpb::Load;
 use skerry_scheduler::state::backup::LogStatus;
 
 use super::journal::JournalWriter;
-use super::mirror::StepHeader;
+use super::mirror::{StepHeader, unused_name};
 use super::progress::{Reached, Step};
 use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::{parts_of, read_part, settings_of};
 use crate::log::{Entry, Head, MEMORY_BYTES, Replay, TenantChange, TenantEntry, Write};
-use crate::manifest::{EtcdPart, Manifest};
+use crate::manifest::{About, EtcdPart, KeyspaceSettings, Manifest};
 use crate::meter::Meter;
 use crate::moment::Moment;
+use crate::planted::planted;
 use crate::range::{Keyspace, split_key};
 use crate::repository::{Repository, size_of_record};
 use crate::restore::pieces::Contents;
@@ -171,20 +172,7 @@ impl<'a> StepReader<'a> {
     }
 
     async fn add_header(&mut self, head: &Head, erases_all_but: Option<Vec<String>>) -> Result<()> {
-        let old_names: BTreeMap<&u32, &String> =
-            self.reached.keyspaces.iter().map(|(name, id)| (id, name)).collect();
-        let mut renamed = Vec::new();
-        for (name, id) in &head.cluster.keyspaces {
-            let Some(old) = old_names.get(id).filter(|old| **old != name) else { continue };
-            // A step must be safe to repeat, and two renames in a row are not.
-            if self.reached.keyspaces.contains_key(name) && erases_all_but.is_none() {
-                return Err(Error::Refused(format!(
-                    "keyspace {old} has taken the name of keyspace {name}"
-                )));
-            }
-            renamed.push((old.to_string(), name.clone()));
-        }
-
+        let renamed = self.renamed_keyspaces(&head.cluster, erases_all_but.is_some()).await?;
         let mut tenants = BTreeMap::new();
         for tenant in head.tenants.values() {
             tenants.insert(tenant.name.clone(), settings_of(&tenant.settings)?);
@@ -196,6 +184,37 @@ impl<'a> StepReader<'a> {
             tenants,
         };
         self.journal.append(serde_json::json!(header).to_string().as_bytes()).await
+    }
+
+    /// Returns the new names of the standby's keyspaces, by their own ids.
+    async fn renamed_keyspaces(
+        &self,
+        original: &About,
+        is_restart: bool,
+    ) -> Result<BTreeMap<u32, String>> {
+        let own = self.cluster.keyspaces().await?;
+        let new_names: BTreeMap<&u32, &String> =
+            original.keyspaces.iter().map(|(name, id)| (id, name)).collect();
+        let is_archived = |about: &About, name| {
+            about.keyspace_settings.get(name).map(KeyspaceSettings::is_archived)
+        };
+
+        let mut renamed = BTreeMap::new();
+        for (name, own_id) in &own.keyspaces {
+            let original_id = self.reached.keyspaces.get(name);
+            let new_name = original_id.and_then(|id| new_names.get(id).copied()).unwrap_or(name);
+
+            // After a restart from another history, a keyspace may be in use again. This one can never be enabled.
+            if is_restart
+                && is_archived(&own, name) == Some(true)
+                && is_archived(original, new_name) == Some(false)
+            {
+                renamed.insert(*own_id, unused_name(*own_id));
+            } else if new_name != name {
+                renamed.insert(*own_id, new_name.clone());
+            }
+        }
+        Ok(renamed)
     }
 
     /// Adds the changes of the log, and completes the journal.
@@ -258,7 +277,9 @@ impl<'a> StepReader<'a> {
 
     async fn add_tenant_change(&mut self, mut entry: TenantEntry) -> Result<()> {
         // The backup may have another tenant of this name. Ids only rise.
-        match self.reached.tenants_ahead.get(&entry.name) {
+        let in_backup = self.reached.tenants_ahead.get(&entry.name);
+        planted!(TenantIdIgnored, let in_backup = in_backup.filter(|(id, _)| *id == entry.id));
+        match in_backup {
             Some((id, _)) if entry.id < *id => return Ok(()),
             Some((id, _)) if entry.id > *id => self.delete_tenant_of_backup(&entry.name).await?,
             _ => {}

@@ -12,7 +12,7 @@ use skerry_scheduler::state::backup::{LogStatus, STANDBY_RESTORE, Standby};
 
 use super::journal::JournalSpace;
 use super::mirror::Mirror;
-use super::progress::{Progress, Stage, Step};
+use super::progress::{Marker, Progress, Stage, Step};
 use super::step::{Start, StepReader, next_segments};
 use crate::cluster::{Admin, sleep, until};
 use crate::error::{Error, Result};
@@ -114,6 +114,8 @@ impl Writer {
             }
             Stage::Erasing => {
                 let start = Start::find(&*self.cluster, repository).await?;
+                // Even incomplete data may be the last copy of some writes.
+                check_nothing_is_lost(&self.log, &self.progress, &start, &self.log.url)?;
                 Box::pin(self.restart(repository, &start, self.log.url.clone(), meter)).await?;
             }
             Stage::Opening => return Ok(false),
@@ -121,28 +123,63 @@ impl Writer {
         Ok(true)
     }
 
-    /// Applies the step whose journal is committed, if there is one.
+    /// Applies the step whose journal is committed, if there is one. Fails if the standby has lost data.
     pub(super) async fn finish_step(&mut self, meter: &Meter<'_>) -> Result<()> {
         if !self.is_saved {
             self.save(self.progress.stage).await?;
         }
+        self.check_marker().await?;
         let Some(step) = self.progress.pending.clone() else { return Ok(()) };
 
         let mut mirror = Mirror::open(&*self.cluster).await?;
-        if let Err(error) = Box::pin(mirror.apply(&step, meter)).await {
-            // Only a standby that has lost data of its own lacks its journal, so all must be read again.
-            if let Error::Corrupted { .. } = error {
-                self.progress.pending = None;
-                self.save(Stage::Erasing).await?;
-            }
-            return Err(error);
+        match Box::pin(mirror.apply(&step, meter)).await {
+            Err(Error::Corrupted { .. }) => return self.note_lost_data().await,
+            applied => applied?,
         }
 
+        let old_marker = self.renew_marker().await?;
         self.progress.pending = None;
         self.progress.reached = step.reached;
         self.log = step.log;
         self.save(Stage::AtCheckpoint).await?;
-        JournalSpace::of(&*self.cluster).delete(step.journal).await
+
+        let space = JournalSpace::of(&*self.cluster);
+        if let Some(marker) = old_marker {
+            space.delete_marker(marker.id).await?;
+        }
+        space.delete(step.journal).await
+    }
+
+    /// Returns the old marker, which may be deleted once the record is saved.
+    async fn renew_marker(&mut self) -> Result<Option<Marker>> {
+        let last_range_deletion_ts = self.cluster.backup_state().await?.last_range_deletion_ts;
+        let id = self.cluster.random();
+        JournalSpace::of(&*self.cluster).put_marker(id).await?;
+
+        // After the new one is written, so that no moment is covered by neither.
+        self.check_marker().await?;
+        Ok(self.progress.marker.replace(Marker { id, last_range_deletion_ts }))
+    }
+
+    async fn check_marker(&mut self) -> Result<()> {
+        let Some(marker) = self.progress.marker else { return Ok(()) };
+        let has_marker = JournalSpace::of(&*self.cluster).has_marker(marker.id).await?;
+        let state = self.cluster.backup_state().await?;
+        if !has_marker || state.last_range_deletion_ts != marker.last_range_deletion_ts {
+            return self.note_lost_data().await;
+        }
+        Ok(())
+    }
+
+    /// Makes the next step a restart, and fails.
+    async fn note_lost_data(&mut self) -> Result<()> {
+        self.progress.pending = None;
+        self.progress.marker = None;
+        self.save(Stage::Erasing).await?;
+        Err(Error::Corrupted {
+            file: "the data of this standby".to_string(),
+            reason: "its cluster was rolled back or recovered, so all must be copied from the location again".into(),
+        })
     }
 
     /// Replaces all data by that of `start`, once the standby has a verified copy of it.
@@ -224,6 +261,7 @@ impl Writer {
             cluster.delete_tenant(&unused.name).await?;
         }
         cluster.change_backups(BackupChange::EndRestore { name: STANDBY_RESTORE.into() }).await?;
+        self.renew_marker().await?;
         self.save(Stage::Restoring).await
     }
 
@@ -241,6 +279,7 @@ impl Writer {
         }
         Mirror::open(&*self.cluster).await?.restore(repository, &manifest, meter).await?;
 
+        self.renew_marker().await?;
         self.log.ts = ts;
         self.log.reached_ms =
             Ts::from(ts).physical_ms().saturating_sub(manifest.cluster.clock_lead_ms);
@@ -286,7 +325,7 @@ pub(super) fn check_nothing_is_lost(
     let reached = progress.pending.as_ref().map_or(&progress.reached, |step| &step.reached);
     match &reached.origin {
         Some(origin) => start.head.origin().check_same_history(origin)?,
-        None if log.url != url => {
+        None if !is_same_location(&log.url, url) => {
             return Err(Error::Refused(format!("this cluster is a standby of {}", log.url)));
         }
         None => {}
@@ -294,22 +333,30 @@ pub(super) fn check_nothing_is_lost(
 
     // Stamps are compared only over their last timelines. Within one location, its owner has compared the rest.
     let own_stamp = reached.origin.as_ref().and_then(|origin| origin.stamp.as_ref());
-    let is_proven =
-        start.head.stamp.as_ref().zip(own_stamp).is_some_and(|(new, own)| new.contains(own));
-    if log.url != url && !is_proven {
+    let stamps = start.head.stamp.as_ref().zip(own_stamp);
+    let is_proven = stamps.is_some_and(|(new, own)| new.contains(own));
+    let has_fewer_stamps = stamps.is_some_and(|(new, own)| new.sequence < own.sequence);
+    if !is_same_location(&log.url, url) && !is_proven {
         return Err(Error::Refused(format!(
             "{url} is not known to continue the history of {}",
             log.url
         )));
     }
 
-    if start.replay.ts < reached.position.ts || start.head.closed_ts < reached.position.closed_ts {
+    if has_fewer_stamps
+        || start.replay.ts < reached.position.ts
+        || start.head.closed_ts < reached.position.closed_ts
+    {
         return Err(Error::Refused(format!(
             "{url} ends at {}, and this standby has later changes",
             time_of(start.replay.ts)
         )));
     }
     Ok(())
+}
+
+pub(super) fn is_same_location(one: &str, other: &str) -> bool {
+    one.trim_end_matches('/') == other.trim_end_matches('/')
 }
 
 /// Waits until the stores serve `cluster`. A store that is down hears of the writer when it registers.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use skerry_tests::client::{http, http_with_body};
+use skerry_tests::corruption::copy_directory;
 use skerry_tests::etcd::Etcd;
 use skerry_tests::wait::{until, until_within};
 
@@ -116,12 +117,12 @@ async fn an_interrupted_restore_is_an_alarm_until_it_is_resumed() {
     let slow = command(to, &format!("backup restore {folder} --rate 1")).spawn();
     until("it writes", || ctl(to, "raw get key-00000").stdout.starts_with('0').then_some(()));
     slow.kill();
-    // A restart that is refused must not make the cluster forget.
-    ctl(to, &format!("backup restore {folder} --restart")).assert_failed(&["there already"]);
     until_within(Duration::from_secs(90), "it is unhealthy", || {
         (!ctl(to, "health").status.success()).then_some(())
     });
-    until_health_says(to, "was interrupted");
+    // A restart that is refused must not make the cluster forget.
+    ctl(to, &format!("backup restore {folder} --restart")).assert_failed(&["there already"]);
+    assert!(ctl(to, "health").stdout.contains("was interrupted"));
 
     run(to, &format!("backup restore {folder} --resume"));
     run(to, "health");
@@ -157,7 +158,7 @@ fn a_new_cluster_takes_over_quotas_and_settings_although_its_etcd_port_was_probe
     source.kill();
 
     assert_eq!(json(to, &format!("backup restore {folder} --with-settings"))["pairs"], 1);
-    assert!(run(to, "config show").contains("777"));
+    until("the store has the setting", || run(to, "config show").contains("777").then_some(()));
     assert!(
         run(beside, "backup promote --force").contains("not applied: server.slow-request-ms 777")
     );
@@ -214,4 +215,72 @@ fn a_tenant_is_backed_up_across_a_broken_link() {
     });
     assert_eq!(status["error"], Value::Null);
     assert_eq!(source.json(&format!("backup describe {folder}"))["etcd_keys"], 1);
+}
+
+#[test]
+fn a_standby_whose_store_is_rolled_back_copies_all_again() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let (source, from) = cluster(&ground, "source");
+    let standby = skerry_tests::cluster::Cluster::builder().separate(1, 1).start();
+    let store = standby.store(0);
+    let to = standby.address();
+    run(from, &format!("backup every 1h {folder} --log"));
+    let follower = follow(command(to, &format!("backup restore {folder}")));
+    reach(to, "standby", 1);
+    store.stop();
+    copy_directory(&store.directory(), &ground.path("snapshot"));
+    store.start();
+    run(from, "txn put a 1");
+    reach(to, "standby", now(from));
+    follower.kill();
+    source.kill();
+
+    // Without this file, an operator accepts an old copy.
+    std::fs::remove_file(ground.path("snapshot/generation")).unwrap();
+    store.wipe();
+    copy_directory(&ground.path("snapshot"), &store.directory());
+    store.start();
+
+    ctl(to, "backup promote --as-is --detach").assert_failed(&["rolled back or recovered"]);
+    run(to, "backup promote --force");
+    assert_eq!(run(to, "txn get a"), "1");
+}
+
+#[test]
+fn a_standby_follows_keyspaces_that_swap_their_names() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let start = |name| {
+        started(
+            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+        )
+    };
+    let (_source, from) = start("source");
+    let (_standby, to) = start("standby");
+    let key_in = |keyspace| format!("/kv/txn/name?keyspace={keyspace}");
+    for name in ["a", "b"] {
+        assert_eq!(
+            http_with_body(
+                from,
+                "POST",
+                "/pd/api/v2/keyspaces",
+                &format!(r#"{{"name":"{name}"}}"#)
+            )
+            .0,
+            200
+        );
+        assert_eq!(http_with_body(from, "PUT", &key_in(name), name).0, 204);
+    }
+    run(from, &format!("backup every 1h {folder} --log"));
+    let follower = follow(command(to, &format!("backup restore {folder}")));
+    reach(to, "standby", 1);
+    follower.kill();
+
+    for names in ["a spare", "b a", "spare b"] {
+        run(from, &format!("keyspace rename {names}"));
+    }
+    reach(from, "log", now(from));
+    run(to, "backup promote --detach");
+    assert_eq!(["a", "b"].map(|name| http(to, "GET", &key_in(name)).1), ["b", "a"]);
 }

@@ -387,7 +387,7 @@ fn etcd_tenants_are_restored_to_a_revision_and_kept_by_a_standby() {
     let loading = r#"{"name":"early","needs_load":true}"#;
     assert!(http_with_body(to, "POST", "/pd/api/v1/etcd", loading).1.contains("is a standby"));
 
-    run(to, "backup promote");
+    run(to, "backup promote --detach");
     assert_eq!([kvs(&copy("shop")), kvs(&copy("late"))], [kvs(&shop), kvs(&late)]);
     let listed = block_on(leases(&copy("shop")).lease_leases(LeaseLeasesRequest {})).unwrap();
     assert_eq!(listed.into_inner().leases, [LeaseStatus { id: 7 }]);

@@ -131,3 +131,23 @@ fn a_promotion_beside_a_live_cluster_needs_force_and_stops_its_writes() {
     until("it takes writes", || ctl(from, "raw put b 1").status.success().then_some(()));
     ctl(from, &format!("backup create {folder}")).assert_failed(&["was promoted"]);
 }
+
+#[test]
+fn a_log_that_has_moved_elsewhere_is_not_taken_for_a_dead_cluster() {
+    let ground = Ground::new();
+    let folder = place(&ground, "old");
+    let (_source, from) = cluster(&ground, "source");
+    let (_standby, to) = cluster(&ground, "standby");
+    run(from, &format!("backup every 1h {folder} --log"));
+    let _follower = follow(command(to, &format!("backup restore {folder}")));
+    reach(to, "standby", 1);
+
+    let new_folder = place(&ground, "new");
+    run(from, &format!("backup every 1h {new_folder} --log"));
+    until("the old log is closed", || ground.path("old/abandoned").exists().then_some(()));
+    ctl(to, "backup promote").assert_failed(&["was given a new schedule"]);
+
+    // It is the same history, so the standby moves without --force.
+    let _follower = follow(command(to, &format!("backup restore {new_folder} --restart")));
+    reach(to, "standby", now(from));
+}

@@ -34,7 +34,9 @@ async fn a_lost_file_is_skipped_by_a_restore_and_replaced_by_the_next_backup() {
     assert_eq!(contents(&connect(to).await).await, "n=second | ");
 
     run(at, &format!("backup every 1h {folder}"));
-    until("it is repaired", || run(at, "health").contains("earlier backups in").then_some(()));
+    until("it is repaired", || {
+        ctl(at, "health").stdout.contains("earlier backups in").then_some(())
+    });
     run(to, &format!("backup restore {folder} --overwrite"));
     assert_eq!(contents(&connect(to).await).await, "a=first n=second | ");
 }

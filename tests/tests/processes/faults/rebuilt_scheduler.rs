@@ -30,7 +30,7 @@ fn a_rebuilt_scheduler_raises_an_alarm_and_its_keyspaces_can_be_renamed() {
     cluster.run("keyspace rename recovered-1 shop");
     cluster.run("keyspace enable shop");
     assert_eq!(cluster.json("keyspace list")[1]["name"], "shop");
-    assert_eq!(cluster.json("quota list")[1]["quota_bytes"], 1 << 30);
+    assert_eq!(cluster.json("quota list")[0]["quota_bytes"], 1 << 30);
     until("the key is back", || (http(at, "GET", KEY_IN_SHOP).1 == "kept").then_some(()));
 
     cluster.run("upgrade finish");
