@@ -10,10 +10,11 @@ use futures_util::future::join_all;
 use skerry_client::{Client, Error, Options, Result};
 use skerry_proto::backuppb::cut_request::Step;
 use skerry_proto::metapb::Region;
-use skerry_proto::region::compare_ends;
+use skerry_proto::region::{KeyBounds, compare_ends};
 use skerry_proto::types::StoreId;
 
 use crate::manifest::first_flaw;
+use crate::range::skip_tenants;
 
 /// Longer than a store waits for its regions. A store that hangs delays the cut by this much, but holds no write.
 const STEP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +33,7 @@ pub(crate) struct Cut {
     pub(crate) ts: u64,
     /// An upper bound on how long raw writes were held.
     pub(crate) pause: Duration,
-    /// All regions in key order, each with the store that has its view.
+    /// All regions but those of etcd's tenants, in key order, each with the store that has its view.
     pub(crate) regions: Regions,
     /// The stores that take part.
     holders: BTreeSet<StoreId>,
@@ -71,7 +72,7 @@ impl DeletionDelay {
 type Regions = Vec<(Region, StoreId)>;
 
 impl Cut {
-    /// Tries until the client's timeout. Every region needs a leader.
+    /// Tries until the client's timeout. Every region of raw or transactional keys needs a leader.
     pub(crate) async fn take(client: &Client) -> Result<Cut> {
         let options = Options { attempt_timeout: STEP_TIMEOUT, ..client.options() };
         let (client, clock) = (&client.with_options(options), client.transport());
@@ -206,6 +207,8 @@ async fn on_all(client: &Client, stores: &BTreeSet<StoreId>, id: u64, step: Step
             }
         }
     }
+    all.regions.retain(|(region, _)| !without_tenants(region).is_empty());
+
     // After a move, a split or a merge, several stores may have views of the same keys. Any of them will do.
     all.regions.sort_by(|(one, _), (other, _)| {
         one.start_key.cmp(&other.start_key).then(compare_ends(&other.end_key, &one.end_key))
@@ -215,5 +218,9 @@ async fn on_all(client: &Client, stores: &BTreeSet<StoreId>, id: u64, step: Step
 }
 
 fn flaw_in(regions: &Regions) -> Option<&[u8]> {
-    first_flaw(regions.iter().map(|(region, _)| region.bounds()))
+    first_flaw(regions.iter().map(|(region, _)| without_tenants(region)))
+}
+
+fn without_tenants(region: &Region) -> KeyBounds<'_> {
+    KeyBounds::new(skip_tenants(&region.start_key), skip_tenants(&region.end_key))
 }

@@ -6,11 +6,13 @@
 use bytes::Bytes;
 use skerry_client::Client;
 use skerry_proto::backuppb::{ExportRequest, ExportResponse, Position, Record, Span, Sum};
+use skerry_proto::region::is_before_end;
 use skerry_proto::types::StoreId;
 
 use crate::error::Result;
 use crate::manifest::{File, Piece, is_raw};
 use crate::meter::Meter;
+use crate::range::skip_tenants;
 use crate::repository::{Repository, size_of_record};
 
 /// A file ends at the first page that reaches this size. Small enough to hold several in memory; large enough for an
@@ -53,6 +55,16 @@ pub(crate) struct Pages {
     pub(crate) has_unknown_changes: bool,
 }
 
+fn empty_page_of_tenants(request: &ExportRequest) -> ExportResponse {
+    let end = skip_tenants(&request.start);
+    let next = if is_before_end(end, &request.end) {
+        Bytes::copy_from_slice(end)
+    } else {
+        request.end.clone()
+    };
+    ExportResponse { next, sum: Some(Sum::default()), ..ExportResponse::default() }
+}
+
 impl Pages {
     pub(crate) fn new(request: ExportRequest) -> Pages {
         Pages { request, ..Pages::default() }
@@ -88,6 +100,9 @@ impl Pages {
             let request = self.next_request();
             let holder = holders.iter().rfind(|(start, _)| *start <= request.start);
             let page = match holder.filter(|_| is_raw(request.space())) {
+                _ if skip_tenants(&request.start) != request.start => {
+                    empty_page_of_tenants(&request)
+                }
                 Some((_, store)) => client.export_cut(StoreId::new(*store), request).await?,
                 None => client.export_versions(request).await?,
             };

@@ -1,10 +1,13 @@
 //! Selects keys of applications, and converts between them and the region boundaries that manifests have.
 
+use std::sync::LazyLock;
+
 use serde::{Deserialize, Serialize};
 use skerry_client::Scan;
 use skerry_client::keys::KeyForm;
 use skerry_proto::backuppb::Space;
 use skerry_proto::codec::{KeyMode, next_prefix};
+use skerry_proto::etcd::TenantId;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::KeyspaceId;
 
@@ -88,6 +91,14 @@ pub fn boundaries(space: Space, keyspace: Keyspace, keys: &Keys) -> [Vec<u8>; 2]
     let boundary =
         |wire: &[u8]| if wire.is_empty() { Vec::new() } else { form.boundary(wire).into_owned() };
     [boundary(&form.wire(&keys.start)), boundary(&form.wire_end(&keys.end))]
+}
+
+/// Moves a boundary among the regions of etcd's tenants to their end. They have no raw or transactional keys, so a
+/// tenant without a leader must not keep those from being read.
+pub(crate) fn skip_tenants(boundary: &[u8]) -> &[u8] {
+    static END: LazyLock<[u8; 18]> = LazyLock::new(|| TenantId::END.start_key());
+    let is_of_tenant = &TenantId(1).start_key()[..] <= boundary && boundary < &END[..];
+    if is_of_tenant { &END[..] } else { boundary }
 }
 
 /// Returns a text such as `the raw keys from "a" before "m" in keyspace shop`.

@@ -284,3 +284,41 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
     run(to, "backup promote --detach");
     assert_eq!(["a", "b"].map(|name| http(to, "GET", &key_in(name)).1), ["b", "a"]);
 }
+
+#[test]
+fn a_tenant_without_a_leader_keeps_no_other_key_from_being_backed_up() {
+    let mut source = skerry_tests::cluster::Cluster::builder()
+        .separate(1, 1)
+        .config("[scheduler]\nreplicas-max = 1\n")
+        .start();
+    let folder = place(source.ground(), "backups");
+    let at = source.address();
+    source.run("config set region-schedule-limit 0");
+    source.run("etcd create shop");
+    source.add_store().start();
+
+    let far = source.store_id(1);
+    let region = source.json("etcd show shop")["region_id"].take();
+    let operator = serde_json::json!({ "name": "transfer-region", "region_id": region, "to_store_ids": [far] });
+    until("the move begins", || {
+        (http_with_body(at, "POST", "/pd/api/v1/operators", &operator.to_string()).0 == 200)
+            .then_some(())
+    });
+    until("it has moved", || {
+        (source.json("etcd show shop")["leader_store_id"] == far).then_some(())
+    });
+    source.run(&format!("backup create {folder}"));
+
+    source.store(1).kill();
+    source.run("txn put a 1");
+    // This fails if the backup ends within ten seconds.
+    source.ctl(&format!("backup every 1h {folder} --keep 1s"));
+    until_within(Duration::from_secs(180), "the backup ends", || {
+        source.run("backup status").contains("these etcd tenants: shop").then_some(())
+    });
+
+    let newest = source.json(&format!("backup describe {folder}"));
+    assert_eq!(newest["transactional_pairs"], 1);
+    assert_eq!(newest["etcd_tenants"][0]["name"], "shop", "it keeps the earlier copy");
+    source.run(&format!("backup verify {folder} 1"));
+}
