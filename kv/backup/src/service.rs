@@ -6,8 +6,8 @@
 //!   due. A promotion that is recorded there makes this cluster read-only.
 //!
 //! Each saves its outcome in the scheduler, and the location has all else that a new leader needs. The tasks are
-//! abandoned when the schedule changes or the leadership is lost. If an old and a new leader overlap, the location takes
-//! each manifest and segment from only one of them.
+//! abandoned when the schedule changes or the leadership is lost. If an old and a new leader overlap, the location
+//! takes each manifest and segment from only one of them.
 
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -51,7 +51,7 @@ const VERIFIED_WITHIN_SECONDS: u64 = 7 * 86_400;
 /// Opens a location, with the key in a file.
 pub type Open<'a> = &'a dyn Fn(&str, Option<&Path>) -> Result<Repository>;
 
-/// Replaces the cluster's schedule. Only a scheduler has the credentials that count, so its first attempt is their test.
+/// Replaces the cluster's schedule. Only a scheduler has the credentials that count, so its first attempt tests them.
 pub fn set_schedule(cluster: &dyn Admin, schedule: Schedule) -> Call<'_, ()> {
     Box::pin(async move {
         let too_old = |what| {
@@ -223,6 +223,7 @@ impl Service<'_> {
     async fn back_up(&self, damage: Option<&Damage>, status: &mut Status) -> Result<()> {
         let Service { cluster, schedule, .. } = *self;
         let repository = self.repository()?;
+        self.check_unstamped_log(&repository).await?;
         let interval_seconds = schedule.interval_seconds.max(1);
 
         // A backup that repairs another must not take over any corrupted file.
@@ -278,6 +279,7 @@ impl Service<'_> {
     async fn record_until_failure(&self, status: &mut LogStatus) -> Result<Infallible> {
         let Schedule { url, set_ms, .. } = self.schedule;
         let repository = self.repository()?;
+        self.check_unstamped_log(&repository).await?;
 
         // A new run would release the versions with which the old one can go on.
         let has_written_segments = status.set_ms == Some(*set_ms);
@@ -341,7 +343,11 @@ impl Service<'_> {
         // Opened each time, because a key file or a mount may have changed.
         let repository = self.repository()?.with_manifest_cache(cache.newest.clone());
 
-        if let Err(error) = Owner::check(self.cluster, &repository).await {
+        let owned = async {
+            Owner::check(self.cluster, &repository).await?;
+            self.check_unstamped_log(&repository).await
+        };
+        if let Err(error) = owned.await {
             return self.note_refusal(error, window).await;
         }
         window.refusal = None;
@@ -379,6 +385,23 @@ impl Service<'_> {
             self.cluster
                 .change_backups(BackupChange::MarkReplaced(Replaced { url, by_cluster_id }))
                 .await?;
+        }
+        Ok(())
+    }
+
+    /// Version 0.1.0 writes no stamps, but saves the number of each segment just after writing it. So a segment beyond
+    /// that number is of another history, unless its scheduler was stopped in between.
+    async fn check_unstamped_log(&self, repository: &Repository) -> Result<()> {
+        let Some(last) = repository.last_whole_head().await?.filter(|head| head.stamp.is_none())
+        else {
+            return Ok(());
+        };
+        let saved = self.cluster.backup_state().await?.log.map_or(0, |log| log.segment);
+        if saved > 0 && last.number > saved + 1 {
+            return Err(Error::NotOwner {
+                location: repository.location().to_string(),
+                reason: NotOwner::Diverged,
+            });
         }
         Ok(())
     }

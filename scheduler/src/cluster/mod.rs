@@ -478,6 +478,7 @@ impl Cluster {
         let known = self.stores.get(StoreId::new(store.id));
         let unchanged = known.is_some_and(|record| record.store == store);
         let mut changes = self.note_rolled_back_store(&store)?;
+        changes.extend(self.note_first_sites(&store));
         if !unchanged {
             changes.push(Change::Store(store));
         }

@@ -91,7 +91,8 @@ impl Cluster {
             name: ALARM.to_string(),
             title: "The scheduler was started from an old copy of its data directory".to_string(),
             advice: format!(
-                "Store {} has seen a later state. No key is lost, and ids and timestamps go on above the old ones. \
+                "Store {} has seen a later state. The stores keep their keys, and ids and timestamps go on above the \
+                 old ones. \
                  Check settings, placement rules, removed stores and the backup schedule: changes since the copy are \
                  lost. Newer keyspaces are disabled, and named recovered-ID. If no copy was put back, check its disk.",
                 store.get()

@@ -108,6 +108,24 @@ impl Cluster {
         Ok(Decision { answer, changes })
     }
 
+    /// Version 0.1.0 notes no sites. Returns the row that notes them before the first store registers at another.
+    pub(super) fn note_first_sites(&self, store: &Store) -> Option<Change> {
+        let known = &self.stores.get(StoreId::new(store.id))?.store;
+        let has_moved = !site_at(known).is_same_place(&site_at(store));
+        if !has_moved
+            || !self.records.ownership.stores.is_empty()
+            || self.records.backup_schedule.is_none()
+        {
+            return None;
+        }
+        let stores =
+            self.stores.iter().map(|record| (record.store.id, site_at(&record.store))).collect();
+        Some(Change::Record(Record::Ownership(Ownership {
+            stores,
+            ..self.records.ownership.clone()
+        })))
+    }
+
     /// Returns the rows that note a store whose directory is older than at the last stamp.
     pub(super) fn note_rolled_back_store(&self, store: &Store) -> Result<Vec<Change>> {
         let mut ownership = self.records.ownership.clone();
@@ -184,14 +202,13 @@ impl Cluster {
 /// Returns `None` unless the store has sent this scheduler a heartbeat.
 fn site_of(record: &StoreRecord) -> Option<StoreSite> {
     record.heartbeat.as_ref()?;
+    Some(StoreSite { generation: record.report.generation, ..site_at(&record.store) })
+}
+
+fn site_at(store: &Store) -> StoreSite {
     // Without the port, which a playground may choose anew at each start.
-    let address = &record.store.address;
-    let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-    Some(StoreSite {
-        host: host.to_string(),
-        data_dir: record.store.deploy_path.clone(),
-        generation: record.report.generation,
-    })
+    let host = store.address.rsplit_once(':').map_or(store.address.as_str(), |(host, _)| host);
+    StoreSite { host: host.to_string(), data_dir: store.deploy_path.clone(), generation: 0 }
 }
 
 fn refusal(
