@@ -255,7 +255,14 @@ impl Service<'_> {
 
         if let Some(keep) = schedule.keep_seconds.map(Duration::from_secs) {
             // By count as well as by time, so that no clock can make it delete more.
-            let count = keep.as_secs().div_ceil(interval_seconds);
+            let mut count = keep.as_secs().div_ceil(interval_seconds);
+
+            // While inspections are behind, `health` goes on reporting an old recovery point.
+            if let Some(point) = read_state(cluster).await.recovery_point()
+                && point.backup + 1 < manifest.number
+            {
+                count = count.max(manifest.number - point.backup + 1);
+            }
             expire(&repository, ts_before(Ts::from(manifest.ts).physical_ms(), keep), count)
                 .await?;
         }
@@ -268,6 +275,13 @@ impl Service<'_> {
             let message = error.to_string();
             if status.error.as_ref() != Some(&message) {
                 warn!(self.logger, "continuous backup failed"; "error" => &message);
+                self.is_inspection_due.set(true);
+            }
+
+            // The inspection that the first refusal has caused may have missed the promotion.
+            if matches!(error, Error::NotOwner { reason: NotOwner::Replaced { .. }, .. })
+                && read_state(self.cluster).await.replaced.is_none()
+            {
                 self.is_inspection_due.set(true);
             }
             status.error = Some(message);

@@ -14,7 +14,7 @@ use skerry_proto::backuppb::{Record, Space};
 use skerry_proto::region::KeyBounds;
 
 use super::segment::{Entry, Erased, Head, TenantEntry};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::manifest::{Manifest, is_raw};
 use crate::meter::Meter;
 use crate::repository::{Repository, size_of_record};
@@ -174,6 +174,16 @@ impl Replay {
                 start = pass.end;
                 write_all(Space::Transactional, pass.versions, &mut write).await?;
             }
+        }
+
+        // The recorder writes a lost last segment anew, perhaps with an earlier checkpoint.
+        if replayed.position.ts < self.ts {
+            return Err(Error::Storage(format!(
+                "segment {} in {} was replaced, and no longer reaches timestamp {}",
+                self.last,
+                repository.location(),
+                self.ts
+            )));
         }
         Ok(replayed)
     }

@@ -277,10 +277,11 @@ impl<'a> StepReader<'a> {
 
     async fn add_tenant_change(&mut self, mut entry: TenantEntry) -> Result<()> {
         // The backup may have another tenant of this name. Ids only rise.
-        let in_backup = self.reached.tenants_ahead.get(&entry.name);
-        planted!(TenantIdIgnored, let in_backup = in_backup.filter(|(id, _)| *id == entry.id));
-        match in_backup {
-            Some((id, _)) if entry.id < *id => return Ok(()),
+        match self.reached.tenants_ahead.get(&entry.name) {
+            Some((id, _)) if entry.id < *id => {
+                planted!(TenantIdIgnored, self.add_tenant(&entry, entry.change.clone()).await?);
+                return Ok(());
+            }
             Some((id, _)) if entry.id > *id => self.delete_tenant_of_backup(&entry.name).await?,
             _ => {}
         }

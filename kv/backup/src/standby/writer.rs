@@ -261,7 +261,6 @@ impl Writer {
             cluster.delete_tenant(&unused.name).await?;
         }
         cluster.change_backups(BackupChange::EndRestore { name: STANDBY_RESTORE.into() }).await?;
-        self.renew_marker().await?;
         self.save(Stage::Restoring).await
     }
 
@@ -270,6 +269,12 @@ impl Writer {
         repository: &Repository,
         meter: &Meter<'_>,
     ) -> Result<()> {
+        // Not in the stage before, in which the next command would take the marker for the key of a client.
+        if self.progress.marker.is_none() {
+            self.renew_marker().await?;
+            self.save(Stage::Restoring).await?;
+        }
+
         let (number, ts) = self.progress.reached.backup;
         // The number of a lost backup is taken again.
         let manifest = repository.manifest(number).await?.filter(|manifest| manifest.ts == ts);
