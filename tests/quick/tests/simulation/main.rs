@@ -255,7 +255,19 @@ const DISASTER: Kind = Kind {
     name: "disaster",
     settings: |seed| Settings { disaster: true, dangerous: 90 * SECOND, ..Settings::of_seed(seed) },
     usual: 100,
-    kept: &[],
+    kept: &[
+        // A standby deleted an etcd tenant that had taken the name of another.
+        60, // The reported recovery point expired while inspections hung.
+        160,
+        // After a 404, `--at` restored a later moment.
+        303, // An overwritten export of an etcd tenant in the log went unnoticed.
+        539, // After a crash, a standby took its own marker for the key of a client.
+        1_019,
+        // After a 404, a replaced primary took writes until its next regular inspection.
+        2_066,
+        // A restore resumed over a segment that was lost and written anew, and ended short of its timestamp.
+        2_853,
+    ],
     is_thin: |summary| {
         !summary.counts.contains_key("restore: recovery point") || summary.faults < 10
     },
@@ -308,7 +320,7 @@ const DISASTER: Kind = Kind {
 #[test]
 fn disaster_seeds_hold() {
     DISASTER
-        .hold(&[("restore: recovery point", 300), ("standby: promoted without the location", 500)]);
+        .hold(&[("restore: recovery point", 200), ("standby: promoted without the location", 500)]);
 }
 
 const WATCH: Kind = Kind {

@@ -165,10 +165,11 @@ fn bugs_planted_in_backups_are_found() {
         (Backup(BarrierBeforeSegment), BACKUP.settings, 3),
         (Backup(LostFileOverlooked), BACKUP.settings, 2),
         (Backup(OwnerUnchecked), DISASTER.settings, 1),
-        (Backup(EraseBeforeVerify), DISASTER.settings, 1),
-        (Backup(GapOverlooked), DISASTER.settings, 1),
-        (Backup(JournalIgnored), DISASTER.settings, 1),
+        (Backup(EraseBeforeVerify), DISASTER.settings, 3),
+        (Backup(GapOverlooked), DISASTER.settings, 3),
+        (Backup(JournalIgnored), DISASTER.settings, 4),
         (Backup(PromotionUnrecorded), DISASTER.settings, 1),
+        (Backup(TenantIdIgnored), DISASTER.settings, 19),
     ]);
 }
 

@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
-use skerry_backup::Meter;
 use skerry_backup::jobs::Workers;
 use skerry_backup::restore::{At, Request, Restored, restore};
+use skerry_backup::{Meter, Repository};
 use skerry_proto::types::Ts;
 
 use super::admin::{Connection, DELAY_MAX};
@@ -53,7 +53,8 @@ async fn restore_with_crashes(world: &World, target: &Arc<Site>) {
                     "restore: uninterrupted"
                 };
                 count(&target.name, event);
-                return check_restored(world, target, at_ts, &restored).await;
+                return check_restored(world, target, &bucket.reliable_copy(), at_ts, &restored)
+                    .await;
             }
         }
 
@@ -88,9 +89,10 @@ pub(super) async fn audit(world: &World, site: &Site) {
     let target = Arc::new(Site { is_reliable: true, ..Site::new("audit", world.api_version) });
     target.start();
     let request = Request { at: Some(At::Timestamp(point.ts)), ..Request::default() };
+    let objects = bucket.reliable_copy();
     match restore(
         &Connection::to(&target),
-        &bucket.reliable_copy(),
+        &objects,
         &Workers::default(),
         &request,
         &Meter::silent(),
@@ -99,7 +101,7 @@ pub(super) async fn audit(world: &World, site: &Site) {
     {
         Ok(restored) => {
             count(&site.name, "restore: recovery point");
-            check_restored(world, &target, Some(point.ts), &restored).await;
+            check_restored(world, &target, &objects, Some(point.ts), &restored).await;
         }
         Err(error) => check(is_excused, RECOVERY_POINT_RESTORES, || {
             format!("{} reports {point:?}: {error}", site.name)
@@ -111,6 +113,7 @@ pub(super) async fn audit(world: &World, site: &Site) {
 async fn check_restored(
     world: &World,
     target: &Arc<Site>,
+    objects: &Repository,
     at_ts: Option<u64>,
     restored: &Restored,
 ) {
@@ -119,8 +122,22 @@ async fn check_restored(
         format!("{at_ts:?} was asked for: {restored:?}")
     });
 
-    // Between two backups, the tenants are those of the earlier one.
-    let etcd_ts = if restored.raw_backup == restored.backup { restored.backup_ts } else { 0 };
-    let promise = Promise { ts: restored.ts, raw_ts: restored.raw_ts.unwrap_or(etcd_ts), etcd_ts };
+    // Between two backups, raw keys and tenants are those of the earlier one.
+    let backup_ts = if restored.raw_backup == restored.backup { restored.backup_ts } else { 0 };
+    let mut promise = Promise {
+        ts: restored.ts,
+        raw_ts: restored.raw_ts.unwrap_or(backup_ts),
+        etcd_ts: backup_ts,
+    };
+
+    // The log has its own checkpoint of tenants. A restore that meets faults may not see the last segments.
+    if restored.changes.is_some() {
+        let [last, _] = objects
+            .search_log(|head| head.closed_ts > restored.ts)
+            .await
+            .expect("the copy has no faults");
+        let log_ts = last.map_or(0, |head| head.etcd_ts);
+        promise.etcd_ts = if target.is_reliable { log_ts } else { log_ts.min(backup_ts) };
+    }
     world.check_copy(target, promise).await;
 }

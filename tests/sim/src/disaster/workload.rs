@@ -121,18 +121,22 @@ async fn write_raw(site: &Site, client: &Client) -> Result<()> {
 }
 
 fn write_tenant(site: &Site) {
-    let (name, deletion_chance) = pick(&[("tenant1", 3), ("tenant2", 30), ("tenant2", 30)]);
+    let name = pick(&["tenant1", "tenant2"]);
     let mut tenants = lock(&site.tenants);
-    match tenants.by_name.get_mut(name) {
-        None => {
+
+    // Often another tenant takes the name at once, so that a backup and the log after it see different ones.
+    let is_deleted = percent(15);
+    if is_deleted {
+        tenants.by_name.remove(name);
+        lock(&site.history).begin_write(name, None);
+    }
+    if !is_deleted || percent(70) {
+        let tenant =
             tenants.create(&NewEtcdTenant { name: name.to_string(), ..NewEtcdTenant::default() });
-        }
-        Some(_) if percent(deletion_chance) => drop(tenants.by_name.remove(name)),
-        Some(tenant) => {
-            tenant.write(pick(&["a", "b", "c"]), value_or_delete());
-            if percent(10) {
-                tenant.compact();
-            }
+        lock(&site.history).begin_write(name, tenant.contents());
+        tenant.write(pick(&["a", "b", "c", "d", "e"]), value_or_delete());
+        if percent(10) {
+            tenant.compact();
         }
     }
 
