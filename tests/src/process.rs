@@ -1,7 +1,6 @@
 //! The real binary, started, killed and started again.
 //!
-//! 1. [`Ground::new`] waits for a turn (few process tests run at once, or twenty stores would fight over two cores) and
-//!    creates a temporary directory.
+//! 1. [`Ground::new`] creates a temporary directory.
 //! 2. [`Ground::playground`], [`Ground::scheduler`] and [`Ground::server`] prepare a [`Launch`]: arguments, a data
 //!    directory and three free ports. Starting a launch again is a restart, with the same ports and directory.
 //! 3. [`Launch::start`] runs the binary until it prints `Ready:` and returns a [`Process`]. [`Launch::run_to_end`] is
@@ -25,12 +24,12 @@ use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
-use skerry_base::time::{cores, spawn};
+use skerry_base::time::spawn;
 use tempfile::TempDir;
 
 use crate::wait::{self, PATIENCE, Stopwatch};
@@ -110,42 +109,11 @@ pub fn install_lock(name: &str) -> File {
     file.and_then(|file| file.lock().map(|()| file)).expect("the target directory is ours")
 }
 
-/// A semaphore that limits concurrent process tests, if `cargo test` runs them in one process.
-struct Turns {
-    taken: Mutex<usize>,
-    given_back: Condvar,
-}
-
-static ALL_TURNS: Turns = Turns { taken: Mutex::new(0), given_back: Condvar::new() };
-
-/// The right to load the machine, given back when dropped.
-struct Turn;
-
-impl Turn {
-    fn take() -> Turn {
-        // A failed test poisons nothing: the count stays true whatever else happened.
-        let mut taken = ALL_TURNS.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        while *taken >= cores() {
-            taken = ALL_TURNS.given_back.wait(taken).unwrap_or_else(PoisonError::into_inner);
-        }
-        *taken += 1;
-        Turn
-    }
-}
-
-impl Drop for Turn {
-    fn drop(&mut self) {
-        *ALL_TURNS.taken.lock().unwrap_or_else(PoisonError::into_inner) -= 1;
-        ALL_TURNS.given_back.notify_one();
-    }
-}
-
-/// One test's temporary directory and turn. A test creates exactly one, so that tests cannot deadlock on turns.
+/// A temporary directory for the processes of a test.
 pub struct Ground {
     directory: TempDir,
     /// What its schedulers and stores run, if not the binary under test.
     pub program: Option<PathBuf>,
-    _turn: Turn,
 }
 
 impl Drop for Ground {
@@ -160,13 +128,11 @@ impl Drop for Ground {
 }
 
 impl Ground {
-    /// Waits for a turn and makes the directory.
-    #[allow(clippy::new_without_default)] // It waits and touches the disk: nothing like a default.
+    #[allow(clippy::new_without_default)] // It touches the disk: nothing like a default.
     pub fn new() -> Ground {
-        let turn = Turn::take();
         let directory = tempfile::Builder::new().prefix("skerry-test-").tempdir();
         let directory = directory.expect("a temporary directory can be made");
-        Ground { directory, program: None, _turn: turn }
+        Ground { directory, program: None }
     }
 
     /// A path below the directory; nothing is made.
