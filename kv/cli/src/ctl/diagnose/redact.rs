@@ -5,6 +5,8 @@ use serde_json::Value;
 /// Fields with keys, and the parts of requests that the audit log and refusals quote.
 const HIDDEN: [&str; 6] =
     ["start_key", "end_key", "first_unresolved_key", "request", "body", "detail"];
+/// Fields about backups, which quote URLs and the responses of object stores.
+const OF_BACKUPS: [&str; 3] = ["backups", "recovery_point", "standby"];
 /// Fields whose values are constants of the program. With its line, a module identifies a log message.
 const CONSTANT: [&str; 8] =
     ["level", "module", "method", "check", "kind", "desc", "phase", "state"];
@@ -39,6 +41,7 @@ pub(super) fn redact(json: Value, texts: Texts) -> Value {
                 let texts = match name.as_str() {
                     name if CONSTANT.contains(&name) && value.is_string() => Texts::Harmless,
                     name if HIDDEN.contains(&name) || is_unsafe => Texts::Unredacted,
+                    name if OF_BACKUPS.contains(&name) => Texts::Unredacted,
                     _ => texts,
                 };
                 (name, redact(value, texts))
@@ -52,5 +55,6 @@ pub(super) fn redact(json: Value, texts: Texts) -> Value {
 /// Whether a string marks a log line, finding or event as one that `log.redact` does not reach. Those about backups
 /// quote URLs and the responses of object stores; the modules of the raft library quote messages with their entries.
 fn is_unredacted(text: &str) -> bool {
-    text.to_lowercase().contains("backup") || text.starts_with("raft::")
+    let text = text.to_lowercase();
+    text.contains("backup") || text.contains("import from") || text.starts_with("raft::")
 }
