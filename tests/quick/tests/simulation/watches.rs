@@ -44,7 +44,11 @@ impl Watched {
 
 /// Runs a script between two rounds of writes. Neither watch may scan.
 fn without_scan(script: impl AsyncFn(&Lab, &mut Watched)) {
-    lab::run(&Setup { has_client: true, ..Setup::of(3) }, async |lab| {
+    without_scan_in(Setup::of(3), script);
+}
+
+fn without_scan_in(setup: Setup, script: impl AsyncFn(&Lab, &mut Watched)) {
+    lab::run(&Setup { has_client: true, ..setup }, async |lab| {
         let client = lab.client().with_deadline(Duration::from_secs(100));
         lab.must_split("m").await;
         let open = async |options| client.watch(options).await.expect("nothing fails");
@@ -96,7 +100,11 @@ fn a_merge_of_idle_regions_causes_no_scan() {
 
 #[test]
 fn checkpoints_wake_no_region() {
-    without_scan(async |lab, watched| {
+    // A sleeping replica wakes by itself after some report intervals. The test must end before.
+    let mut setup = Setup::of(3);
+    setup.config.report_ticks = 200;
+
+    without_scan_in(setup, async |lab, watched| {
         let sleeps = |region_id| {
             lab.stores().all(|store| lab.status(store, region_id).is_some_and(|it| it.is_asleep))
         };
