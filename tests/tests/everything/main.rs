@@ -71,7 +71,6 @@ fn one_cluster_bears_all_loads_under_all_faults() {
     }
     let Settings { seed, minutes, folder, .. } = &*SETTINGS;
     println!("drill: DRILL_SEED={seed} DRILL_MINUTES={minutes}");
-    renew(folder);
     // Never dropped: its threads and processes end with the namespaces.
     let cluster = Box::leak(Box::new(Deployment::new()));
     attempt("the drill", || drill(cluster));
@@ -134,11 +133,15 @@ fn run_in_namespaces() {
     // Always the same place, so that the gigabytes of an interrupted run go with the next.
     let data = target_directory().join("everything/data");
     renew(&data);
+    renew(&SETTINGS.folder);
     let status = root::unshare(&["--pid", "--kill-child", "--mount-proc"])
         .arg(std::env::current_exe().expect("a running test knows its own path"))
-        .args(["one_cluster_bears", "--nocapture"])
+        .args(["one_cluster_bears", "--include-ignored", "--nocapture"])
         .env("TMPDIR", &data)
+        .env("DRILL_SEED", SETTINGS.seed.to_string())
         .status();
     renew(&data);
     assert!(status.expect("util-linux is installed").success());
+    // A test binary also succeeds if it has run no test.
+    assert!(SETTINGS.folder.join("report.html").exists(), "the drill has not run");
 }
