@@ -1,6 +1,6 @@
 //! Writes the data of a standby: its keyspaces, keys and tenants. Every method may be interrupted and repeated.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use skerry_scheduler::api::etcd::EtcdTenantShape;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 
 use super::journal::{JournalReader, JournalSpace, corrupted};
-use super::progress::Step;
+use super::progress::{Reached, Step};
 use crate::cluster::{Admin, KeyspaceChange, wall_clock};
 use crate::error::Result;
 use crate::etcd::{living_tenants, load_parts, settings_of};
@@ -64,6 +64,7 @@ impl<'a> Mirror<'a> {
         &mut self,
         repository: &Repository,
         manifest: &Manifest,
+        reached: &mut Reached,
         meter: &Meter<'_>,
     ) -> Result<()> {
         let cluster = self.cluster;
@@ -80,7 +81,11 @@ impl<'a> Mirror<'a> {
 
         let About { keyspaces, keyspace_settings, .. } = &manifest.cluster;
         self.update_keyspaces(keyspace_settings, keyspaces).await?;
-        let targets = self.targets(keyspaces);
+
+        // A record of version 0.1.0 lists no keyspaces.
+        reached.keyspaces.clone_from(keyspaces);
+        reached.note_written(checked.contents.into_keys());
+        let targets = self.targets(&reached.own_ids(&self.own));
         run.during(pieces.run(&targets, &run, run.checkpoint(), &workers, meter)).await?;
 
         meter.begin("writing etcd tenants", 0);
@@ -93,20 +98,26 @@ impl<'a> Mirror<'a> {
     }
 
     /// Applies the journal of a step. This needs only the standby itself.
-    pub(super) async fn apply(&mut self, step: &Step, meter: &Meter<'_>) -> Result<()> {
+    pub(super) async fn apply(
+        &mut self,
+        before: &Reached,
+        step: &Step,
+        meter: &Meter<'_>,
+    ) -> Result<()> {
         let mut journal = JournalReader::new(self.cluster, step.journal);
         let header = journal.next_frame().await?.unwrap_or_default();
         let header: StepHeader = serde_json::from_slice(&header).map_err(corrupted)?;
 
         if let Some(kept_tenants) = &header.erases_all_but {
-            self.erase_all(kept_tenants).await?;
+            let unnamed_ids = &before.unnamed_ids | &step.reached.unnamed_ids;
+            self.erase_all(kept_tenants, &unnamed_ids).await?;
         }
         for (id, name) in &header.renamed {
             self.rename_keyspace(*id, name).await?;
         }
         self.update_keyspaces(&header.keyspaces, &step.reached.keyspaces).await?;
 
-        let targets = self.targets(&step.reached.keyspaces);
+        let targets = self.targets(&step.reached.own_ids(&self.own));
         while let Some(frame) = journal.next_frame().await? {
             let entry = Entry::decode(frame).map_err(corrupted)?;
             let space = entry.space();
@@ -125,7 +136,11 @@ impl<'a> Mirror<'a> {
         Ok(())
     }
 
-    pub(super) async fn erase_all(&mut self, kept_tenants: &[String]) -> Result<()> {
+    pub(super) async fn erase_all(
+        &mut self,
+        kept_tenants: &[String],
+        unnamed_ids: &BTreeSet<u32>,
+    ) -> Result<()> {
         for (name, tenant) in std::mem::take(&mut self.tenants) {
             if kept_tenants.contains(&name) {
                 self.cluster
@@ -137,7 +152,8 @@ impl<'a> Mirror<'a> {
             }
         }
 
-        let targets = self.targets(&self.own.keyspaces);
+        let ids = self.own.keyspaces.values().chain(unnamed_ids);
+        let targets = self.targets(&ids.map(|id| (*id, *id)).collect());
         for space in spaces(!self.own.keyspaces.is_empty()) {
             self.erase(&targets, *space, KeyBounds::ALL).await?;
         }
@@ -218,8 +234,8 @@ impl<'a> Mirror<'a> {
         change_state(self.cluster, name, &found.state, &wanted.state).await
     }
 
-    /// Returns a target for each of the original's keyspaces, given their ids by name.
-    fn targets(&self, ids: &BTreeMap<String, u32>) -> Targets<'static> {
+    /// Returns a target for each of the original's keyspaces, given the standby's id for each.
+    fn targets(&self, own_ids: &BTreeMap<u32, u32>) -> Targets<'static> {
         let target = |keyspace| {
             Target::new(
                 &self.cluster.client().in_keyspace(keyspace),
@@ -227,15 +243,13 @@ impl<'a> Mirror<'a> {
                 wall_clock(self.cluster),
             )
         };
-        if ids.is_empty() {
+        if self.own.keyspaces.is_empty() {
             return Targets::from([(None, target(None))]);
         }
 
         let mut targets = Targets::new();
-        for (name, id) in ids {
-            if let Some(own_id) = self.own.keyspaces.get(name) {
-                targets.insert(keyspace_of(Some(*id)), target(keyspace_of(Some(*own_id))));
-            }
+        for (id, own_id) in own_ids {
+            targets.insert(keyspace_of(Some(*id)), target(keyspace_of(Some(*own_id))));
         }
         targets
     }

@@ -1,6 +1,6 @@
 //! How far a standby has come. It is kept in the scheduler, with all that a promotion needs if the location is gone.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -11,6 +11,11 @@ use crate::error::{Error, Result};
 use crate::history::Origin;
 use crate::log::{Head, Position};
 use crate::manifest::{About, Manifest};
+use crate::range::Keyspace;
+use crate::text::some_of;
+
+/// Keeps a client that makes up keyspace ids from inflating the scheduler's record.
+const UNNAMED_IDS_MAX: usize = 1_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Stage {
@@ -82,6 +87,9 @@ pub(super) struct Reached {
     /// The ids of the keyspaces in the other cluster, by name.
     #[serde(default)]
     pub(super) keyspaces: BTreeMap<String, u32>,
+    /// The ids that got keys while they had no keyspace. Stores accept any id that a client makes up.
+    #[serde(default)]
+    pub(super) unnamed_ids: BTreeSet<u32>,
     #[serde(default)]
     pub(super) settings: OnlineSettings,
 }
@@ -135,6 +143,47 @@ impl Reached {
             tenant.revision == 0 && !self.tenants_ahead.contains_key(&tenant.name)
         });
         self.unread = unread.map(|tenant| tenant.name.clone()).collect();
+    }
+
+    /// Notes the keyspaces to which keys are about to be written.
+    pub(super) fn note_written(&mut self, keyspaces: impl Iterator<Item = Keyspace>) {
+        let named: BTreeSet<u32> = self.keyspaces.values().copied().collect();
+        for id in keyspaces.flatten().map(|id| id.get()) {
+            if !named.contains(&id) && self.unnamed_ids.len() < UNNAMED_IDS_MAX {
+                self.unnamed_ids.insert(id);
+            }
+        }
+    }
+
+    /// Returns the standby's keyspace id for each id of the other cluster. As in a restore, keys without a keyspace
+    /// keep their id if it is still free.
+    pub(super) fn own_ids(&self, own: &About) -> BTreeMap<u32, u32> {
+        let last_taken = own.keyspaces.values().copied().max().unwrap_or(0);
+        let unnamed = self.unnamed_ids.range(last_taken + 1..);
+        let mut own_ids: BTreeMap<u32, u32> = unnamed.map(|id| (*id, *id)).collect();
+
+        for (name, id) in &self.keyspaces {
+            own_ids.extend(own.keyspaces.get(name).map(|own_id| (*id, *own_id)));
+        }
+        own_ids
+    }
+
+    /// Returns a note for the operator if the standby lacks keys that had no keyspace.
+    pub(super) fn note_on_unnamed_ids(&self, own: &About) -> Option<String> {
+        let own_ids = self.own_ids(own);
+        let displaced = self.unnamed_ids.iter().filter(|id| own_ids.get(id) != Some(id));
+        let mut missing: Vec<String> = displaced.map(u32::to_string).collect();
+        if self.unnamed_ids.len() == UNNAMED_IDS_MAX {
+            missing.push(format!("any beyond the first {UNNAMED_IDS_MAX}"));
+        }
+
+        (!missing.is_empty()).then(|| {
+            format!(
+                "Clients wrote to keyspace ids that the other cluster had not created. Such keys are missing here \
+                 for these ids: {}.",
+                some_of(missing)
+            )
+        })
     }
 
     fn note_cluster(&mut self, origin: Origin, about: &About) {

@@ -277,7 +277,12 @@ async fn open_to_clients(writer: &Writer, options: &PromoteOptions) -> Result<Pr
             open_tenant(cluster, tenant.id, reached.revision).await?;
         }
     }
-    let note = restore_settings(cluster, &reached.settings, options.with_settings).await?;
+    let settings_note = restore_settings(cluster, &reached.settings, options.with_settings).await?;
+    let keyspaces_note = if reached.unnamed_ids.is_empty() {
+        None
+    } else {
+        reached.note_on_unnamed_ids(&cluster.keyspaces().await?)
+    };
     writer.resign().await?;
 
     Ok(Promoted {
@@ -286,7 +291,7 @@ async fn open_to_clients(writer: &Writer, options: &PromoteOptions) -> Result<Pr
         segment: position.last,
         closed_tenants: reached.unread.clone(),
         has_closed_location: writer.progress.has_closed_location,
-        notes: note.into_iter().collect(),
+        notes: settings_note.into_iter().chain(keyspaces_note).collect(),
     })
 }
 

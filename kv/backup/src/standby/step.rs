@@ -249,6 +249,7 @@ impl<'a> StepReader<'a> {
         }
 
         self.reached.advance(position, head);
+        self.reached.note_written(self.contents.into_keys());
         head.note_in(&mut log);
         Ok(Step { journal: self.journal.finish().await?, reached: self.reached, log })
     }

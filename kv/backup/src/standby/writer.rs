@@ -132,7 +132,7 @@ impl Writer {
         let Some(step) = self.progress.pending.clone() else { return Ok(()) };
 
         let mut mirror = Mirror::open(&*self.cluster).await?;
-        match Box::pin(mirror.apply(&step, meter)).await {
+        match Box::pin(mirror.apply(&self.progress.reached, &step, meter)).await {
             Err(Error::Corrupted { .. }) => return self.note_lost_data().await,
             applied => applied?,
         }
@@ -190,7 +190,10 @@ impl Writer {
         url: String,
         meter: &Meter<'_>,
     ) -> Result<()> {
-        planted!(EraseBeforeVerify, Mirror::open(&*self.cluster).await?.erase_all(&[]).await?);
+        planted!(
+            EraseBeforeVerify,
+            Mirror::open(&*self.cluster).await?.erase_all(&[], &Default::default()).await?
+        );
         self.delete_leftovers().await?;
         self.check_space(start).await?;
 
@@ -282,7 +285,8 @@ impl Writer {
         if let Some(origin) = &self.progress.reached.origin {
             manifest.origin().check_same_history(origin)?;
         }
-        Mirror::open(&*self.cluster).await?.restore(repository, &manifest, meter).await?;
+        let mut mirror = Mirror::open(&*self.cluster).await?;
+        mirror.restore(repository, &manifest, &mut self.progress.reached, meter).await?;
 
         self.renew_marker().await?;
         self.log.ts = ts;

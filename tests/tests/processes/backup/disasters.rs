@@ -285,6 +285,40 @@ fn a_standby_follows_keyspaces_that_swap_their_names() {
     assert_eq!(["a", "b"].map(|name| http(to, "GET", &key_in(name)).1), ["b", "a"]);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_standby_copies_keys_without_a_keyspace_or_says_that_it_could_not() {
+    let ground = Ground::new();
+    let folder = place(&ground, "backups");
+    let start = |name| {
+        started(
+            ground.playground().with("--api-version", "2").with("--data-dir", ground.path(name)),
+        )
+    };
+    let (_source, from) = start("source");
+    let (_standby, to) = start("standby");
+    let inside = async |at, id: u32| connect(at).await.in_keyspace(id.try_into().ok());
+    assert_eq!(
+        http_with_body(to, "POST", "/pd/api/v2/keyspaces", r#"{"name":"takes-id-1"}"#).0,
+        200
+    );
+
+    for id in [1, 70] {
+        inside(from, id).await.put("key", "in the backup").await.expect("a put");
+    }
+    run(from, &format!("backup every 1h {folder} --log"));
+    let _follower = follow(command(to, &format!("backup restore {folder}")));
+    reach(to, "standby", 1);
+    inside(from, 80).await.put("key", "in the log").await.expect("a put");
+    reach(to, "standby", now(from));
+
+    let output = run(to, "backup promote --detach");
+    assert!(output.contains("missing here for these ids: 1."), "{output}");
+    for (id, expected) in [(1, None), (70, Some("in the backup")), (80, Some("in the log"))] {
+        let value = inside(to, id).await.get("key").await.expect("a get");
+        assert_eq!(value.as_deref(), expected.map(str::as_bytes), "keyspace id {id}");
+    }
+}
+
 #[test]
 fn a_tenant_without_a_leader_keeps_no_other_key_from_being_backed_up() {
     let mut source = skerry_tests::cluster::Cluster::builder()
