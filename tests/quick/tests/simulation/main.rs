@@ -256,17 +256,14 @@ const DISASTER: Kind = Kind {
     settings: |seed| Settings { disaster: true, dangerous: 90 * SECOND, ..Settings::of_seed(seed) },
     usual: 100,
     kept: &[
-        // A standby deleted an etcd tenant that had taken the name of another.
-        60, // The reported recovery point expired while inspections hung.
-        160,
-        // After a 404, `--at` restored a later moment.
-        303, // An overwritten export of an etcd tenant in the log went unnoticed.
-        539, // After a crash, a standby took its own marker for the key of a client.
-        1_019,
-        // After a 404, a replaced primary took writes until its next regular inspection.
-        2_066,
-        // A restore resumed over a segment that was lost and written anew, and ended short of its timestamp.
-        2_853,
+        60,    // A standby deleted an etcd tenant that had taken the name of another.
+        160,   // The reported recovery point expired while inspections hung.
+        303,   // After a 404, `--at` restored a later moment.
+        539,   // An overwritten export of an etcd tenant in the log went unnoticed.
+        1_019, // After a crash, a standby took its own marker for the key of a client.
+        2_066, // After a 404, a replaced primary took writes until its next regular inspection.
+        2_853, // A restore resumed over a segment that was lost and written anew, and ended short of its timestamp.
+        9_265, // The checker compared a restore while a transaction was still open.
     ],
     is_thin: |summary| {
         !summary.counts.contains_key("restore: recovery point") || summary.faults < 10

@@ -88,7 +88,7 @@ impl History {
                 let stored = Key::of(&form.wire(key.as_bytes()));
                 let version = match Mvcc::new(Reader::new(view)).get(&stored, promise.ts.into()) {
                     Ok(version) => version,
-                    // A backup of this cluster would have resolved the lock.
+                    // The outcome of the transaction is unknown.
                     Err(error) => return Some(error.to_string()),
                 };
                 expected.extend(version.map(|version| (key.to_string(), text(&version.value))));
@@ -114,6 +114,14 @@ impl History {
         }
         None
     }
+}
+
+/// Whether a lock keeps a transactional key from being read at `ts`.
+pub(super) fn has_lock_at(view: &dyn View, form: &KeyForm, ts: u64) -> bool {
+    ACCOUNTS.iter().chain(&DOCUMENTS).any(|key| {
+        let stored = Key::of(&form.wire(key.as_bytes()));
+        Mvcc::new(Reader::new(view)).get(&stored, ts.into()).is_err()
+    })
 }
 
 pub(super) fn text(bytes: &[u8]) -> String {

@@ -27,7 +27,7 @@ use skerry_storage::storage::ApiVersion;
 
 use self::admin::Connection;
 use self::bucket::Bucket;
-use self::history::{ACCOUNTS, Promise};
+use self::history::{ACCOUNTS, Promise, has_lock_at};
 use self::runtime::{Process, check, count, now, percent, pick, set_faults, sleep, tell};
 use self::site::Site;
 use self::standby::Standby;
@@ -53,6 +53,7 @@ mod workload;
 const DETECTED_WITHIN: Moment = DETECTION_TIME.as_secs() * SECOND;
 /// Outlasts the pause after a failed backup, and two inspections.
 const HEALED_WITHIN: Moment = 150 * SECOND;
+const LOCKS_END_WITHIN: Moment = 30 * SECOND;
 
 struct World {
     api_version: ApiVersion,
@@ -217,6 +218,15 @@ impl World {
             )?;
             Some(format!("\n  not of {}: {difference}", source.name))
         };
+
+        // A transaction that is still open must commit after that moment. Only its outcome shows whether it does.
+        let is_settled = |source: &Arc<Site>| {
+            !has_lock_at(&*source.engine.view(), &source.txn_keys(), promise.ts)
+        };
+        if self.sources.borrow().values().all(|source| difference_to(source).is_some()) {
+            wait_until(LOCKS_END_WITHIN, &|| self.running_sources().iter().all(is_settled)).await;
+        }
+
         let differences: Option<String> =
             self.sources.borrow().values().map(difference_to).collect();
         check(differences.is_none(), COPY_HAS_ONE_HISTORY, || {
