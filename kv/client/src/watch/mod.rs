@@ -54,7 +54,7 @@ mod tests;
 /// A lock is resolved once it has held a span back for so long, and then at the same interval.
 const LOCK_PATIENCE_MS: u64 = 900;
 /// A backup's watch delays range deletions once they have kept it from a checkpoint for so long.
-const DELETION_PATIENCE_MS: u64 = 15_000;
+const DELETION_TIMEOUT_MS: u64 = 15_000;
 /// No round is asked for a change that lies further in the future.
 const AHEAD_MS_MAX: u64 = 2_000;
 /// The cursors of one request.
@@ -354,7 +354,7 @@ impl Watch {
 
     /// There is no checkpoint for as long as each reload of a range meets its next deletion.
     fn delay_deletions_if_stalled(&mut self) {
-        let due_ms = self.order.checkpoint.max(self.opened_at).physical_ms() + DELETION_PATIENCE_MS;
+        let due_ms = self.order.checkpoint.max(self.opened_at).physical_ms() + DELETION_TIMEOUT_MS;
         if self.spans.stores.values().any(|store| store.ts.physical_ms() > due_ms) {
             self.requests.delay_deletions(self.spans.stores.keys().copied().collect());
         }
