@@ -76,6 +76,7 @@ pub fn node_report(
         authority_expiry_s,
         tls_error,
         stats,
+        ..NodeReport::default()
     }
 }
 
