@@ -79,6 +79,9 @@ field raft_serverpb.RaftSnapshotData 101 newest_commit optional uint64
 field raft_cmdpb.AdminRequest 100 merge mergepb.Step (oneof command)
 enum raft_serverpb.ExtraMessageType 101 MsgMerge -
 field raft_serverpb.ExtraMessage 104 merge mergepb.Step
+enum raft_serverpb.ExtraMessageType 102 MsgCatchUpLimitRequest -
+enum raft_serverpb.ExtraMessageType 103 MsgCatchUpLimitResponse -
+field raft_serverpb.ExtraMessage 105 region_bytes_max uint64
 field raft_serverpb.RaftMessage 100 merge_version uint64
 field raft_serverpb.RaftMessage 101 is_region_gone bool
 field raft_serverpb.RaftSnapshotData 100 merge mergepb.Step
