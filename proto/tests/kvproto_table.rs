@@ -104,6 +104,7 @@ field pdpb.StoreHeartbeatResponse 105 is_replaced bool
 field pdpb.PutStoreResponse 100 standby_writer uint64
 field pdpb.PutStoreResponse 101 is_replaced bool
 field kvrpcpb.Context 101 standby_writer uint64
+field kvrpcpb.RawCASRequest 100 keep_ttl bool
 field pdpb.StoreStats 110 settings nodepb.Settings
 field pdpb.StoreHeartbeatResponse 110 overrides nodepb.Overrides
 field raft_serverpb.RaftMessage 102 is_low_priority bool
