@@ -12,6 +12,7 @@
 //! | prepared first region | `01 05` | `metapb.Region`; kept until the cluster is bootstrapped | `raft` |
 //! | address of another store | `01 06`, store id | its last known `HOST:PORT` | `raft` |
 //! | latest destroyed range | `01 07` | when that was, in seconds since 1970 (8 bytes) | `raft` |
+//! | recently destroyed ranges | `01 08` | their bounds and times | `raft` |
 //!
 //! The *key of the region* is the form that is compared with region boundaries: the user's key, encoded or not
 //! depending on the API version. Region ids are big-endian, so a scan returns regions in id order.
@@ -91,6 +92,7 @@ const INCARNATION: u8 = 0x04;
 const PREPARED_REGION: u8 = 0x05;
 const STORE_ADDRESS: u8 = 0x06;
 const DESTROYED: u8 = 0x07;
+const RECENTLY_DESTROYED: u8 = 0x08;
 
 /// How often the store was started.
 pub const STORE_INCARNATION: &[u8] = &[LOCAL_PREFIX, INCARNATION];
@@ -100,6 +102,9 @@ pub const PREPARED_FIRST_REGION: &[u8] = &[LOCAL_PREFIX, PREPARED_REGION];
 
 /// When this store last destroyed a range without raft.
 pub const RANGE_DESTROYED_AT: &[u8] = &[LOCAL_PREFIX, DESTROYED];
+
+/// The ranges that this store has recently destroyed without raft.
+pub const DESTROYED_RANGES: &[u8] = &[LOCAL_PREFIX, RECENTLY_DESTROYED];
 
 /// Returns the data key for `key` in the main space.
 pub fn data_key(key: &[u8]) -> Bytes {
