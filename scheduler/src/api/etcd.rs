@@ -41,6 +41,11 @@ pub struct EtcdTenantShape {
 }
 
 impl EtcdTenantShape {
+    /// Returns the id in the common name of the tenant's certificates.
+    pub fn certificate_id(&self) -> u32 {
+        self.settings.certificate_id.unwrap_or(self.id)
+    }
+
     fn new(cluster: &Cluster, tenant: &Tenant) -> EtcdTenantShape {
         let (id, usage) = (TenantId(tenant.id), cluster.etcd_tenants().usage(tenant));
         let region = cluster.etcd_region(id);
@@ -66,6 +71,7 @@ impl EtcdTenantShape {
                 retention_ms: Some(tenant.retention_ms),
                 retention_revisions: Some(tenant.retention_revisions),
                 progress_notify_interval_ms: Some(tenant.progress_notify_interval_ms),
+                certificate_id: (tenant.certificate_id != 0).then_some(tenant.certificate_id),
             },
         }
     }

@@ -47,6 +47,10 @@ pub struct EtcdSettings {
     pub retention_ms: Option<u64>,
     pub retention_revisions: Option<u64>,
     pub progress_notify_interval_ms: Option<u64>,
+    /// The id that the certificates of a restored tenant name, if that is not its own. A restore sets it. As one of
+    /// these settings, it reaches later backups and standbys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub certificate_id: Option<u32>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -63,6 +67,7 @@ pub struct NewEtcdTenant {
 impl EtcdSettings {
     fn apply(self, mut tenant: Tenant) -> Result<Decision<Tenant>> {
         tenant.quota_bytes = self.quota_bytes.unwrap_or(tenant.quota_bytes);
+        tenant.certificate_id = self.certificate_id.unwrap_or(tenant.certificate_id);
         if self.retention_ms.or(self.retention_revisions).is_some() {
             tenant.retention_ms = self.retention_ms.unwrap_or(0);
             tenant.retention_revisions = self.retention_revisions.unwrap_or(0);

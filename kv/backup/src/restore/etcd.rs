@@ -1,14 +1,17 @@
-//! The part of a restore for etcd's tenants. Each becomes a new tenant, and none that was ever written is overwritten.
+//! The part of a restore for etcd's tenants. Each becomes a new tenant. One that was ever written is deleted only
+//! if the operator asks to replace it, and only after the backup has been verified.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use skerry_proto::etcdpb::Load;
 use skerry_raftstore::engine::format;
+use skerry_scheduler::api::etcd::EtcdTenantShape;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
 
 use super::choose::with_log_advice;
 use super::request::{Destination, Restored, TenantSelection};
-use crate::cluster::Admin;
+use crate::cluster::{Admin, sleep};
 use crate::error::{Error, Result};
 use crate::etcd::{
     is_unused_default, living_tenants, load_parts, open_tenant, parts_of, read_part, settings_of,
@@ -19,13 +22,23 @@ use crate::meter::Meter;
 use crate::moment::Moment;
 use crate::repository::Repository;
 
+/// How long a restore waits for a deleted tenant to release its name.
+const DELETION_WAIT_SECONDS: u32 = 300;
+
 /// The tenants to restore.
 #[derive(Default)]
 pub(super) struct EtcdRestore {
     backup: u64,
+    /// The cluster that made the backup.
+    cluster_id: u64,
     /// With their new names, and with their revisions after the log.
     tenants: Vec<EtcdTenant>,
     is_renamed: bool,
+    may_replace: bool,
+    /// Version 0.1.0 accepts only certificates with a tenant's own id.
+    has_old_stores: bool,
+    /// The tenant that is replaced.
+    replaced: Option<EtcdTenantShape>,
     log: Option<(Replay, TenantFilter)>,
     /// The ids of the tenants that an interrupted restore has left in the cluster.
     unfinished: Vec<u32>,
@@ -56,6 +69,7 @@ impl EtcdRestore {
             .collect();
         let mut restore = EtcdRestore {
             backup,
+            cluster_id: manifest.cluster_id,
             tenants: manifest.etcd_tenants.clone(),
             unread,
             ..EtcdRestore::default()
@@ -68,9 +82,10 @@ impl EtcdRestore {
             .await?;
         }
 
-        let Some(TenantSelection { name, new_name, revision }) = selection else {
+        let Some(TenantSelection { name, new_name, revision, replace }) = selection else {
             return Ok(restore);
         };
+        restore.may_replace = *replace;
         restore.tenants.retain(|tenant| tenant.name == *name);
         let Some(tenant) = restore.tenants.first_mut() else {
             let source = replay.map_or(format!("backup {backup}"), |_| "that moment".into());
@@ -152,8 +167,17 @@ impl EtcdRestore {
             ));
         }
 
+        // That version reports its split size, but not the largest size of a region.
+        let stores = cluster.stores().await?;
+        self.has_old_stores =
+            stores.iter().any(|store| store.split_size > 0 && store.region_size_max == 0);
+
         for found in living_tenants(cluster).await? {
             let name = &found.name;
+            if self.has(name) && self.may_replace {
+                self.replaced = Some(found);
+                continue;
+            }
             if !self.has(name) || is_unused_default(cluster, &found).await? {
                 continue;
             }
@@ -169,8 +193,8 @@ impl EtcdRestore {
                 left_out.push(format!("the etcd tenant {name}, which exists already"));
             } else {
                 return Err(Error::Refused(format!(
-                    "the etcd tenant {name} exists already; restore it under another name, with --etcd-tenant and \
-                     --into-etcd-tenant"
+                    "the etcd tenant {name} exists already; with --etcd-tenant, add --into-etcd-tenant for another \
+                     name, or --replace to roll it back"
                 )));
             }
         }
@@ -217,19 +241,14 @@ impl EtcdRestore {
         meter.begin("writing etcd tenants", self.parts());
         let mut new_ids = BTreeMap::new();
         for tenant in &self.tenants {
-            let preferred_id = if self.is_renamed { 0 } else { tenant.id };
-            let settings = settings_of(&tenant.settings)?;
-            let new = NewEtcdTenant {
-                name: tenant.name.clone(),
-                preferred_id,
-                settings,
-                needs_load: true,
-            };
+            let new = self.new_tenant(cluster, tenant)?;
+            let preferred_id = new.preferred_id;
+            let inherits_certificates = new.settings.certificate_id.is_some();
             let id = cluster.create_tenant(new).await?.id;
             load_parts(cluster, repository, id, &tenant.parts, meter).await?;
 
             new_ids.insert(tenant.id, id);
-            if id != preferred_id {
+            if id != preferred_id && !inherits_certificates {
                 restored.renumbered_tenants.push(tenant.name.clone());
             }
             // At once, so that a restore which resumes need not write it again.
@@ -257,15 +276,44 @@ impl EtcdRestore {
         Ok(())
     }
 
-    /// Deletes the tenants that hold a name and no data of a client. Each is asked again, because reading the backup
-    /// may have taken hours. An unfinished one may be of another backup, so it is not continued.
+    /// Returns the request that creates a tenant of the backup, and decides which certificates will open it.
+    fn new_tenant(&self, cluster: &dyn Admin, tenant: &EtcdTenant) -> Result<NewEtcdTenant> {
+        let mut settings = settings_of(&tenant.settings)?;
+        if self.has_old_stores {
+            settings.certificate_id = None;
+        } else if let Some(replaced) = &self.replaced {
+            settings.certificate_id = Some(replaced.certificate_id());
+        } else if self.is_renamed {
+            settings.certificate_id = None;
+        } else if self.cluster_id == cluster.id() {
+            // In another cluster, an unrelated tenant may once have had this name and id.
+            settings.certificate_id.get_or_insert(tenant.id);
+        }
+
+        let preferred_id = if self.is_renamed { 0 } else { tenant.id };
+        Ok(NewEtcdTenant { name: tenant.name.clone(), preferred_id, settings, needs_load: true })
+    }
+
+    /// Deletes the replaced tenant, and those that hold a name and no data of a client. Each is asked again, because
+    /// reading the backup may have taken hours. An unfinished one may be of another backup, so it is not continued.
     async fn free_names(&self, cluster: &dyn Admin) -> Result<()> {
         for found in living_tenants(cluster).await?.iter().filter(|found| self.has(&found.name)) {
             let is_unfinished =
                 self.unfinished.contains(&found.id) && cluster.is_tenant_loading(found.id).await?;
-            if is_unfinished || is_unused_default(cluster, found).await? {
+            let is_replaced =
+                self.replaced.as_ref().is_some_and(|replaced| replaced.id == found.id);
+            if is_replaced || is_unfinished || is_unused_default(cluster, found).await? {
                 cluster.delete_tenant(&found.name).await?;
             }
+        }
+
+        // A name is free only once the data is gone. After the wait, the scheduler's refusal says so.
+        for _ in 0..DELETION_WAIT_SECONDS {
+            let tenants = cluster.etcd_tenants().await?;
+            if !tenants.iter().any(|found| found.state == "deleting" && self.has(&found.name)) {
+                break;
+            }
+            sleep(cluster, Duration::from_secs(1)).await;
         }
         Ok(())
     }

@@ -46,6 +46,8 @@ pub struct TenantSelection {
     pub name: String,
     pub new_name: Option<String>,
     pub revision: Option<i64>,
+    /// Deletes a tenant that has the name, once the backup is verified.
+    pub replace: bool,
 }
 
 #[derive(Debug, Default)]

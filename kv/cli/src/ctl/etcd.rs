@@ -60,7 +60,7 @@ pub(super) enum Command {
         #[arg(long, default_value_t = DAYS, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=3_650))]
         days: u64,
     },
-    /// Delete a tenant with all its keys; its certificates open nothing afterwards
+    /// Delete a tenant with all its keys; its certificates open no later tenant, unless that is restored from it
     Delete {
         #[command(flatten)]
         tenant: Name,

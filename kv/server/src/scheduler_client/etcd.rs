@@ -94,6 +94,14 @@ impl EtcdTenants {
         found.filter(|tenant| !tenant.is_deleted).ok_or(Error::TENANT_DELETED)
     }
 
+    /// Returns the tenant that a certificate for this name and id opens: that tenant, or one restored in its place.
+    pub async fn find_certified(&self, name: &str, id: u32) -> Result<Arc<Tenant>> {
+        let is_certified =
+            |tenant: &Arc<Tenant>| tenant.id == id || (id != 0 && tenant.certificate_id == id);
+        let found = self.look_up(|| self.named(name).filter(is_certified), false).await?;
+        found.ok_or(Error::TENANT_DELETED)
+    }
+
     /// Like [`EtcdTenants::find`], but creates the default tenant.
     pub async fn find_named(&self, name: &str) -> Result<Arc<Tenant>> {
         check_name(name).map_err(|reason| refusal(Code::NotFound, &reason))?;

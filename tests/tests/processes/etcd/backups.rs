@@ -137,6 +137,9 @@ fn a_restore_overwrites_no_tenant_and_serves_no_half() {
     let file = std::fs::read_dir(ground.path("backups/data")).unwrap().next().unwrap().unwrap();
     std::fs::remove_file(file.path()).unwrap();
     ctl(at, &format!("{restore} --restart")).assert_failed(&["is missing", "Nothing was written"]);
+    ctl(at, &format!("backup restore {folder} --etcd-tenant default --replace"))
+        .assert_failed(&["is missing", "Nothing was written"]);
+    assert_eq!(etcd.range(everything()).unwrap().count, original.count);
     let repaired = json(at, &format!("backup create {folder}"));
     assert_eq!(repaired["etcd_tenants"].as_array().unwrap().len(), 1);
     json(at, &format!("{restore} --restart"));

@@ -145,15 +145,24 @@ fn a_certificate_is_issued_revoked_alone_and_ends_with_its_tenant() {
     let place = ground.path("backups").display().to_string();
     admin(&format!("backup create {place}"));
     admin("etcd delete shop");
-    let restored = admin(&format!("backup restore {place} --etcd-tenant shop"));
-    assert!(restored["notes"].to_string().contains("need a new certificate"));
+    admin(&format!("backup restore {place} --etcd-tenant shop"));
+    first.put("a", "a mistake").unwrap();
+    let replace = format!("backup restore {place} --etcd-tenant shop --replace");
+    assert!(!admin(&replace)["notes"].to_string().contains("new certificate"));
+    assert_eq!(first.get("a").unwrap().unwrap(), "1");
+    assert_eq!(admin("etcd show shop")["common_name"], "etcd:shop:1");
+
+    // An unrelated tenant of the same name has its own certificates, and keeps them when it is replaced.
+    admin("etcd delete shop");
+    let later = Etcd::with(cluster.etcd_address(), dialer(&admin("etcd create shop")));
     assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
-    let renewed = Etcd::with(cluster.etcd_address(), dialer(&admin("etcd cert shop")));
-    assert_eq!(renewed.get("a").unwrap().unwrap(), "1");
+    admin(&replace);
+    assert_eq!(first.get("a").unwrap_err().code(), Code::NotFound);
+    assert_eq!(later.get("a").unwrap().unwrap(), "1");
 
     std::fs::remove_dir_all(ground.path("certs-authority")).unwrap();
     let unsigned = admin("etcd create other");
-    assert!(unsigned["cert"].is_null() && unsigned["common_name"] == "etcd:other:3");
+    assert!(unsigned["cert"].is_null() && unsigned["common_name"] == "etcd:other:6");
     until("the audit", || cluster.stderr().find("DELETE /pd/api/v1/etcd/shop"));
 }
 

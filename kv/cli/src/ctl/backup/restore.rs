@@ -41,6 +41,9 @@ pub(crate) struct Arguments {
     /// Give it this name
     #[arg(long, value_name = "NAME", requires = "etcd_tenant", value_parser = parse_tenant_name)]
     into_etcd_tenant: Option<String>,
+    /// Roll the tenant back: delete it once the backup is verified, and restore it with the same certificates
+    #[arg(long, requires = "etcd_tenant")]
+    replace: bool,
     /// As of this revision; needs a continuous backup
     #[arg(long, requires = "etcd_tenant", conflicts_with_all = ["backup", "skip_log"])]
     revision: Option<i64>,
@@ -70,6 +73,7 @@ impl Arguments {
             name,
             new_name: self.into_etcd_tenant.clone(),
             revision: self.revision,
+            replace: self.replace,
         };
         Request {
             at: self.at,

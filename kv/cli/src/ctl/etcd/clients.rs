@@ -27,7 +27,11 @@ pub(super) struct Certificate {
 impl Certificate {
     pub(super) fn of(folder: Folder, tenant: &EtcdTenantShape, holder: Option<String>) -> Self {
         let file = format!("etcd/{}/{}", tenant.name, holder.as_deref().unwrap_or("client"));
-        Certificate { folder, file, common_name: common_name(&tenant.name, tenant.id) }
+        Certificate {
+            folder,
+            file,
+            common_name: common_name(&tenant.name, tenant.certificate_id()),
+        }
     }
 
     pub(super) fn issue(&self, days: u64) -> Result<()> {

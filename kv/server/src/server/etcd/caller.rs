@@ -74,9 +74,8 @@ impl Caller {
     async fn tenant<'a>(&self, head: &'a Parts) -> Result<(TenantId, Option<&'a str>)> {
         let tenants = &self.service.tenants;
         if let Some((name, id)) = self.peer.etcd_tenant() {
-            // Another cluster under the same authority has the same ids.
-            let is_own = tenants.find(TenantId(id)).await?.name == name;
-            return if is_own { Ok((TenantId(id), None)) } else { Err(Error::TENANT_DELETED) };
+            let record = tenants.find_certified(name, id).await?;
+            return Ok((TenantId(record.id), None));
         }
         self.peer.require(Access::UnlimitedClient).map_err(error_of)?;
         let host = || head.headers.get(HOST)?.to_str().ok();
