@@ -30,6 +30,7 @@ use crate::text::table;
 use skerry_admin::etcd::EtcdAdmin;
 
 mod clients;
+mod compaction;
 mod import;
 
 #[derive(Debug, Subcommand)]
@@ -91,9 +92,8 @@ pub(super) struct Settings {
     /// What it may store, history included: at first 8GiB, at most 32GiB
     #[arg(long, value_name = "SIZE")]
     quota: Option<ByteSize>,
-    /// Keep only the history of this time, such as 1h, or this many revisions; 0, as at first, keeps all
-    #[arg(long, value_name = "TIME|REVISIONS", value_parser = parse_retention)]
-    auto_compaction_retention: Option<EtcdSettings>,
+    #[command(flatten)]
+    compaction: compaction::Flags,
     /// How often a quiet watch that asks for progress gets it: at first 10m
     #[arg(long, value_name = "TIME", value_parser = parse_ms)]
     watch_progress_notify_interval: Option<u64>,
@@ -103,21 +103,16 @@ fn parse_ms(text: &str) -> std::result::Result<u64, humantime::DurationError> {
     Ok(parse_duration(text)?.as_millis().try_into().unwrap_or(u64::MAX))
 }
 
-fn parse_retention(text: &str) -> std::result::Result<EtcdSettings, humantime::DurationError> {
-    Ok(match text.parse() {
-        Ok(count) => EtcdSettings { retention_revisions: Some(count), ..EtcdSettings::default() },
-        Err(_) => EtcdSettings { retention_ms: Some(parse_ms(text)?), ..EtcdSettings::default() },
-    })
-}
+impl TryFrom<Settings> for NewEtcdTenant {
+    type Error = Error;
 
-impl From<Settings> for NewEtcdTenant {
-    fn from(given: Settings) -> NewEtcdTenant {
+    fn try_from(given: Settings) -> Result<NewEtcdTenant> {
         let settings = EtcdSettings {
             quota_bytes: given.quota.map(|size| size.bytes()),
             progress_notify_interval_ms: given.watch_progress_notify_interval,
-            ..given.auto_compaction_retention.unwrap_or_default()
+            ..given.compaction.settings()?
         };
-        NewEtcdTenant { name: given.tenant.name, settings, ..NewEtcdTenant::default() }
+        Ok(NewEtcdTenant { name: given.tenant.name, settings, ..NewEtcdTenant::default() })
     }
 }
 
@@ -142,12 +137,13 @@ pub(super) async fn run(
     };
     match command {
         Command::Create(settings) => {
-            let tenant = admin.create(settings.into()).await?;
+            let tenant = admin.create(settings.try_into()?).await?;
             let text = format!("Created the etcd tenant {}.\n", tenant.name);
             created(tenant, text).await
         }
         Command::Import { settings, source } => {
-            let (tenant, report) = import::run(admin, settings.into(), source, is_json).await?;
+            let (tenant, report) =
+                import::run(admin, settings.try_into()?, source, is_json).await?;
             let mut answer = created(tenant, report.text).await?;
             answer.json["import"] = report.json;
             Ok(answer)
@@ -165,7 +161,7 @@ pub(super) async fn run(
             change(admin, &tenant.name, settings).await
         }
         Command::Set(settings) => {
-            let NewEtcdTenant { name, settings, .. } = settings.into();
+            let NewEtcdTenant { name, settings, .. } = settings.try_into()?;
             change(admin, &name, settings).await
         }
         Command::Cert { tenant, holder, days } => {

@@ -60,7 +60,10 @@ fn a_tenant_is_created_filled_enlarged_and_deleted() {
     json(at, "etcd quota shop 1MiB");
     until("the quota has arrived", || shop.put("b", &large).ok());
     until_shown(at, "etcd set shop --auto-compaction-retention 1h", " 1h ");
-    until_shown(at, "etcd set shop --auto-compaction-retention 9", "9 revisions");
+    let without_unit = "etcd set shop --auto-compaction-retention 9";
+    ctl(at, without_unit).assert_failed(&["ambiguous", "9h"]);
+    until_shown(at, &format!("{without_unit} --auto-compaction-mode periodic"), " 9h ");
+    until_shown(at, &format!("{without_unit} --auto-compaction-mode revision"), "9 revisions");
     until_shown(at, "events", "the newest is shop");
     for alarm in [AlarmType::Nospace, AlarmType::Corrupt] {
         shop.raise(alarm).unwrap();

@@ -1,0 +1,72 @@
+//! The flags of `skerry ctl etcd` for automatic compaction. They have etcd's names, so they must not differ in meaning.
+
+use clap::{Args, ValueEnum};
+use skerry_scheduler::cluster::etcd_tenants::EtcdSettings;
+
+use super::parse_ms;
+use crate::error::{Error, Result};
+
+const HOUR_MS: u64 = 3_600_000;
+
+#[derive(Debug, Args)]
+pub(super) struct Flags {
+    /// Keep only the history of this time, such as 1h; 0, the default, keeps all
+    #[arg(long = "auto-compaction-retention", value_name = "TIME|NUMBER", value_parser = parse_retention)]
+    retention: Option<Retention>,
+    /// What a retention without a unit counts: hours (periodic) or revisions
+    #[arg(long = "auto-compaction-mode", requires = "retention")]
+    mode: Option<Mode>,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum Mode {
+    Periodic,
+    Revision,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Retention {
+    Number(u64),
+    Milliseconds(u64),
+}
+
+fn parse_retention(text: &str) -> std::result::Result<Retention, humantime::DurationError> {
+    match text.parse() {
+        Ok(number) => Ok(Retention::Number(number)),
+        Err(_) => parse_ms(text).map(Retention::Milliseconds),
+    }
+}
+
+impl Flags {
+    pub(super) fn settings(&self) -> Result<EtcdSettings> {
+        let mut settings = EtcdSettings::default();
+        let Some(retention) = self.retention else { return Ok(settings) };
+
+        match (retention, self.mode) {
+            (Retention::Milliseconds(ms), None | Some(Mode::Periodic)) => {
+                settings.retention_ms = Some(ms)
+            }
+            (Retention::Number(hours), Some(Mode::Periodic)) => {
+                settings.retention_ms = Some(hours.saturating_mul(HOUR_MS));
+            }
+            (Retention::Number(count), Some(Mode::Revision)) => {
+                settings.retention_revisions = Some(count)
+            }
+            (Retention::Number(0), None) => settings.retention_ms = Some(0),
+            // etcd reads this as hours, and version 0.1.0 read it as revisions.
+            (Retention::Number(number), None) => {
+                return Err(Error(format!(
+                    "--auto-compaction-retention {number} is ambiguous; write {number}h for hours, or add \
+                     --auto-compaction-mode revision"
+                )));
+            }
+            (Retention::Milliseconds(_), Some(Mode::Revision)) => {
+                return Err(Error(
+                    "--auto-compaction-mode revision needs a number of revisions, not a time"
+                        .into(),
+                ));
+            }
+        }
+        Ok(settings)
+    }
+}
