@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use futures_util::stream::{self, LocalBoxStream, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use skerry_backup::etcd::first_revision;
+use skerry_base::size::size;
 use skerry_client::grpc::{SchedulerClient, describe, endpoint};
 use skerry_etcd::{Request, Response, TenantId};
 use skerry_proto::etcdpb::backup_client::BackupClient;
@@ -140,9 +141,10 @@ impl EtcdAdmin {
                 let command = Command { request: Some(Request::Load(load.clone())) };
                 match self.execute(tenant_id, command).await {
                     Ok(_) => continue,
-                    Err(status)
-                        if half > 0 && is(&status, skerry_etcd::Error::REQUEST_TOO_LARGE) =>
-                    {
+                    Err(status) if is(&status, skerry_etcd::Error::REQUEST_TOO_LARGE) => {
+                        if half == 0 {
+                            return Err(too_large(&load));
+                        }
                         self.load_bytes.set(load.encoded_len() / 2);
                     }
                     Err(status) => return Err(error_of(&status)),
@@ -280,6 +282,17 @@ pub async fn in_time<T>(call: impl Future<Output = tonic::Result<T>>) -> tonic::
     timeout(RESPONSE_TIMEOUT, call)
         .await
         .map_err(|_| Status::unavailable("there is no response"))?
+}
+
+/// Explains why the stores refuse a load that has only one key.
+fn too_large(load: &Load) -> Error {
+    let pair = load.kvs.first().or(load.changes.first());
+    let key = pair.map(|pair| pair.key.escape_ascii().to_string()).unwrap_or_default();
+    Error::Refused(format!(
+        "the key \"{key}\" with its value takes {}, which is too large for the stores; raise \
+         server.etcd-request-size-max above that, and storage.entry-size-max to six times as much",
+        size(load.encoded_len() as u64)
+    ))
 }
 
 fn error_of(status: &Status) -> Error {

@@ -8,6 +8,7 @@ use skerry_proto::etcdpb::backup_client::BackupClient;
 use skerry_proto::etcdpb::{ExportRequest, Load};
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::*;
+use skerry_tests::client::http_with_body;
 use skerry_tests::etcd::{Etcd, block_on, everything, next};
 use skerry_tests::not_tested;
 use skerry_tests::process::{Ground, binary, ctl, free_port};
@@ -204,7 +205,7 @@ fn a_real_etcd_is_imported_with_its_leases() {
     let (address, peers) = (format!("127.0.0.1:{}", free_port()), free_port());
     let flags = format!(
         "--data-dir={} --listen-client-urls=http://{address} --advertise-client-urls=http://{address} \
-         --listen-peer-urls=http://127.0.0.1:{peers}",
+         --listen-peer-urls=http://127.0.0.1:{peers} --max-request-bytes=3000000",
         ground.path("etcd").display()
     );
     let Ok(_etcd) = Running::start(&mut Command::new("etcd"), &flags) else {
@@ -233,5 +234,21 @@ fn a_real_etcd_is_imported_with_its_leases() {
 
     ctl(at, &format!("etcd import none 127.0.0.1:{}", free_port()))
         .assert_failed(&["cannot be read"]);
+    source.put("huge", &"x".repeat(2_900_000)).unwrap();
+    ctl(at, &format!("etcd import none {address}"))
+        .assert_failed(&[r#"the key "huge""#, "server.etcd-request-size-max"]);
     assert_eq!(listed(at), ["quiet:1", "busy:2"]);
+
+    source.put("huge", "").unwrap();
+    for (path, body) in [
+        ("user/add", r#"{"name": "root", "password": "secret"}"#),
+        ("user/grant", r#"{"user": "root", "role": "root"}"#),
+        ("enable", "{}"),
+    ] {
+        let (status, response) =
+            http_with_body(address.parse().unwrap(), "POST", &format!("/v3/auth/{path}"), body);
+        assert_eq!(status, 200, "{response}");
+    }
+    assert_eq!(report["dropped_permissions"], false);
+    assert_eq!(import("guarded --user root:secret")["dropped_permissions"], true);
 }

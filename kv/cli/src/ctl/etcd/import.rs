@@ -15,7 +15,8 @@ use skerry_proto::etcdserverpb::auth_client::AuthClient;
 use skerry_proto::etcdserverpb::kv_client::KvClient;
 use skerry_proto::etcdserverpb::lease_client::LeaseClient;
 use skerry_proto::etcdserverpb::{
-    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, RangeRequest, RangeResponse,
+    AuthStatusRequest, AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest,
+    RangeRequest, RangeResponse,
 };
 use skerry_scheduler::api::etcd::EtcdTenantShape;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
@@ -64,6 +65,7 @@ pub(super) async fn run(
 ) -> Result<(EtcdTenantShape, Answer)> {
     let source = Source::connect(arguments).await?;
     let (revision, keys) = source.now().await?;
+    let has_users = source.has_users().await;
     let leases = source.leases().await.map_err(unreadable)?;
     let (lease_count, mut missed) = (leases.len(), 0);
     let fill = async |id| {
@@ -86,7 +88,17 @@ pub(super) async fn run(
             "WARNING: the source was written meanwhile. The copy lacks its last {missed} revisions.\n"
         ),
     };
-    let json = json!({ "keys": keys, "leases": lease_count, "source_revision": revision, "missed_revisions": missed });
+    if has_users {
+        text += "WARNING: the source's users, roles and permissions were not copied. Every client of this tenant can \
+                 read and write all of its keys.\n";
+    }
+    let json = json!({
+        "keys": keys,
+        "leases": lease_count,
+        "source_revision": revision,
+        "missed_revisions": missed,
+        "dropped_permissions": has_users,
+    });
     Ok((tenant, Answer { text, json }))
 }
 
@@ -129,6 +141,18 @@ impl Source {
         let mut client =
             KvClient::new(self.channel.clone()).max_decoding_message_size(RESPONSE_BYTES_MAX);
         Ok(client.range(self.request(request)).await?.into_inner())
+    }
+
+    /// Whether the source has authentication enabled. A certificate can name a user too, so a token is not the only sign.
+    async fn has_users(&self) -> bool {
+        if self.metadata.contains_key("token") {
+            return true;
+        }
+        let mut client = AuthClient::new(self.channel.clone());
+        match in_time(client.auth_status(AuthStatusRequest {})).await {
+            Ok(response) => response.get_ref().enabled,
+            Err(status) => status.code() == Code::PermissionDenied,
+        }
     }
 
     /// Returns the revision, and the number of keys.
