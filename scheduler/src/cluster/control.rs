@@ -4,6 +4,7 @@
 //! fault. The limits on automatic scheduling do not apply to manual requests.
 //! Checked by `an_operator_that_makes_no_sense_is_refused_by_name`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +25,7 @@ use crate::schedule::checkers::replica::heirs;
 use crate::schedule::filter::{leader_target, replica_place, replica_place_among};
 use crate::schedule::operator::{Ended, Ending, Goal, Kind, Operator, Plan, Priority, Step, Task};
 use crate::state::moment::Moment;
+use crate::state::records::{ManualLearner, Record};
 use crate::state::region_tree::RegionRecord;
 use crate::{Error, Result};
 
@@ -213,6 +215,27 @@ impl Cluster {
         kept.retain(|store| record.region.peer_on_store(*store).is_some_and(Peer::is_learner));
         if kept.is_empty() {
             self.kept_learners.remove(&record.id());
+        }
+    }
+
+    /// Returns the row of the manually added learners, if they have changed since it was saved.
+    pub(super) fn manual_learners_change(&self) -> Option<Change> {
+        let mut learners = BTreeSet::new();
+        for (region, stores) in &self.kept_learners {
+            for store in stores {
+                learners.insert(ManualLearner { region_id: region.get(), store_id: store.get() });
+            }
+        }
+
+        let has_changed = learners != self.records.manual_learners;
+        has_changed.then_some(Change::Record(Record::ManualLearners(learners)))
+    }
+
+    /// Resumes tracking the learners that were added under an earlier leader.
+    pub(super) fn load_manual_learners(&mut self) {
+        for learner in &self.records.manual_learners {
+            let stores = self.kept_learners.entry(RegionId::new(learner.region_id)).or_default();
+            stores.insert(StoreId::new(learner.store_id));
         }
     }
 

@@ -238,6 +238,7 @@ impl Cluster {
         cluster.install(rows, now);
         // The previous process may have issued any id up to the bound.
         cluster.ids.skip_to_bound();
+        cluster.load_manual_learners();
         cluster.inherited_watermark_ms = cluster.watermark().timestamp_limit_ms;
         // In this format range deletions have no rows, so those before the restart are unknown.
         if cluster.format < format::HISTORY {

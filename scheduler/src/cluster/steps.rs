@@ -122,6 +122,7 @@ impl Cluster {
         changes.extend(self.generation_changes());
         changes.extend(self.bury_empty_stores(now));
         changes.extend(self.silence_changes(now));
+        changes.extend(self.manual_learners_change());
         self.drop_unreachable_pushes(now);
         let answer = self.operators.stores_with_steps().next().is_some();
         Ok(Decision { answer, changes: with_one_bound(changes) })

@@ -3,7 +3,7 @@
 //! Each is one typed row, which only an admin call or the scheduler itself changes. A row is parsed when it is loaded,
 //! and one that cannot be parsed is corruption. `persist.rs` says where they are stored.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, from_slice, json};
@@ -41,6 +41,13 @@ pub struct RestartLock {
     pub since_ms: u64,
 }
 
+/// A learner that an operator has added, and that the checkers must therefore not remove as surplus.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct ManualLearner {
+    pub region_id: u64,
+    pub store_id: u64,
+}
+
 /// The new value of one record. `None` removes it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Record {
@@ -50,6 +57,7 @@ pub enum Record {
     Quotas(BTreeMap<String, u64>),
     RestartLock(Option<RestartLock>),
     ReadyStores(BTreeMap<String, i64>),
+    ManualLearners(BTreeSet<ManualLearner>),
     Timelines(Vec<Timeline>),
     Ownership(Ownership),
     BackupSchedule(Option<Schedule>),
@@ -71,6 +79,7 @@ pub(crate) struct Records {
     pub(crate) restart_lock: Option<RestartLock>,
     /// For each address, the `start_timestamp` of the last store that became ready there.
     pub(crate) ready_stores: BTreeMap<String, i64>,
+    pub(crate) manual_learners: BTreeSet<ManualLearner>,
     /// The oldest first.
     pub(crate) timelines: Vec<Timeline>,
     pub(crate) ownership: Ownership,
@@ -93,6 +102,7 @@ impl Record {
             Record::Quotas(quotas) => ("quotas".into(), json!(quotas)),
             Record::RestartLock(lock) => ("restart-lock".into(), json!(lock)),
             Record::ReadyStores(stores) => ("ready-stores".into(), json!(stores)),
+            Record::ManualLearners(learners) => ("manual-learners".into(), json!(learners)),
             Record::Timelines(timelines) => ("timelines".into(), json!(timelines)),
             Record::Ownership(ownership) => ("backup/ownership".into(), json!(ownership)),
             Record::BackupSchedule(schedule) => ("backup/schedule".into(), json!(schedule)),
@@ -113,6 +123,7 @@ impl Record {
             "quotas" => Record::Quotas(from_slice(json)?),
             "restart-lock" => Record::RestartLock(Some(from_slice(json)?)),
             "ready-stores" => Record::ReadyStores(from_slice(json)?),
+            "manual-learners" => Record::ManualLearners(from_slice(json)?),
             "timelines" => Record::Timelines(from_slice(json)?),
             "backup/ownership" => Record::Ownership(from_slice(json)?),
             // Version 0.1.0 ends a schedule by writing null.
@@ -141,6 +152,7 @@ impl Records {
             Record::Quotas(quotas) => self.quotas = quotas,
             Record::RestartLock(lock) => self.restart_lock = lock,
             Record::ReadyStores(stores) => self.ready_stores = stores,
+            Record::ManualLearners(learners) => self.manual_learners = learners,
             Record::Timelines(timelines) => self.timelines = timelines,
             Record::Ownership(ownership) => self.ownership = ownership,
             Record::BackupSchedule(schedule) => self.backup_schedule = schedule,
