@@ -138,8 +138,19 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let later = when_prepared.iter().filter(|_| view.is_prepared);
     match first_to_do(at_any_time.iter().chain(later).map(|checker| checker(view, record))) {
         Verdict::Well if view.is_prepared => merge::check(view, record),
+        // A cluster with fewer stores than `max-replicas` may stay so for good, and still needs merges.
+        stuck @ Verdict::Stuck(_) if view.is_prepared && lacks_only_stores(view, record) => {
+            first_to_do([stuck, merge::check(view, record)].into_iter())
+        }
         verdict => verdict,
     }
+}
+
+/// Whether the region has too few replicas although it has one on every store.
+fn lacks_only_stores(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
+    let mut stores = view.stores.iter().filter(|store| !store.is_tombstone());
+    record.region.peers.len() < view.replicas_max
+        && stores.all(|store| record.region.peer_on_store(store.id()).is_some())
 }
 
 /// The first verdict with a plan, or else the first that is stuck.
