@@ -16,7 +16,7 @@ use skerry_storage::txn::TxnLimits;
 use super::address::{host_of, is_address, is_every_interface, is_loopback, listed, port_of};
 
 /// The values of `etcd-addr` that are no address.
-const AUTO: &str = "auto";
+pub(crate) const AUTO: &str = "auto";
 pub const OFF: &str = "off";
 
 /// Whether responses are compressed.
@@ -43,8 +43,8 @@ skerry_base::section! {
         /// Flag: `--status-addr`.
         status_addr: String = "127.0.0.1:20180".to_string(),
         /// Where etcd's API is served, `HOST:PORT` or `off`. With `auto` it is the host of `addr`, and port 20200 for a
-        /// store on 20160, 20201 for 20161, and so on up to 20219; for any other store a free port. Flag:
-        /// `--etcd-addr`.
+        /// store on 20160, 20201 for 20161, and so on up to 20219; for any other store a free port above 40000,
+        /// the same at each start. Flag: `--etcd-addr`.
         etcd_addr: String = AUTO.to_string(),
         /// That address in etcd's member list, if it differs. Empty derives it as for `status-addr`. Flag:
         /// `--advertise-etcd-addr`.

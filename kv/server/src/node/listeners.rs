@@ -3,7 +3,8 @@
 use skerry_security::Security;
 use tokio::net::TcpListener;
 
-use crate::config::sections::OFF;
+use crate::config::address::{host_of, port_of};
+use crate::config::sections::{AUTO, OFF};
 use crate::config::{Config, ServerConfig};
 use crate::error::Result;
 use crate::server;
@@ -34,19 +35,36 @@ impl Listeners {
         flags: PortFlags,
         security: &Security,
     ) -> Result<Listeners> {
+        let is_automatic = config.server.etcd_addr == AUTO;
         config.server.settle_etcd_addr();
         let ServerConfig { addr, advertise_addr, status_addr, etcd_addr, .. } = &mut config.server;
         let store = server::listen(addr, flags.store).await?;
         server::settle_port(advertise_addr, &store)?;
         let status = server::listen(status_addr, flags.status).await?;
-        let etcd = match etcd_addr == OFF {
-            true => None,
-            false => Some(server::listen(etcd_addr, "--etcd-addr, or set that to off").await?),
-        };
+
+        let mut etcd = None;
+        if is_automatic && port_of(etcd_addr) == 0 {
+            etcd = bind_stable_etcd_port(addr).await;
+        }
+        match &etcd {
+            Some(listener) => server::settle_port(etcd_addr, listener)?,
+            None if etcd_addr == OFF => {}
+            None => {
+                etcd = Some(server::listen(etcd_addr, "--etcd-addr, or set that to off").await?)
+            }
+        }
         Ok(Listeners { store, status, etcd, security: security.clone() })
     }
 
     pub fn all(&self) -> impl Iterator<Item = &TcpListener> {
         [&self.store, &self.status].into_iter().chain(&self.etcd)
     }
+}
+
+/// Binds a port that follows from the store's, so that etcd's clients find it again after a restart. Returns `None` if
+/// it is taken.
+async fn bind_stable_etcd_port(store_address: &str) -> Option<TcpListener> {
+    // Other servers avoid the ephemeral ports, and Linux gives outgoing connections the even ones first.
+    let port = 40_001 + 2 * (port_of(store_address) % 10_000);
+    TcpListener::bind(format!("{}:{port}", host_of(store_address))).await.ok()
 }

@@ -186,8 +186,10 @@ fn tenants_outlive_a_scheduler_that_is_down_put_back_or_lost() {
     Etcd::at(store.etcd_address()).tenant("shop").put("a", "1").unwrap();
 
     scheduler.stop();
+    let etcd_address = store.etcd_address();
     store.stop();
     let store = server.start();
+    assert_eq!(store.etcd_address(), etcd_address);
     let shop = Etcd::at(store.etcd_address()).tenant("shop");
     assert_eq!(shop.put("a", "2").unwrap(), 3);
 
