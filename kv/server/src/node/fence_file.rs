@@ -1,12 +1,16 @@
 //! Keeps a store's [`Fence`] in its data directory, so that a standby or a replaced cluster still refuses clients after
-//! a restart while no scheduler responds. The scheduler's first response overrides the file.
+//! a restart while no scheduler responds. The same holds for tenants that are over their [`Quotas`]. The scheduler's
+//! first responses override the file.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use skerry_proto::nodepb;
 use skerry_raftstore::engine::files::replace_file;
+use skerry_storage::storage::quotas::Quotas;
 use slog::{Logger, warn};
 
 use crate::scheduler_client::Fence;
@@ -15,24 +19,34 @@ use crate::scheduler_client::Fence;
 const FILE_NAME: &str = "fence";
 
 /// Stands in for a file that cannot be read: a standby whose writer is none of its clients.
-const CLOSED: Content = Content { standby_writer: u64::MAX, is_replaced: true };
+const CLOSED: Content =
+    Content { standby_writer: u64::MAX, is_replaced: true, over_quota: BTreeSet::new() };
 
-#[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Content {
     standby_writer: u64,
     is_replaced: bool,
+    #[serde(default)]
+    over_quota: BTreeSet<String>,
 }
 
 pub(super) struct FenceFile {
     path: PathBuf,
     fence: Arc<Fence>,
+    quotas: Arc<Quotas>,
     saved: Content,
     logger: Logger,
 }
 
 impl FenceFile {
-    /// Sets `fence` from the file. Call it before the store registers, or it would undo the scheduler's response.
-    pub(super) fn load(directory: &Path, fence: &Arc<Fence>, logger: &Logger) -> FenceFile {
+    /// Sets `fence` and `quotas` from the file. Call it before the store registers, or it would undo the scheduler's
+    /// response.
+    pub(super) fn load(
+        directory: &Path,
+        fence: &Arc<Fence>,
+        quotas: &Arc<Quotas>,
+        logger: &Logger,
+    ) -> FenceFile {
         let path = directory.join(FILE_NAME);
         let saved = read(&path).unwrap_or_else(|error| {
             warn!(logger, "cannot read the fence file; refusing clients until a scheduler responds";
@@ -41,7 +55,16 @@ impl FenceFile {
         });
 
         fence.set(saved.standby_writer, saved.is_replaced);
-        FenceFile { path, fence: Arc::clone(fence), saved, logger: logger.clone() }
+        let is_exceeded = saved.over_quota.iter().map(|tenant| (tenant.clone(), true)).collect();
+        quotas.set(nodepb::Quotas { is_exceeded });
+
+        FenceFile {
+            path,
+            fence: Arc::clone(fence),
+            quotas: Arc::clone(quotas),
+            saved,
+            logger: logger.clone(),
+        }
     }
 
     /// Saves changes after heartbeats, which must not wait for the disk. Runs until the future is dropped.
@@ -59,6 +82,7 @@ impl FenceFile {
         let content = Content {
             standby_writer: self.fence.standby_writer(),
             is_replaced: self.fence.is_replaced(),
+            over_quota: self.quotas.exceeded_tenants(),
         };
         if content != self.saved {
             let bytes = serde_json::to_vec(&content)?;
@@ -83,7 +107,7 @@ mod tests {
     use crate::fixtures::silence;
 
     fn load(directory: &Path) -> FenceFile {
-        FenceFile::load(directory, &Arc::default(), &silence())
+        FenceFile::load(directory, &Arc::default(), &Arc::default(), &silence())
     }
 
     fn after_restart(directory: &Path) -> (u64, bool) {
@@ -100,6 +124,21 @@ mod tests {
             file.fence.set(standby_writer, is_replaced);
             file.save().unwrap();
             assert_eq!(after_restart(directory.path()), (standby_writer, is_replaced));
+        }
+    }
+
+    #[test]
+    fn a_restart_keeps_enforcing_exceeded_quotas() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut file = load(directory.path());
+
+        for is_over in [true, false] {
+            let is_exceeded = [(skerry_proto::tenant::of_client("shop"), is_over)].into();
+            file.quotas.set(nodepb::Quotas { is_exceeded });
+            file.save().unwrap();
+
+            let refusal = load(directory.path()).quotas.exceeded(b"key", &["shop".to_string()]);
+            assert_eq!(refusal.is_some(), is_over);
         }
     }
 

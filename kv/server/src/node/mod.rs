@@ -223,7 +223,12 @@ impl Node {
     ) -> Result<Option<(Node, Startup)>> {
         let metrics = Metrics::new(slow_log(&config.server, &logger));
         let scheduler = observed(link.scheduler(&config)?, Arc::clone(&metrics));
-        let fence_file = FenceFile::load(opened.directory.path(), scheduler.fence(), &logger);
+        let fence_file = FenceFile::load(
+            opened.directory.path(),
+            scheduler.fence(),
+            &opened.sources.quotas,
+            &logger,
+        );
         let (stopping, _) = watch::channel(false);
         let joining = join(&opened, &link, &scheduler, &config, wanted, &logger);
         let Some(identity) = unless_halted(halted, joining).await.transpose()? else {

@@ -10,6 +10,7 @@
 //!
 //! What it does not do: it counts no single write, so a tenant can overshoot until the next heartbeats.
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, RwLock};
 
 use skerry_proto::codec::keyspace_of;
@@ -34,6 +35,13 @@ impl Quotas {
     /// Records what the scheduler says.
     pub fn set(&self, quotas: nodepb::Quotas) {
         *self.known.write().expect("no holder panics") = quotas;
+    }
+
+    /// Returns the tenants that are over their quotas.
+    pub fn exceeded_tenants(&self) -> BTreeSet<String> {
+        let known = self.known.read().expect("no holder panics");
+        let exceeded = known.is_exceeded.iter().filter(|(_, is_exceeded)| **is_exceeded);
+        exceeded.map(|(tenant, _)| tenant.clone()).collect()
     }
 
     /// Whether `tenant` has a quota.
