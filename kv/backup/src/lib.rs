@@ -54,6 +54,7 @@
 //! | `draft`, `expire` | the manifest of a backup under way; delete old backups |
 //! | `create`, `restore`, `import` | make a backup; restore one; copy from another cluster |
 //! | `service`, `serve`, `plain` | run the schedule; run a job on a store; copy from and to lines of JSON |
+//! | `omissions` | lists the data that such a copy leaves out |
 //! | `standby` | follows the log in a second cluster, and promotes that |
 //!
 //! # Invariants
@@ -92,6 +93,7 @@ pub mod log;
 pub mod manifest;
 pub mod meter;
 pub mod moment;
+pub mod omissions;
 mod owner;
 mod pages;
 pub mod plain;

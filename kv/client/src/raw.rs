@@ -226,10 +226,34 @@ impl Client {
 
 impl Pages for Client {
     async fn page(&self, cursor: &mut Cursor) -> Result<Vec<Pair>> {
+        self.page_in("", cursor).await
+    }
+}
+
+impl Client {
+    /// Whether a column family has any raw key from `start` up to but not including `end`.
+    pub async fn has_keys_in(&self, family: &str, start: &[u8], end: &[u8]) -> Result<bool> {
+        let first_key = Scan { limit: Some(1), keys_only: true, ..Scan::range(start, end) };
+        let mut cursor = Cursor::new(self.raw_keys(), &first_key);
+        while !cursor.is_done {
+            if !self.page_in(family, &mut cursor).await?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn page_in(&self, family: &str, cursor: &mut Cursor) -> Result<Vec<Pair>> {
         let (start_key, end_key) = cursor.request_keys();
-        let (limit, reverse, key_only) = (cursor.page as u32, cursor.reverse, cursor.keys_only);
-        let request =
-            RawScanRequest { start_key, end_key, limit, reverse, key_only, ..Default::default() };
+        let request = RawScanRequest {
+            start_key,
+            end_key,
+            limit: cursor.page as u32,
+            reverse: cursor.reverse,
+            key_only: cursor.keys_only,
+            cf: family.to_string(),
+            ..Default::default()
+        };
         let reply = self.call(cursor.target(), |_| request.clone()).await?;
         let mut pairs = reply.response.kvs;
         if let Some(error) = pairs.iter_mut().find_map(|pair| pair.error.take()) {

@@ -12,6 +12,7 @@ use skerry_backup::Meter;
 use skerry_backup::cluster::{Admin as _, wall_clock};
 use skerry_backup::import::{self, Running, Source};
 use skerry_backup::manifest::is_raw;
+use skerry_backup::omissions;
 use skerry_backup::plain::{self, PlainFile};
 use skerry_backup::range::{Keys, boundaries, describe};
 use skerry_backup::repository::canonical;
@@ -89,6 +90,7 @@ pub(super) async fn import(
     let copy = async |source: &dyn Source, has_kind: [bool; 2]| {
         copy(&cluster, &run, source, has_kind, &selection, &destination, is_json).await
     };
+    let mut left_out = Vec::new();
     let pairs = match source.strip_prefix("tikv://") {
         None if kinds.raw || kinds.txn || selection.keyspace.is_some() => {
             return Err(Error(
@@ -113,6 +115,7 @@ pub(super) async fn import(
                 Some(name) => from.in_keyspace(name).await?,
                 None => from.client.in_keyspace(None),
             };
+            left_out = not_copied(&from, &kinds, &selection).await?;
             reading(&from, client, &kinds, &keys, async |source| {
                 copy(source, [kinds.txn, kinds.raw]).await
             })
@@ -120,7 +123,7 @@ pub(super) async fn import(
         }
     };
     let text = format!("imported {pairs} keys, and found them equal to the source\n");
-    Ok(Answer { text, json: json!({ "pairs": pairs }) })
+    Ok(summary(text, pairs, &left_out))
 }
 
 async fn copy(
@@ -208,11 +211,37 @@ pub(super) async fn export(
         });
         Ok(written.await?)
     };
+    let left_out = not_copied(&cluster, &kinds, &selection).await?;
     let pairs = reading(&cluster, client, &kinds, &selection.keys(), write).await?;
+
+    // A script would take an empty file and a success for an empty cluster.
+    if let Some(first) = left_out.first().filter(|_| pairs == 0) {
+        return Err(Error(format!(
+            "there are no keys to export, but an export leaves out {first}"
+        )));
+    }
     partial.as_file().sync_all().map_err(failed)?;
     partial.persist_noclobber(&file).map_err(|error| failed(error.error))?;
     let text = format!("wrote {pairs} keys to {}\n", file.display());
-    Ok(Answer { text, json: json!({ "pairs": pairs }) })
+    Ok(summary(text, pairs, &left_out))
+}
+
+/// Describes the data of `source` that a copy leaves out, unless the operator has chosen one keyspace.
+async fn not_copied(
+    source: &Connected,
+    kinds: &Kinds,
+    selection: &Selection,
+) -> Result<Vec<String>> {
+    if selection.keyspace.is_some() {
+        return Ok(Vec::new());
+    }
+    let found = omissions::find(source, &selection.keys(), kinds.raw).await?;
+    Ok(found.iter().map(ToString::to_string).collect())
+}
+
+fn summary(mut text: String, pairs: u64, left_out: &[String]) -> Answer {
+    text.extend(left_out.iter().map(|data| format!("LEFT OUT: {data}\n")));
+    Answer { text, json: json!({ "pairs": pairs, "left_out": left_out }) }
 }
 
 fn limited<'a>(meter: Meter<'a>, cluster: &'a Connected, selection: &Selection) -> Meter<'a> {

@@ -1,5 +1,6 @@
 //! Moving in from a running cluster, and out and in again through a plain file.
 
+use skerry_tests::client::http_with_body;
 use skerry_tests::wait::until;
 
 use super::*;
@@ -43,4 +44,36 @@ async fn an_import_notices_that_its_source_was_written_meanwhile() {
     until("the first key is copied", || ctl(to, "raw get key-0000").status.success().then_some(()));
     run(from, "raw put key-0000 changed");
     import.end().assert_failed(&["not equal to its source", "key-0000"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_copy_names_the_tenants_and_column_families_that_it_leaves_out() {
+    let ground = Ground::new();
+    let [(_one, from), (_two, to)] = ["one", "two"].map(|name| cluster(&ground, name));
+    let export = format!("export {}", place(&ground, "pairs.jsonl"));
+    run(from, "etcd create shop");
+    ctl(from, &export).assert_failed(&["no keys to export", "the etcd tenant shop"]);
+
+    run(from, "raw put a 1");
+    connect(from)
+        .await
+        .put_many_with_ttls("write", [(b"b".to_vec(), b"2".to_vec(), 0)])
+        .await
+        .unwrap();
+    for report in [run(from, &export), run(to, &format!("import tikv://{from} --raw"))] {
+        assert!(report.contains("LEFT OUT: the etcd tenant shop"), "{report}");
+        assert!(report.contains("LEFT OUT: the raw keys in the column family write"), "{report}");
+    }
+    assert!(!run(from, &format!("{export}.part --prefix a")).contains("LEFT OUT"));
+}
+
+#[test]
+fn an_export_names_the_keyspaces_that_it_leaves_out() {
+    let ground = Ground::new();
+    let (_cluster, at) = started(ground.playground().with("--api-version", "2"));
+    assert_eq!(http_with_body(at, "POST", "/pd/api/v2/keyspaces", r#"{"name": "shop"}"#).0, 200);
+    run(at, "txn put a 1");
+
+    let report = run(at, &format!("export {}", place(&ground, "pairs.jsonl")));
+    assert!(report.contains("LEFT OUT: the keyspace shop"), "{report}");
 }
