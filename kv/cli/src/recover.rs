@@ -63,6 +63,9 @@ fn witness(status: &Value) -> Option<Witness> {
         timestamp: number("newest_timestamp").unwrap_or(0),
         wall_ms: number("now_ms").unwrap_or(0),
         safe_point: number("gc_safe_point").unwrap_or(0),
+        format: number("data_format").unwrap_or(0).try_into().ok()?,
+        is_standby: status["is_standby"] == true,
+        is_replaced: status["is_replaced"] == true,
     })
 }
 

@@ -32,7 +32,7 @@ const emptyCard = (state) => card("No backups are scheduled", null,
   command(state.command));
 
 const replacedCard = (state) => card("Replaced", "Refuses writes",
-  h("p", `The standby, cluster ${state.replaced_by}, was promoted. Point all clients at it.`));
+  h("p", `${state.replaced_by} was promoted. Point all clients at it.`));
 
 const standbyCard = (state) => card("Standby", null,
   h("p.quiet", h("code", state.standby.url)),

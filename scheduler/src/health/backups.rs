@@ -36,10 +36,10 @@ pub fn findings(state: &BackupState, leading_since_ms: u64, now_ms: u64) -> Vec<
 
     if let Some(replaced) = &state.replaced {
         let advice = format!(
-            "Cluster {}, a standby of {}, was promoted. Point all clients at it. This cluster still serves reads, so \
+            "{} was promoted. Point all clients at it. This cluster still serves reads, so \
              that writes which the standby lacks can be exported. If the promotion was a mistake, stop the other \
              cluster, and run `skerry ctl backup allow-writes` here.",
-            replaced.by_cluster_id, replaced.url
+            replaced.successor()
         );
         findings.push(Finding::new(
             Level::Fault,

@@ -9,6 +9,8 @@
 //! | ids | the highest of any store, region or replica, plus [`IDS_UNSEEN`] |
 //! | timestamps | the highest timestamp estimate or clock of any store, plus [`TIME_UNSEEN_MS`] |
 //! | safe points | the highest of any store |
+//! | the data format | the highest that any store has marked its directory with |
+//! | being a standby, or replaced | the fence of at least half of the stores |
 //! | keyspace ids | region boundaries |
 //! | regions and their leaders | later heartbeats |
 //! | etcd's tenants | later reports of their leaders |
@@ -16,18 +18,21 @@
 //! Recovery fails if a region names a store that has neither reported nor been declared lost: it might know higher ids.
 //!
 //! What it does not do: restore runtime settings, placement rules, balancers, store weights and limits, barriers, or
-//! the names, states, configuration and safe points of keyspaces. The cluster goes on in the first data format, until
-//! an operator finishes its upgrade again. The backup schedule, the timelines and the quotas are lost too. An alarm
-//! says so.
+//! the names, states, configuration and safe points of keyspaces. The backup schedule, the timelines and the quotas are
+//! lost too. An alarm says so.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
+use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 use skerry_proto::metapb::{Cluster, NodeState, Store, StoreState};
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{ClusterId, KeyspaceId, Ts};
+use skerry_raftstore::engine::format;
 
 use crate::persist::{Change, Storage};
+use crate::state::backup::{Replaced, Standby};
 use crate::state::ids::ID_MAX;
 use crate::state::keyspace::{DEFAULT_ID, default_keyspace};
 use crate::state::moment::WALL_MS_MAX;
@@ -57,6 +62,12 @@ pub struct Witness {
     pub wall_ms: u64,
     /// Below this timestamp it may have collected versions.
     pub safe_point: u64,
+    /// The data format that its directory is marked with. Version 0.1.0 does not report it, which gives 0.
+    pub format: u32,
+    /// Whether it refuses clients because its cluster is a standby.
+    pub is_standby: bool,
+    /// Whether it refuses writes because a standby has replaced its cluster.
+    pub is_replaced: bool,
 }
 
 /// Builds the rows of the replacement scheduler. `lost` lists stores that will not come back.
@@ -96,15 +107,18 @@ pub fn rows(
     }
     // The highest, because that store may have collected versions up to it.
     let safe_point = highest(|witness| witness.safe_point);
+    let timestamp_limit_ms = witnessed_ms.max(now_ms) + TIME_UNSEEN_MS;
     let mut changes = vec![
         Change::ClusterId(ClusterId::new(first.cluster_id)),
         Change::Cluster(Cluster { id: first.cluster_id, max_peer_count: replicas_max }),
         Change::IdBound(ids + IDS_UNSEEN),
-        Change::TimestampLimit(witnessed_ms.max(now_ms) + TIME_UNSEEN_MS),
+        Change::TimestampLimit(timestamp_limit_ms),
         Change::Keyspace(default_keyspace(now_ms)),
         alarm_row(),
     ];
     changes.extend(keyspaces(witnesses, now_ms).into_iter().map(Change::Keyspace));
+    changes.extend(format_rows(witnesses, timestamp_limit_ms)?);
+    changes.extend(fence_rows(witnesses, now_ms));
     if safe_point > 0 {
         changes.extend([Change::SafePoint(safe_point), Change::TxnSafePoint(safe_point)]);
     }
@@ -113,32 +127,67 @@ pub fn rows(
         Change::Store(Store { state, node_state, ..witness.store.clone() })
     }));
     // Mark lost stores offline, so that their replicas are rebuilt elsewhere.
-    changes.extend(lost.iter().map(|id| {
-        let (id, address) = (*id, format!("lost-store-{id}"));
-        let (state, node_state) = (StoreState::Offline.into(), NodeState::Removing.into());
-        let physically_destroyed = true;
-        Change::Store(Store {
-            id,
-            address,
-            state,
-            node_state,
-            physically_destroyed,
-            ..Store::default()
-        })
-    }));
+    changes.extend(lost.iter().map(|id| Change::Store(lost_store(*id))));
     Ok(changes)
+}
+
+fn lost_store(id: u64) -> Store {
+    Store {
+        id,
+        address: format!("lost-store-{id}"),
+        state: StoreState::Offline.into(),
+        node_state: NodeState::Removing.into(),
+        physically_destroyed: true,
+        ..Store::default()
+    }
+}
+
+/// A store marks its directory only after the cluster has raised its format, so one mark is proof enough.
+fn format_rows(witnesses: &[Witness], timestamp_limit_ms: u64) -> Result<Vec<Change>> {
+    let marked = witnesses.iter().map(|witness| witness.format).max().unwrap_or(0);
+    if marked > format::NEWEST {
+        return Err(refused(format!(
+            "the stores use data format {marked}; recover with a newer release"
+        )));
+    }
+
+    let mut rows = Vec::new();
+    if marked > format::FIRST {
+        rows.push(Change::Format(marked));
+    }
+    // From this format on, watches and backups trust the records of range deletions, which are lost.
+    if marked >= format::HISTORY {
+        let ts = Ts::compose(timestamp_limit_ms, 0).get();
+        rows.push(Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, ts)));
+    }
+    Ok(rows)
+}
+
+/// Keeps a standby or a replaced cluster closed. A few stores may have been down when the fence last changed.
+fn fence_rows(witnesses: &[Witness], now_ms: u64) -> Vec<Change> {
+    let half_agree = |is_set: fn(&Witness) -> bool| {
+        2 * witnesses.iter().filter(|witness| is_set(witness)).count() >= witnesses.len()
+    };
+
+    let mut records = Vec::new();
+    if half_agree(|witness| witness.is_standby) {
+        records.push(Record::Standby(Some(Standby::without_progress(now_ms))));
+    }
+    if half_agree(|witness| witness.is_replaced) {
+        records.push(Record::Replaced(Some(Replaced::by_unknown_standby())));
+    }
+    records.into_iter().map(Change::Record).collect()
 }
 
 fn alarm_row() -> Change {
     let alarm = Alarm {
         name: "rebuilt-scheduler".to_string(),
         title: "The scheduler was rebuilt from the stores, and has lost any backup schedule".to_string(),
-        advice: "No key is lost. Run `skerry ctl upgrade finish`, and schedule backups to a NEW location; keep the old \
+        advice: "No key is lost. Check `skerry ctl upgrade status`, and schedule backups to a NEW location; keep the old \
                  one for restores. Quotas, online settings and the names of keyspaces are lost too: \
                  `skerry ctl --json backup describe LOCATION` shows them. Keyspaces are disabled and named \
                  recovered-ID; use `skerry ctl keyspace rename NAME NEW_NAME` and `skerry ctl keyspace enable NAME`. \
-                 Set placement rules and GC barriers again. If this cluster was a standby, or was replaced by one, \
-                 it has forgotten that: keep applications away from it."
+                 Set placement rules and GC barriers again."
             .to_string(),
     };
     Change::Record(Record::Alarm(alarm.name.clone(), Some(alarm)))
@@ -218,6 +267,24 @@ mod tests {
         assert!(rows.contains(&Change::SafePoint(44)) && rows.contains(&Change::TxnSafePoint(44)));
         let stores = rows.iter().filter(|row| matches!(row, Change::Store(_))).count();
         assert_eq!(stores, 3);
+    }
+
+    #[test]
+    fn the_format_and_the_fence_are_taken_from_the_stores() {
+        let mut witnesses = [witness(1, 9), witness(4, 9), witness(5, 9)];
+        witnesses[0].format = format::NEWEST;
+        witnesses[0].is_standby = true;
+        witnesses[1].is_replaced = true;
+        witnesses[2].is_replaced = true;
+
+        let rows = rows(&witnesses, &BTreeSet::new(), 3, 0).expect("all are there");
+        assert!(rows.contains(&Change::Format(format::NEWEST)));
+        assert!(rows.iter().any(|row| matches!(row, Change::RangeDeletion(_))));
+        assert!(rows.iter().any(|row| matches!(row, Change::Record(Record::Replaced(Some(_))))));
+        assert!(!rows.iter().any(|row| matches!(row, Change::Record(Record::Standby(_)))));
+
+        witnesses[0].format += 1;
+        assert!(reason(&witnesses, &[]).contains("a newer release"));
     }
 
     #[test]

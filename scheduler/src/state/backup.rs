@@ -20,6 +20,9 @@ pub const RESTORE_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// The name of the restore with which a standby begins.
 pub const STANDBY_RESTORE: &str = "standby";
 
+/// Stands for the URL that a rebuilt scheduler has lost.
+const UNKNOWN_LOCATION: &str = "an unknown location";
+
 /// All these records. Those about the location of an earlier schedule are left out.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -252,6 +255,41 @@ impl Status {
     /// The age of the last backup that was completed.
     pub fn age(&self, now_ms: u64) -> Option<Duration> {
         Some(Duration::from_millis(now_ms.saturating_sub(self.last_backup_ms?)))
+    }
+}
+
+impl Standby {
+    /// Returns the record of a rebuilt scheduler, which knows only that its cluster is a standby.
+    pub fn without_progress(now_ms: u64) -> Standby {
+        let error = "its scheduler was rebuilt, and has lost its position in the log. Add --restart --force to the \
+                     command that follows; if the location is lost too, run `skerry ctl backup promote --as-is --force`";
+        let log = LogStatus {
+            url: UNKNOWN_LOCATION.into(),
+            reached_ms: now_ms,
+            error: Some(error.into()),
+            ..LogStatus::default()
+        };
+        // No command has this id, so one that is still running is deposed.
+        Standby { writer: u64::MAX, version: 0, log, progress: Value::Null }
+    }
+
+    pub fn has_progress(&self) -> bool {
+        !self.progress.is_null()
+    }
+}
+
+impl Replaced {
+    /// Returns the record of a rebuilt scheduler, which knows only that its cluster was replaced.
+    pub fn by_unknown_standby() -> Replaced {
+        Replaced { url: UNKNOWN_LOCATION.into(), by_cluster_id: 0 }
+    }
+
+    /// Names the cluster that has taken over, for the beginning of a sentence.
+    pub fn successor(&self) -> String {
+        match self.by_cluster_id {
+            0 => "A standby of this cluster".to_string(),
+            id => format!("Cluster {id}, a standby of {},", self.url),
+        }
     }
 }
 

@@ -48,7 +48,7 @@ async fn a_scheduler_whose_data_is_lost_is_put_together_again_from_what_the_stor
     cluster.run("alarm disarm");
     cluster.until_replicated(3);
     let status = cluster.ctl("upgrade status").stdout;
-    assert!(status.contains("uses data format 1"), "it cannot know more: {status}");
+    assert!(status.contains("No upgrade is under way"), "the stores know the format: {status}");
     writer.finish();
     ledger.write(cluster.address(), 10..40, 100);
     ledger.assert_kept(cluster.address());

@@ -96,6 +96,18 @@ pub(super) struct Reached {
 
 impl Progress {
     pub(super) fn of(standby: &Standby) -> Result<Progress> {
+        // Without a record the data may be in the middle of a step, so only a restart makes it whole.
+        if !standby.has_progress() {
+            return Ok(Progress {
+                stage: Stage::Erasing,
+                key_file: None,
+                reached: Reached::default(),
+                pending: None,
+                marker: None,
+                has_closed_location: false,
+            });
+        }
+
         Progress::deserialize(&standby.progress).map_err(|error| Error::Corrupted {
             file: "the scheduler's record of the standby".to_string(),
             reason: error.to_string(),

@@ -38,7 +38,7 @@ use slog::{Logger, info};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
-use crate::scheduler_client::SchedulerClient;
+use crate::scheduler_client::{Fence, SchedulerClient};
 
 mod orders;
 
@@ -155,6 +155,11 @@ impl Reporter {
             read: self.read.take() + of_followers.unwrap_or_default(),
             interval: to_unix_interval(&self.counted.take(&SystemClock), &SystemClock),
         }
+    }
+
+    /// Returns the restrictions that the scheduler has put on this store's clients.
+    pub(crate) fn fence(&self) -> &Fence {
+        self.scheduler.fence()
     }
 
     /// The store, while it runs.

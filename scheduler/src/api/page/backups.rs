@@ -28,7 +28,7 @@ pub(super) fn section(state: &BackupState, now_ms: u64) -> Backups {
         schedule: schedule(state, now_ms),
         window: window(state, now_ms),
         standby: LagShape::of_standby(state, now_ms),
-        replaced_by: state.replaced.as_ref().map(|replaced| replaced.by_cluster_id.to_string()),
+        replaced_by: state.replaced.as_ref().map(|replaced| replaced.successor()),
         restore_count,
         restores,
         command,

@@ -141,7 +141,7 @@ pub struct Backups {
     /// Set if and only if there is a schedule.
     pub window: Option<RestorableWindow>,
     pub standby: Option<LagShape>,
-    /// The id of the cluster that has taken this one's place. A string, because JavaScript would round the number.
+    /// Describes the cluster that has taken this one's place.
     pub replaced_by: Option<String>,
     /// Of all unfinished restores, listed or not.
     pub restore_count: usize,

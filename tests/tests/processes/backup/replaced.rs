@@ -1,4 +1,4 @@
-//! A cluster whose standby was promoted.
+//! A cluster whose standby was promoted, and the fences of both clusters after the loss of a scheduler.
 
 use serde_json::{Value, json};
 use skerry_proto::REPLACED_REFUSAL;
@@ -8,13 +8,49 @@ use skerry_tests::cluster::Cluster;
 use skerry_tests::etcd::{Etcd, block_on};
 use skerry_tests::wait::until;
 
-use super::place;
+use super::log::{follow, now, reach};
+use super::{command, place, run};
 
 #[track_caller]
 fn change_backups(cluster: &Cluster, change: &Value) {
     let response =
         http_with_body(cluster.address(), "POST", "/pd/api/v1/backup", &change.to_string());
     assert_eq!((response.0, response.1.trim()), (200, "true"));
+}
+
+fn rebuild_scheduler(cluster: &Cluster) {
+    let scheduler = cluster.scheduler(0);
+    scheduler.wipe();
+    scheduler.set_flag("--recover", &cluster.store(0).addresses().status.to_string());
+    scheduler.start();
+    until("the regions have reported", || {
+        (!cluster.ctl("txn get a").stderr.contains("not ready")).then_some(())
+    });
+}
+
+#[test]
+fn a_standby_stays_closed_when_its_scheduler_is_rebuilt() {
+    let standby = Cluster::builder().separate(1, 1).start();
+    let (_source, from) = super::cluster(standby.ground(), "source");
+    let folder = place(standby.ground(), "backups");
+    let follow_once = |flags: &str| {
+        let _follower =
+            follow(command(standby.address(), &format!("backup restore {folder}{flags}")));
+        reach(standby.address(), "standby", now(from));
+    };
+    run(from, &format!("backup every 1h {folder} --log"));
+    reach(from, "log", 0);
+    follow_once("");
+
+    rebuild_scheduler(&standby);
+    standby.ctl("backup promote --as-is").assert_failed(&["no complete copy"]);
+    standby.ctl("txn put a 0").assert_failed(&["is a standby"]);
+    run(from, "txn put a later");
+    follow_once(" --restart --force");
+
+    rebuild_scheduler(&standby);
+    standby.run("backup promote --as-is --force");
+    assert!(standby.run("txn get a").contains("later"));
 }
 
 #[test]
@@ -62,8 +98,10 @@ fn a_replaced_cluster_refuses_writes_even_after_a_restart_without_a_scheduler() 
         (status.message() == REPLACED_REFUSAL).then_some(())
     });
 
-    cluster.scheduler(0).start();
-    cluster.timestamp();
+    rebuild_scheduler(&cluster);
+    cluster.ctl("txn put a 0").assert_failed(&[REPLACED_REFUSAL]);
+    cluster.ctl("etcd delete shop").assert_failed(&[REPLACED_REFUSAL]);
+
     change_backups(&cluster, &json!("allow_writes"));
     until("writes are accepted", || cluster.ctl("txn put a new").status.success().then_some(()));
     let shop = Etcd::at(store.etcd_address()).tenant("shop");

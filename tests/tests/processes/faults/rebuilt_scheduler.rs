@@ -33,7 +33,8 @@ fn a_rebuilt_scheduler_raises_an_alarm_and_its_keyspaces_can_be_renamed() {
     assert_eq!(cluster.json("quota list")[0]["quota_bytes"], 1 << 30);
     until("the key is back", || (http(at, "GET", KEY_IN_SHOP).1 == "kept").then_some(()));
 
-    cluster.run("upgrade finish");
+    // Only a recent data format has tenants.
+    cluster.run("etcd create orders");
     cluster.run(&format!("backup create {}", cluster.ground().path("new").display()));
     cluster.run("alarm disarm");
     until_health(at, true, "healthy");

@@ -37,7 +37,7 @@ fn the_page_shows_the_recovery_point_that_health_reports() {
     change(json!({ "save_restore": { "name": "a", "record": { "source": hostile } } }));
     change(json!({ "mark_replaced": { "url": point["url"], "by_cluster_id": u64::MAX } }));
     page.until_says("#backups", &hostile);
-    page.until_says("#backups", &format!("cluster {}, was promoted", u64::MAX));
+    page.until_says("#backups", &format!("Cluster {}, a standby of", u64::MAX));
 
     page.offers_valid_commands();
     page.is_accessible(320, "dark");
