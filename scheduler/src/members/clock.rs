@@ -72,6 +72,7 @@ pub fn node_report(
         process,
         wall_ms,
         steady_ms,
+        cluster_ms: clock.wall_ms(),
         certificate_expiry_s,
         authority_expiry_s,
         tls_error,
