@@ -61,6 +61,12 @@ pub enum Planted {
     CommitForgotten,
     /// A hung disk goes unnoticed.
     HangOverlooked,
+    /// A write is refused if any voter's disk is full.
+    OneFullDiskRefuses,
+    /// A follower on a full disk is sent everything.
+    FullFollowerReplicated,
+    /// A leader on a full disk does not transfer its leadership.
+    FullLeaderStays,
     /// The log's size limit is ignored while an absent store needs the entries.
     LogKept,
     /// Entries stay in memory as long as they are in the log.

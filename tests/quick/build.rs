@@ -9,6 +9,7 @@ use std::{env, fs};
 
 /// From the root of the repository, by crate.
 const FILES: [&str; 11] = [
+    "raftstore/src/shared/disk_space.rs",
     "raftstore/src/shared/local_reader.rs",
     "raftstore/src/store/inbox.rs",
     "kv/storage/src/txn/timestamps/safe_points.rs",
@@ -16,7 +17,6 @@ const FILES: [&str; 11] = [
     "kv/storage/src/storage/permits.rs",
     "kv/storage/src/storage/read_pool.rs",
     "kv/storage/src/storage/answer.rs",
-    "kv/storage/src/storage/disk_space.rs",
     "kv/storage/src/txn/timestamps/concurrency.rs",
     "kv/storage/src/txn/timestamps/horizon.rs",
     "kv/storage/src/txn/lock_waits.rs",

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use skerry_proto::{errorpb, metapb};
 pub use skerry_raftstore::message::reply::Refusal;
+use skerry_raftstore::shared::disk_space::NoSpace;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
@@ -31,15 +32,18 @@ pub enum Error {
     #[error("the store is busy: {0}")]
     ServerIsBusy(&'static str),
 
-    /// Retry later: a disk that would store the write is nearly full. Common clients retry up to their usual limit,
+    /// Retry later: no majority of the region has disk space. Common clients retry up to their usual limit,
     /// then pass the error on to the application.
     #[error(
-        "out of disk space on {}: only what frees space is taken, such as deletes, until there is more",
-        named(.stores)
+        "out of disk space on {}{}: only what frees space is taken, such as deletes, until there is more",
+        named(.stores),
+        and_silent(.silent)
     )]
     DiskFull {
         /// The stores that lack space.
         stores: Vec<u64>,
+        /// The stores that cannot make up for them, because they are not responding.
+        silent: Vec<u64>,
     },
 
     /// Retry later: the store is shutting down and accepts no new requests.
@@ -132,6 +136,15 @@ pub enum Error {
     Scheduler(#[from] skerry_client::grpc::scheduler_client::Failure),
 }
 
+impl From<NoSpace> for Error {
+    fn from(refusal: NoSpace) -> Error {
+        match refusal {
+            NoSpace::InMajority { full, silent } => Error::DiskFull { stores: full, silent },
+            NoSpace::OnLeader(region_id) => Refusal::NotLeader { region_id, leader: None }.into(),
+        }
+    }
+}
+
 /// How an error is sent to the client.
 #[derive(Debug)]
 pub enum WireError {
@@ -179,7 +192,7 @@ impl Error {
                 let reason = reason.to_string();
                 wire.server_is_busy = Some(errorpb::ServerIsBusy { reason, ..Default::default() });
             }
-            Error::DiskFull { stores } => {
+            Error::DiskFull { stores, .. } => {
                 let (store_id, reason) = (stores.clone(), self.to_string());
                 wire.disk_full = Some(errorpb::DiskFull { store_id, reason });
             }
@@ -233,4 +246,12 @@ fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorp
 fn named(stores: &[u64]) -> String {
     let ids: Vec<String> = stores.iter().map(u64::to_string).collect();
     format!("store{} {}", if ids.len() == 1 { "" } else { "s" }, ids.join(", "))
+}
+
+fn and_silent(stores: &[u64]) -> String {
+    if stores.is_empty() {
+        String::new()
+    } else {
+        format!(", and no response from {}", named(stores))
+    }
 }

@@ -24,11 +24,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft::ProgressState;
 use skerry_proto::raft_cmdpb::{CompactLogRequest, admin_request};
 use skerry_proto::types::PeerId;
 
 use super::Peer;
+use super::full_disk::is_receiving_snapshot;
 use crate::message::reply::{Refusal, Reply};
 use crate::message::{AdminDone, Waiters};
 use crate::planted::planted;
@@ -211,7 +211,7 @@ impl Peer {
     /// The highest index that may be truncated.
     fn compaction_limit(&self) -> u64 {
         let in_flight = self.raft_group.raft.prs().iter().filter_map(|(_, progress)| {
-            (progress.state == ProgressState::Snapshot).then_some(progress.pending_snapshot)
+            is_receiving_snapshot(progress).then_some(progress.pending_snapshot)
         });
         let building = self.raft_group.store().outgoing.is_pending();
         let building = building.then(|| self.raft_group.store().log.truncated().index);

@@ -52,10 +52,17 @@ impl Peer {
         let now = self.environment.clock.monotonic();
         let is_old = now.saturating_sub(self.measuring.asked_at) > AGE_MAX;
         let is_due = !self.size.is_bound || self.measuring.has_deletes || is_old;
-        if self.is_measuring_on() && is_due && self.is_leader() && self.measuring.written.is_none()
-        {
+        if is_due && self.is_leader() {
+            self.measure(effects);
+        }
+    }
+
+    /// Requests a measurement, unless one is in progress.
+    pub(super) fn measure(&mut self, effects: &mut Effects) {
+        if self.is_measuring_on() && self.measuring.written.is_none() {
+            let asked_at = self.environment.clock.monotonic();
             let written = Some(RegionSize::default());
-            self.measuring = Measuring { has_deletes: false, asked_at: now, written };
+            self.measuring = Measuring { has_deletes: false, asked_at, written };
             effects.background.push(BackgroundTask::Measure(self.region().clone()));
         }
     }

@@ -92,6 +92,9 @@ impl Peer {
                 return Err(Refusal::Admin(format!("{peer} must be added as a learner first")));
             };
             let was_learner = before.is_learner();
+            if was_learner && self.is_follower_paused(peer.id) {
+                return Err(Refusal::Admin(format!("{peer} lags because its disk is full")));
+            }
             let lags = |matched: u64| matched < self.raft_group.store().log.truncated().index;
             if was_learner && raft.prs().get(peer.id).is_none_or(|progress| lags(progress.matched))
             {
@@ -198,8 +201,7 @@ impl Peer {
                 reply.done(AdminDone { regions: vec![self.region().clone()] });
             }
             None => {
-                let reason =
-                    "none of the named peers can lead now: the target must be a caught-up voter";
+                let reason = "none of the named peers can lead now: the target must be a caught-up voter with disk space";
                 reply.refuse(Refusal::Admin(reason.to_string()));
             }
         }
@@ -233,6 +235,8 @@ impl Peer {
         let last = raft.raft_log.last_index();
         let needs = self.change_proposed.max(last.saturating_sub(TRANSFER_LAG_MAX));
         votes
+            && !self.has_fuller_disk(peer)
+            && !self.is_follower_paused(peer.id)
             && raft.prs().get(peer.id).is_some_and(|progress| {
                 let follows = progress.state == ProgressState::Replicate;
                 // A follower that was unreachable stays in the probe state until the next write, which an idle region

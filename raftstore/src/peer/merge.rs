@@ -115,6 +115,7 @@ impl Peer {
         let needed = raft.raft_log.last_index().saturating_sub(LAG_MAX).max(truncated);
         peer.id == self.peer.id
             || is_alive
+                && !self.is_follower_paused(peer.id)
                 && raft.prs().get(peer.id).is_some_and(|progress| progress.matched >= needed)
     }
 

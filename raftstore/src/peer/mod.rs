@@ -10,7 +10,7 @@
 //! 4. [`Peer::applied`] runs after the apply worker has replied to the clients. It adopts any region changes.
 //!
 //! Lagging followers catch up in bounded batches (`catch_up`). An overloaded disk delays neither heartbeats nor votes
-//! (`urgent`).
+//! (`urgent`). A follower on a full disk lags until it has space (`full_disk`).
 //!
 //! Reads that the lease does not cover take a round of heartbeats (`read`). Idle replicas hibernate (`sleep`).
 //! Regions are divided (`split`), joined (`merge`) and moved (`membership`). Some hold an etcd (`tenant`).
@@ -64,6 +64,7 @@ use crate::shared::tenants::TenantReplica;
 mod cache;
 mod catch_up;
 mod destroy;
+mod full_disk;
 mod hand_over;
 mod lease;
 mod log;
@@ -121,6 +122,7 @@ pub struct Peer {
     log_hold: log_gc::LogHold,
     /// Batches of old entries in flight to lagging followers.
     catch_up: Vec<catch_up::CatchUpBatch>,
+    full_disks: full_disk::FullDisks,
     /// A leader transfer (`MsgTimeoutNow`) deferred until this replica is idle, and the tick when it arrived.
     deferred_transfer: Option<(u64, Message)>,
     /// An accepted snapshot that is not in the data engine yet.
@@ -235,6 +237,7 @@ impl Peer {
             last_seen: 0,
             log_hold: log_gc::LogHold::default(),
             catch_up: Vec::new(),
+            full_disks: full_disk::FullDisks::default(),
             deferred_transfer: None,
             installing: None,
             life: Lifecycle::Alive,
@@ -336,6 +339,7 @@ impl Peer {
         self.tick_proposals();
         self.tick_reads();
         self.tick_log_gc();
+        self.tick_paused_followers(effects);
         self.tick_outgoing(effects);
         self.tick_stale(effects);
         self.tick_report(effects);
@@ -485,6 +489,7 @@ impl Peer {
             self.heard =
                 self.region().peers.iter().map(|peer| (peer.peer_id(), self.ticks)).collect();
             self.change_proposed = self.raft_group.raft.raft_log.last_index();
+            self.full_disks = full_disk::FullDisks::of_leader(self.change_proposed);
             self.check_split_if_large(effects);
             self.measure_if_unknown(effects);
             self.forget_flow();

@@ -130,6 +130,10 @@ impl Peer {
         if writes.version != self.region().epoch().version {
             return waiters.refuse(epoch_not_match(self.region()));
         }
+        let is_put = |request: &Request| matches!(request.command, Some(request::Command::Put(_)));
+        if writes.requests.iter().any(is_put) {
+            self.prepare_for_put();
+        }
         let command = RaftCmdRequest {
             header: Some(self.header()),
             requests: writes.requests,

@@ -134,6 +134,10 @@ impl Peer {
         if consistency == Consistency::Leader && !self.is_leader() {
             return Err(self.not_leader());
         }
+        if self.may_be_paused() {
+            // The read could wait for entries that do not come.
+            return Err(self.not_leader());
+        }
         if !self.is_initialised() || self.installing.is_some() {
             return Err(Refusal::RegionNotFound(self.region_id()));
         }

@@ -70,6 +70,8 @@ impl Peer {
         // A tick may have changed the role. Drop the old role's lease and requests before sending anything.
         self.note_role(effects);
         self.choose_commit_broadcast();
+        // Disk states, and the positions of followers, may have changed since the last round.
+        self.update_paused_followers();
         // Credit may have been released since the last round, so retry reads for lagging followers.
         self.continue_catch_up();
         // Completing one Ready can produce another.
@@ -88,6 +90,7 @@ impl Peer {
             // Raft may have asked the storage for a snapshot, and the scheduler may be waiting for a follower.
             self.order_snapshot(effects);
             self.report_recovery(effects);
+            self.report_paused_followers(effects);
             // Hibernation comes last: any message sent after it would wake the receiver again.
             self.try_sleep(effects);
         }
@@ -309,6 +312,8 @@ impl Peer {
         // Without a known store the message cannot be routed. Raft tolerates the loss.
         let Some(to_peer) = self.find_peer(PeerId::new(message.to)) else { return };
         match message.get_msg_type() {
+            // Raft made it before the pause, for example in response to a rejected probe.
+            MessageType::MsgAppend if self.is_follower_paused(message.to) => return,
             // Catch-up entries hold their credit until the follower acknowledges them.
             MessageType::MsgAppend => self.note_catch_up(&message),
             // The target may win an election at any moment from now on, so the lease is no longer safe.

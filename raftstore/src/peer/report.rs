@@ -98,7 +98,8 @@ impl Peer {
         voters.clone().count() < 3 || voters.any(|peer| unwell.contains(&peer.peer_id()))
     }
 
-    /// Replicas that need a snapshot to catch up, or would if the region were not a large tenant.
+    /// Replicas that need a snapshot to catch up, or would if the region were not a large tenant, and those that are
+    /// paused because their disks are full.
     fn pending(&self) -> Vec<PeerId> {
         let truncated = self.raft_group.store().log.truncated().index;
         let usual = self.environment.config.log_gc_size_max.bytes();

@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 use prost::Message as _;
 use raft::eraftpb::Message;
-use raft::{ProgressState, Ready, SnapshotStatus};
+use raft::{Ready, SnapshotStatus};
 use skerry_proto::raft_serverpb::{
     PeerState, RaftApplyState, RaftSnapshotData, RaftTruncatedState, RegionLocalState,
 };
@@ -28,6 +28,7 @@ use skerry_proto::{mergepb, metapb};
 use slog::{info, warn};
 
 use super::Peer;
+use super::full_disk::is_receiving_snapshot;
 use crate::engine::log::LogOperation;
 use crate::engine::{ColumnFamily, WriteBatch, keys};
 use crate::message::effects::Effects;
@@ -94,7 +95,8 @@ impl Peer {
 
     /// Handles the result of a snapshot transfer.
     pub fn snapshot_sent(&mut self, to: PeerId, arrived: bool) {
-        if self.is_active() {
+        // For a paused follower this is the late result of an earlier transfer, which must not end the pause.
+        if self.is_active() && !self.is_follower_paused(to.get()) {
             if arrived {
                 self.hold_log_for(to);
             }
@@ -122,7 +124,7 @@ impl Peer {
             outgoing.discard();
         }
         let is_being_sent =
-            self.raft_group.raft.prs().iter().any(|(_, it)| it.state == ProgressState::Snapshot);
+            self.raft_group.raft.prs().iter().any(|(_, progress)| is_receiving_snapshot(progress));
         if !outgoing.is_pending() && !is_being_sent {
             self.raft_group.mut_store().outgoing.stored = None;
             let region_id = self.region_id();

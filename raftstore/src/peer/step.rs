@@ -45,7 +45,7 @@ impl Peer {
         self.note_sender(from);
         self.note_merge_version(from, envelope.merge_version);
         if let Some(extra) = &envelope.extra_msg {
-            self.step_extra(from, extra, epoch_of(&envelope));
+            self.step_extra(from, extra, epoch_of(&envelope), effects);
             return Ok(());
         }
         let Ok(message) = Message::parse_from_bytes(&envelope.message) else {
@@ -141,13 +141,23 @@ impl Peer {
     }
 
     /// Handles a message that is not part of raft. Some only serve to wake the replica, which has already happened.
-    fn step_extra(&mut self, from: metapb::Peer, extra: &ExtraMessage, epoch: metapb::RegionEpoch) {
+    fn step_extra(
+        &mut self,
+        from: metapb::Peer,
+        extra: &ExtraMessage,
+        epoch: metapb::RegionEpoch,
+        effects: &mut Effects,
+    ) {
         let point = extra.sleep_point.unwrap_or_default();
         match extra.r#type() {
             ExtraMessageType::MsgHibernateRequest => self.note_sleep_request(from, point),
             ExtraMessageType::MsgHibernateResponse => self.note_sleep_response(from, &point),
             ExtraMessageType::MsgMerge => {
                 self.decide_merge(epoch, extra.merge.clone().unwrap_or_default())
+            }
+            ExtraMessageType::MsgCatchUpLimitRequest => self.send_catch_up_limit(from, effects),
+            ExtraMessageType::MsgCatchUpLimitResponse => {
+                self.note_catch_up_limit(from.id, epoch.version, extra.region_bytes_max);
             }
             // The sender asks whether it is still a member. It is, so there is no reply: its leader will reach it.
             ExtraMessageType::MsgCheckStalePeer => {

@@ -1,6 +1,7 @@
 //! The region of one of etcd's tenants, and how it differs from others.
 //!
-//! * Its voters are published in [`crate::shared::tenants`]. A learner is not: it may be gigabytes behind.
+//! * Its voters are published in [`crate::shared::tenants`]. A learner is not: it may be gigabytes behind. Nor is a
+//!   follower on a full disk, whose watches would stand still. Its store passes all calls to the leader.
 //! * It never splits, and is merged only after the tenant was deleted.
 //! * Every voter serves watches. So the leader announces each commit at once (`ready`), and serves no read that lacks
 //!   an entry which a follower may have applied (`read`).
@@ -25,7 +26,9 @@ impl Peer {
     pub fn publish_tenant(&mut self) {
         let is_voter =
             || self.region().peer_by_id(self.peer.peer_id()).is_some_and(|it| !it.is_learner());
-        let tenant = self.tenant().filter(|_| self.is_active() && !self.is_frozen() && is_voter());
+        let tenant = self.tenant().filter(|_| {
+            self.is_active() && !self.is_frozen() && is_voter() && !self.may_be_paused()
+        });
         if let Some((former, _)) = self.published.take_if(|(former, _)| Some(*former) != tenant) {
             self.environment.tenants.remove(former);
         }

@@ -237,6 +237,15 @@ fn set(region: &mut metapb::Region, position: Option<usize>, role: PeerRole) {
     region.peers[position].set_role(role);
 }
 
+/// Whether the peers that `is_counted` are a majority of the voters, in both halves of a joint configuration.
+pub fn has_quorum(region: &metapb::Region, is_counted: impl Fn(&metapb::Peer) -> bool) -> bool {
+    [PeerRole::IncomingVoter, PeerRole::DemotingVoter].into_iter().all(|other_half| {
+        let voters =
+            region.peers.iter().filter(|peer| !peer.is_learner() && peer.role() != other_half);
+        2 * voters.clone().filter(|peer| is_counted(peer)).count() > voters.count()
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use skerry_proto::raft_cmdpb::SplitRequest;

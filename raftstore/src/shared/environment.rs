@@ -16,6 +16,7 @@ use crate::message::outside::ReadGuard;
 use crate::region::size::FlowTally;
 use crate::shared::behind::LagTracker;
 use crate::shared::disk_health::DiskHealth;
+use crate::shared::disk_space::DiskSpace;
 use crate::shared::latencies::Latencies;
 use crate::shared::local_reader::Registry;
 use crate::shared::meta::StoreMeta;
@@ -54,6 +55,7 @@ pub struct Environment {
     /// Shows whether all raft workers are still processing ticks.
     pub worker_ticks: Arc<WorkerTicks>,
     pub disk: Arc<DiskHealth>,
+    pub space: Arc<DiskSpace>,
     /// Replicas elsewhere that are far behind leaders here.
     pub behind: Arc<LagTracker>,
     pub logger: Logger,

@@ -9,11 +9,13 @@
 //! | `replica_table`, `lock_table` | the terms, indexes and locks of replicas, for resolved timestamps and watches |
 //! | `changes` | recently written keys, for incremental backups |
 //! | `disk_health`, `worker_ticks` | whether the disk and the raft workers still make progress |
+//! | `disk_space` | which stores have full disks, and which writes are still admitted |
 //! | `behind`, `latencies` | replicas that lag, and the duration of writes |
 
 pub(crate) mod behind;
 pub mod changes;
 pub(crate) mod disk_health;
+pub mod disk_space;
 pub mod environment;
 pub mod latencies;
 pub mod local_reader;

@@ -18,6 +18,7 @@ use crate::message::reply::Refusal;
 use crate::message::{BackgroundTask, Command, CommandKind, RegionView, WorkerMessage};
 use crate::region::size::{Estimate, RegionSize};
 use crate::shared::behind::LagTracker;
+use crate::shared::disk_space::DiskSpace;
 use crate::shared::environment::{Counters, Environment};
 use crate::shared::local_reader::LocalReader;
 use crate::shared::tenants::Tenants;
@@ -175,6 +176,11 @@ impl StoreHandle {
     /// Remote replicas that lag far behind leaders on this store.
     pub fn behind(&self) -> Arc<LagTracker> {
         self.router.environment.behind.clone()
+    }
+
+    /// The disk states on which the replicas act. The caller keeps them up to date.
+    pub fn disk_space(&self) -> &Arc<DiskSpace> {
+        &self.router.environment.space
     }
 
     /// How long the disk has had pending work without completing any.

@@ -40,6 +40,7 @@ use crate::message::{Command, WorkerMessage};
 use crate::peer::PeerStatus;
 use crate::planted::planted;
 use crate::shared::disk_health::DiskHealth;
+use crate::shared::disk_space::DiskSpace;
 use crate::shared::environment::Environment;
 use crate::shared::local_reader::Registry;
 use crate::shared::meta::StoreMeta;
@@ -113,6 +114,7 @@ impl Store {
             credits: Arc::new(Credits::new(&config)),
             worker_ticks: Arc::new(WorkerTicks::new(config.workers, parts.clock.monotonic())),
             disk: Arc::new(DiskHealth::new(config.workers)),
+            space: DiskSpace::of_store(parts.store_id, &config, parts.clock.clone()),
             behind: Arc::default(),
             config: Arc::new(config),
             engine: parts.engine,

@@ -22,6 +22,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raft::eraftpb::HardState;
+use skerry_proto::etcd::TenantId;
+use skerry_proto::metapb::DiskUsage;
 use skerry_proto::raft_serverpb::{RaftApplyState, RaftMessage};
 use skerry_proto::repairpb::Replacement;
 use skerry_proto::types::{RegionId, StoreId};
@@ -62,6 +64,8 @@ pub(super) struct RaftWorker {
     round_start: RegionId,
     /// Tracks the disk's progress on this worker's tasks. The flag is whether the disk hung at the last tick.
     watch: (ProgressWatch, bool),
+    /// The state of the disk at the last tick.
+    disk_usage: DiskUsage,
     /// Serials are unique across workers: each of n workers takes every n-th number.
     next_serial: u64,
     serial_step: u64,
@@ -83,6 +87,7 @@ impl RaftWorker {
             deferred_results: DeferredResults::default(),
             round_start: RegionId::default(),
             watch: (ProgressWatch::default(), false),
+            disk_usage: DiskUsage::Enough,
             next_serial: number as u64 + 1,
             serial_step: count as u64,
         }
@@ -291,6 +296,7 @@ impl RaftWorker {
         }
         effects.send.extend(self.neighbours.liveness_heartbeats());
         self.watch_disk(effects);
+        self.watch_disk_space(effects);
         for region_id in &self.awake {
             let peer = self.peers.get_mut(region_id).expect("an awake replica is on this worker");
             peer.tick(effects);
@@ -326,6 +332,30 @@ impl RaftWorker {
             let (peers, neighbours) = (&mut self.peers, &self.neighbours);
             let peer = peers.get_mut(&region_id).expect("looked at above");
             peer.leave_slow_disk(|store| is_slow(own, neighbours.sync_time(store)));
+        }
+    }
+
+    /// Transfers leaders to stores with more space when the disk becomes full, and then once per election timeout.
+    fn watch_disk_space(&mut self, effects: &mut Effects) {
+        let usage = self.environment.space.own();
+        let has_changed = std::mem::replace(&mut self.disk_usage, usage) != usage;
+        let interval = self.environment.config.election_ticks as u64;
+        let is_due = usage >= DiskUsage::Full && self.neighbours.ticks().is_multiple_of(interval);
+        if !has_changed && !is_due {
+            return;
+        }
+
+        let is_affected = |peer: &&Peer| {
+            // A visit also updates whether this store serves an etcd tenant.
+            let must_publish = has_changed && TenantId::of_region(peer.region()).is_some();
+            must_publish || !peer.voters_with_more_space().is_empty()
+        };
+        let affected: Vec<RegionId> =
+            self.peers.values().filter(is_affected).map(Peer::region_id).collect();
+        for region_id in affected {
+            if let Some(peer) = self.peer(region_id, effects) {
+                peer.leave_full_disk();
+            }
         }
     }
 

@@ -32,6 +32,7 @@ mod crashes;
 mod deferred_results;
 mod entries;
 mod flow;
+mod full_disks;
 mod guarded_reads;
 mod hang;
 mod lagging;
@@ -199,6 +200,10 @@ impl Cluster {
         }
         if self.machines.get(&to).is_none_or(|machine| machine.is_cut_off) {
             return;
+        }
+        if let Some(sender) = self.machines.get(&from) {
+            let usage = sender.store.handle().disk_space().own();
+            self.machines[&to].store.handle().disk_space().on_report(StoreId::new(from), usage);
         }
         let directory = |store: u64| self.machines[&store].directory.path();
         let is_refused = self.refusals > 0 && crate::snapshot::of_message(&message).is_some();

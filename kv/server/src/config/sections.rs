@@ -237,9 +237,10 @@ skerry_base::section! {
         /// How often the resolved timestamp advances; up to it, any replica serves reads without its leader.
         /// A watch makes it advance sooner. 0: only for watches, so that stale reads ask the leader.
         resolved_ts_interval_ms: u32 = 1_000,
-        /// Disk space that must stay free, capped at a fifth of the disk. Below it, writes that add data are refused
-        /// with `DiskFull`; deletes, reads, commits and rollbacks continue. With 0 nothing is refused, and a full disk
-        /// terminates the store. Playgrounds use 512 MiB, unless their file sets this key.
+        /// Disk space that must stay free, capped at a fifth of the disk. Below it, the store takes no new data. A
+        /// region without a majority that has space refuses it with `DiskFull`; deletes, reads, commits and rollbacks
+        /// continue. With 0 nothing is refused, and a full disk terminates the store.
+        /// Playgrounds use 512 MiB, unless their file sets this key.
         disk_free_min: ByteSize = ByteSize::gib(5),
         /// Size of the file `reserve` in a data directory, capped at a tenth of the disk. It is removed when the disk
         /// is full, so that a store can still start and delete, and recreated when there is space. A scheduler keeps at

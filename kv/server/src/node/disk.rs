@@ -4,9 +4,9 @@
 //! | free space | action |
 //! | --- | --- |
 //! | below 1.5 times `storage.disk-free-min` | *short*: log a warning |
-//! | below `storage.disk-free-min` | *full*: reject new data ([`DiskSpace`]), reclaim deleted data |
+//! | below `storage.disk-free-min` | *full*: give up leaders, store no new data ([`DiskSpace`]), reclaim deleted data |
 //! | below half the reserve | release the reserve |
-//! | almost none | *exhausted*: reject all client writes until space is freed |
+//! | almost none | *exhausted*: store no client writes until space is freed |
 //!
 //! 1. The disk is checked ten times a second if it could fill up soon, otherwise once a second.
 //! 2. The reserve ([`Reserve`]) is created, or recreated, when there is plenty of space.
@@ -92,6 +92,12 @@ impl Limits {
     /// The threshold of [`DiskUsage::Exhausted`]: the store itself needs the remaining space.
     fn exhausted(self) -> u64 {
         (self.reserve / 4).max(self.free_min / 16)
+    }
+
+    /// Returns how much of the `free` bytes snapshots may take. They stop well before the disk is exhausted, which
+    /// would also stop the deletes that free space.
+    fn snapshot_bytes_max(self, free: u64) -> u64 {
+        if self.free_min == 0 { u64::MAX } else { free.saturating_sub(2 * self.exhausted()) }
     }
 
     /// Returns the new state, given the `free` bytes, the bytes `held` in the reserve and the previous state.
@@ -207,6 +213,7 @@ pub(super) struct DiskMonitor {
     limits: Limits,
     reserve: Reserve,
     state: DiskUsage,
+    snapshot_bytes_max: u64,
     logger: Logger,
 }
 
@@ -214,7 +221,14 @@ impl DiskMonitor {
     /// Creates a monitor for the disk that holds `directory`.
     pub(super) fn new(directory: &Path, limits: Limits, logger: Logger) -> DiskMonitor {
         let (directory, reserve) = (directory.to_path_buf(), Reserve::of(directory));
-        DiskMonitor { directory, limits, reserve, state: DiskUsage::Enough, logger }
+        DiskMonitor {
+            directory,
+            limits,
+            reserve,
+            state: DiskUsage::Enough,
+            snapshot_bytes_max: u64::MAX,
+            logger,
+        }
     }
 
     /// Monitors a store's disk until `stop`, publishing the state to `space`.
@@ -245,6 +259,7 @@ impl DiskMonitor {
             self.limits = Limits::of_store(&config.borrow().storage);
             let pause = self.check().await;
             space.set_own(self.state);
+            space.set_snapshot_bytes_max(self.snapshot_bytes_max);
             if let Some(ended) = step.take_if(|step| step.is_finished()) {
                 pace.ended(ended.await.unwrap_or(false));
             }
@@ -278,6 +293,7 @@ impl DiskMonitor {
         let Ok(Disk { capacity, free }) = Disk::of(&self.directory) else { return LATER };
         let (limits, held) = (self.limits.on(capacity), self.reserve.held());
         self.enter(limits.classify(free, held, self.state), free);
+        self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
         let wanted = if free < held / 2 { 0 } else { limits.reserve };
         // Creating the reserve must not make the disk look nearly full to the scheduler.
         let has_space = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
@@ -318,7 +334,7 @@ impl DiskMonitor {
             DiskUsage::Enough => info!(logger, "the disk has space again"; "free_MiB" => free),
             DiskUsage::Short => warn!(logger, "disk space is short"; "free_MiB" => free),
             DiskUsage::Full => {
-                warn!(logger, "the disk is nearly full: a store takes deletes only";
+                warn!(logger, "the disk is nearly full: a store gives up its leaders and takes no new data";
                     "free_MiB" => free);
             }
             DiskUsage::Exhausted => {

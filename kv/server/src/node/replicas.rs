@@ -81,7 +81,7 @@ impl Replicas {
             logger: logger.clone(),
         })?;
         let own = (store_id, config.server.advertised());
-        let space = DiskSpace::new(store_id);
+        let space = store.handle().disk_space().clone();
         let dialer = scheduler.dialer().clone();
         let transport = RaftTransport::new(
             cluster_id,

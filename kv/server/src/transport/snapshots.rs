@@ -182,6 +182,7 @@ pub(super) async fn receive(
             return Err(Status::failed_precondition("the replica knows a newer leader"));
         }
     }
+    check_space(store, data.file_size)?;
     let manager = store.snapshots();
     let registration = manager.begin(id, Activity::Receiving);
     let registration = registration.map_err(|busy| Status::resource_exhausted(busy.to_string()))?;
@@ -199,6 +200,8 @@ pub(super) async fn receive(
     while let Some(chunk) =
         timeout(STALL_TIMEOUT, stream.message()).await.map_err(|_| overdue())??
     {
+        // Other snapshots, or another program, may have taken the space since. The writer removes the partial files.
+        check_space(store, chunk.data.len() as u64)?;
         if chunks.send(chunk.data).await.is_err() {
             // The writer has exited; its result is handled below.
             break;
@@ -216,6 +219,14 @@ pub(super) async fn receive(
             Err(Status::failed_precondition(error.to_string()))
         }
     }
+}
+
+/// Fails if the disk cannot take `bytes` more of a snapshot.
+fn check_space(store: &StoreHandle, bytes: u64) -> Result<(), Status> {
+    if bytes > store.disk_space().snapshot_bytes_max() {
+        return Err(Status::resource_exhausted("there is no space for the snapshot"));
+    }
+    Ok(())
 }
 
 fn write(

@@ -101,6 +101,7 @@ impl Replicas for EtcdReplicas {
     }
 
     fn has_space(&self, region: &Region) -> bool {
-        self.storage.check_disk_space(&self.context(region)).is_ok()
+        // After any other refusal the write itself is refused too, and is repeated at the next leader.
+        !matches!(self.storage.check_disk_space(&self.context(region)), Err(Error::DiskFull { .. }))
     }
 }

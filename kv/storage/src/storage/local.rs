@@ -139,7 +139,7 @@ impl Storage for LocalStorage {
     }
 
     fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
-        self.space.admit(DiskUsage::Full, || self.region(context).ok().cloned())
+        Ok(self.space.admit(DiskUsage::Full, || self.region(context).ok().cloned())?)
     }
 
     fn async_snapshot(&self, context: &RequestContext) -> Answer<RegionView> {

@@ -7,7 +7,7 @@
 //!
 //! 1. The server waits for a [`Permit`] from [`Storage::permits`]. It returns `ServerIsBusy` only when the request's
 //!    deadline passes.
-//! 2. A write that adds data is rejected while a disk that would store it is nearly full ([`disk_space`]), or its
+//! 2. A write that adds data is rejected while no majority of its region has disk space ([`DiskSpace`]), or its
 //!    tenant is over its quota ([`quotas`]).
 //! 3. The request carries the client's information about the region ([`RequestContext`]). The storage checks store,
 //!    region, peer, epoch and term, in that order, and then that every key is in the region. Each error is specific, so
@@ -49,7 +49,6 @@ pub mod account;
 pub mod answer;
 mod api_version;
 pub mod caught_up;
-pub mod disk_space;
 pub mod etcd;
 pub mod fair_queue;
 pub mod incremental;
@@ -68,12 +67,12 @@ pub use skerry_raftstore::message::{RegionView, RequestContext};
 
 pub use answer::Answer;
 pub use api_version::ApiVersion;
-pub use disk_space::DiskSpace;
 pub use latches::{Latch, Latches};
 pub use permits::{Permit, Permits};
 pub use quotas::Quotas;
 pub use read_pool::ReadPool;
 pub use replicated::ReplicatedStorage;
+pub use skerry_raftstore::shared::disk_space::DiskSpace;
 pub use stages::Submitted;
 
 /// See the contract above. Shared by all threads; no call blocks on anything but the engine's own
@@ -92,7 +91,7 @@ pub trait Storage: Send + Sync {
         None
     }
 
-    /// Fails if a disk that stores the region is nearly full. Call it before a write that adds data, which only the
+    /// Fails if no majority of the region has disk space. Call it before a write that adds data, which only the
     /// caller can know. Writes that free space skip it.
     fn check_disk_space(&self, _context: &RequestContext) -> Result<()> {
         Ok(())

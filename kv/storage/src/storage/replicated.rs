@@ -31,9 +31,8 @@ use skerry_raftstore::shared::changes::ChangeLog;
 use skerry_raftstore::shared::local_reader::{LocalReader, UnconfirmedView};
 use skerry_raftstore::store::threads::StoreHandle;
 
-use super::disk_space::DiskSpace;
 use super::permits::{Permit, Permits};
-use super::{Answer, RegionView, RequestContext, Storage, check_store};
+use super::{Answer, DiskSpace, RegionView, RequestContext, Storage, check_store};
 use crate::error::{Error, Result};
 
 /// The storage of a replicated store.
@@ -81,7 +80,7 @@ impl Storage for ReplicatedStorage {
 
     fn check_disk_space(&self, context: &RequestContext) -> Result<()> {
         check_store(context, self.store_id)?;
-        self.space.admit(DiskUsage::Full, || self.reader.region(context.region_id))
+        Ok(self.space.admit(DiskUsage::Full, || self.reader.region(context.region_id))?)
     }
 
     fn try_get(
@@ -137,7 +136,7 @@ impl Storage for ReplicatedStorage {
         permit.mark_submitted();
         let region = || self.reader.region(context.region_id);
         let admitted = check_store(context, self.store_id)
-            .and_then(|()| self.space.admit(DiskUsage::Exhausted, region));
+            .and_then(|()| Ok(self.space.admit(DiskUsage::Exhausted, region)?));
         if let Err(error) = admitted {
             return Answer::ready(Err(error));
         }

@@ -74,6 +74,13 @@ impl OutgoingSnapshot {
         !matches!(*self.build.borrow(), Build::Nothing)
     }
 
+    /// Like [`OutgoingSnapshot::discard`], but also drops a request for which no build has started.
+    pub(crate) fn withdraw(&self) {
+        if !matches!(*self.build.borrow(), Build::Building) {
+            self.build.take();
+        }
+    }
+
     /// Discards a built snapshot that raft has not taken. Raft asks again if it still needs one.
     pub(crate) fn discard(&self) {
         if matches!(*self.build.borrow(), Build::Built(..)) {

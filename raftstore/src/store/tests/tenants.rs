@@ -194,6 +194,19 @@ fn a_tenant_has_no_view_while_its_data_is_replaced_or_removed() {
 }
 
 #[test]
+fn a_follower_does_not_serve_a_tenant_while_its_disk_is_full() {
+    let (mut cluster, leader) = Cluster::with_tenant();
+    let follower = leader % 3 + 1;
+    for (usage, is_served) in [(metapb::DiskUsage::Full, false), (metapb::DiskUsage::Short, true)] {
+        // Long enough for the region to hibernate.
+        cluster.run(60);
+        cluster.handle(follower).disk_space().set_own(usage);
+        cluster.run(2);
+        assert_eq!(cluster.published(follower).is_some(), is_served);
+    }
+}
+
+#[test]
 fn a_leader_serves_nothing_older_than_a_watch_on_a_follower_has_seen() {
     let (mut cluster, leader) = Cluster::with_tenant();
     cluster.put_rows(0..2);

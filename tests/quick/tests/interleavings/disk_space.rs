@@ -7,7 +7,7 @@ use skerry_proto::metapb::{DiskUsage, Peer, Region};
 use skerry_proto::types::StoreId;
 
 use crate::in_any_order;
-use crate::kv::storage::disk_space::DiskSpace;
+use crate::raftstore::shared::disk_space::DiskSpace;
 
 #[test]
 fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_space_again() {
@@ -20,9 +20,9 @@ fn a_full_disk_elsewhere_is_not_forgotten_because_another_has_space_again() {
         thread::scope(|scope| {
             scope.spawn(|| space.on_report(StoreId::new(2), DiskUsage::Full));
             scope.spawn(|| space.on_report(StoreId::new(3), DiskUsage::Enough));
-            // A concurrent write also checks, and expires old reports.
+            // A concurrent write also checks.
             let _ = admit();
         });
-        assert!(admit().is_err(), "store 2 has said that its disk is full");
+        assert!(space.is_any_other_full(), "store 2 has said that its disk is full");
     });
 }

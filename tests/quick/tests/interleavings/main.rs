@@ -52,6 +52,9 @@ mod raftstore {
     pub mod shared {
         pub use skerry_raftstore::shared::*;
 
+        pub mod disk_space {
+            production!("raftstore/src/shared/disk_space.rs");
+        }
         pub mod local_reader {
             production!("raftstore/src/shared/local_reader.rs");
         }
@@ -99,9 +102,6 @@ mod kv {
         }
         pub mod answer {
             production!("kv/storage/src/storage/answer.rs");
-        }
-        pub mod disk_space {
-            production!("kv/storage/src/storage/disk_space.rs");
         }
     }
 

@@ -1,12 +1,11 @@
 //! Tests that a store learns from incoming streams, rejects invalid ones, and does not wait for them at shutdown. The
 //! store has no regions: raft's message handling is tested elsewhere.
 
-use skerry_proto::metapb::{Peer, Region};
+use skerry_proto::metapb::Peer;
 use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_proto::tikvpb::tikv_server::{Tikv, TikvServer};
 use skerry_raftstore::store::threads::RunningStore;
 use skerry_security::{Dialer, Security};
-use skerry_storage::error::Error;
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -86,18 +85,9 @@ impl World {
         socket
     }
 
-    /// Whether a client may add data to a region that is here and on the other store.
+    /// Whether the other store is believed to have disk space.
     fn has_space(&self) -> bool {
-        let on = |store: StoreId| Peer { store_id: store.get(), ..Peer::default() };
-        let region = Region { peers: vec![on(OWN), on(OTHER)], ..Region::default() };
-        match self.space.admit(DiskUsage::Full, || Some(Arc::new(region))) {
-            Ok(()) => true,
-            Err(Error::DiskFull { stores }) => {
-                assert_eq!(stores, [OTHER.get()]);
-                false
-            }
-            Err(other) => panic!("{other}"),
-        }
+        self.space.usage_of(OTHER) < DiskUsage::Full
     }
 }
 

@@ -1,0 +1,282 @@
+//! Replicas on full disks. They lag, so that the other replicas can go on taking writes.
+//!
+//! 1. A leader on a full disk transfers its leadership to a store with more space, and no leader transfers to a store
+//!    with less. A full replica may still win an election, because it may have the longest log. It then
+//!    transfers again.
+//! 2. A leader *pauses* a follower on a full disk at the first entry that adds data. From then on the follower gets
+//!    heartbeats, but no entries and no snapshot. It still votes and confirms reads. It is reported as pending, and the
+//!    log is truncated without it, as for a follower that is down.
+//! 3. The follower resumes when its store has space again.
+//! 4. It also resumes if no majority is left without it. Writes that add data are then refused
+//!    ([`crate::shared::disk_space`]), but deletes and membership changes must still commit.
+//! 5. It also resumes if the region has become smaller than its own copy. Otherwise a disk that is full of data that
+//!    clients have since deleted would stay full for ever.
+//!
+//! Raft has no switch for step 2. Only its progress state `Snapshot` sends nothing and is not ended by a heartbeat
+//! response, so a paused follower is in that state, waiting for a snapshot whose index it can never reach.
+//!
+//! **Invariant.** While a majority has space, the log of a replica on an exhausted disk does not grow. Checked by
+//! `full_disk_seeds_hold`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use raft::{Progress, ProgressState};
+use skerry_proto::metapb::{self, DiskUsage};
+use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
+
+use super::Peer;
+use crate::message::effects::Effects;
+use crate::planted::planted;
+use crate::region::has_quorum;
+
+/// The pending snapshot index that marks a paused follower.
+const PAUSED: u64 = u64::MAX;
+
+/// How many bytes of puts an exhausted follower is still sent if the majority needs it. A new leader serves no read
+/// until the writes that were in flight are committed. Above the error of the estimate ([`super::log_size`]).
+const EXHAUSTED_BACKLOG_BYTES_MAX: u64 = 512 << 10;
+
+/// Step 5 needs a saving of one part in this many, because sizes are estimates.
+const SAVING_PART: u64 = 8;
+
+/// A replica's state for followers on full disks.
+#[derive(Debug, Default)]
+pub(super) struct FullDisks {
+    /// Leader: no entry after this index adds data.
+    last_put_index: u64,
+    /// Leader: whether a follower is paused. Lets almost all rounds skip this module.
+    has_paused: bool,
+    /// Leader: by peer id, the index up to which a follower may catch up because that frees space (step 5).
+    shrinking: BTreeMap<u64, u64>,
+    /// Follower: the applied index at which it last had its copy measured.
+    measured_index: u64,
+}
+
+impl FullDisks {
+    /// The state of a new leader, whose empty first entry is at `first_index`. Any earlier entry may add data.
+    pub(super) fn of_leader(first_index: u64) -> FullDisks {
+        FullDisks { last_put_index: first_index - 1, ..FullDisks::default() }
+    }
+}
+
+fn is_paused(progress: &Progress) -> bool {
+    progress.pending_snapshot == PAUSED
+}
+
+/// Whether a snapshot is really on its way to the follower.
+pub(super) fn is_receiving_snapshot(progress: &Progress) -> bool {
+    progress.state == ProgressState::Snapshot && !is_paused(progress)
+}
+
+/// Makes raft probe the follower where it stopped.
+fn resume(progress: &mut Progress) {
+    // Raft would start at the matched index. That is 0 in a new term, and would cost a needless snapshot.
+    let next_index = progress.next_idx.max(progress.matched + 1);
+    progress.snapshot_failure();
+    progress.become_probe();
+    progress.next_idx = next_index;
+}
+
+impl Peer {
+    // ---- Leadership ---------------------------------------------------------------------------------
+
+    /// Ranks a replica's disk. One that is merely short of space is as good as any.
+    fn fullness(&self, peer: &metapb::Peer) -> DiskUsage {
+        self.environment.space.usage_of(peer.store()).max(DiskUsage::Short)
+    }
+
+    pub(super) fn has_fuller_disk(&self, peer: &metapb::Peer) -> bool {
+        self.fullness(peer) > self.fullness(&self.peer)
+    }
+
+    /// Returns the voters to which this leader should transfer because they have more space.
+    pub fn voters_with_more_space(&self) -> Vec<metapb::Peer> {
+        if !self.is_leader() {
+            return Vec::new();
+        }
+        let own = self.fullness(&self.peer);
+        let is_better = |peer: &&metapb::Peer| {
+            !peer.is_learner() && self.fullness(peer) < own && self.has_heard_lately(peer.peer_id())
+        };
+        self.region().peers.iter().filter(is_better).copied().collect()
+    }
+
+    /// Step 1.
+    pub fn leave_full_disk(&mut self) {
+        planted!(FullLeaderStays, return);
+        if self.is_active() && self.raft_group.raft.lead_transferee.is_none() {
+            self.hand_over(&self.voters_with_more_space(), "the disk of this store is full");
+        }
+    }
+
+    /// Whether this is a follower that its leader may have paused. It cannot tell, so it leaves all reads to others.
+    pub(super) fn may_be_paused(&self) -> bool {
+        self.environment.space.own() >= DiskUsage::Full && !self.is_leader()
+    }
+
+    // ---- Replication --------------------------------------------------------------------------------
+
+    pub(super) fn is_follower_paused(&self, peer_id: u64) -> bool {
+        self.full_disks.has_paused && self.raft_group.raft.prs().get(peer_id).is_some_and(is_paused)
+    }
+
+    /// Must precede the proposal of an entry that adds data, because raft sends an entry as soon as it is proposed.
+    pub(super) fn prepare_for_put(&mut self) {
+        self.full_disks.last_put_index = self.raft_group.raft.raft_log.last_index() + 1;
+        self.update_paused_followers();
+    }
+
+    /// Pauses and resumes followers (steps 2 to 5).
+    pub(super) fn update_paused_followers(&mut self) {
+        let is_relevant = self.full_disks.has_paused || self.environment.space.is_any_other_full();
+        if !is_relevant || !self.is_leader() {
+            return;
+        }
+        planted!(FullFollowerReplicated, return);
+
+        let quorum = self.quorum_with_most_space();
+        let region = self.region().clone();
+        let own_id = self.peer.id;
+        self.full_disks.has_paused = false;
+        for follower in region.peers.iter().filter(|peer| peer.id != own_id) {
+            let may_replicate = self.may_replicate_to(follower, quorum.contains(&follower.id));
+            let Some(progress) = self.raft_group.raft.mut_prs().get_mut(follower.id) else {
+                continue;
+            };
+            if may_replicate && is_paused(progress) {
+                resume(progress);
+            } else if !may_replicate && !is_receiving_snapshot(progress) {
+                // A transfer in progress runs to its end. The receiver aborts it if space runs out.
+                progress.become_snapshot(PAUSED);
+                self.full_disks.has_paused = true;
+            }
+        }
+
+        // Raft may have asked for a snapshot just before the pause. It would be built in vain, and hold the log.
+        let storage = self.raft_group.store();
+        let truncated = storage.log.truncated().index;
+        let mut followers = self.raft_group.raft.prs().iter().map(|(_, progress)| progress);
+        let needs_snapshot =
+            |progress: &Progress| !is_paused(progress) && progress.next_idx <= truncated;
+        if self.full_disks.has_paused && !followers.any(needs_snapshot) {
+            storage.outgoing.withdraw();
+        }
+    }
+
+    /// Returns the ids of a smallest quorum of responsive voters. It prefers free space, and then the shortest lag.
+    fn quorum_with_most_space(&self) -> Vec<u64> {
+        let region = self.region();
+        let is_candidate = |peer: &&metapb::Peer| {
+            peer.id != self.peer.id && !peer.is_learner() && self.has_heard_lately(peer.peer_id())
+        };
+        let mut candidates: Vec<_> = region.peers.iter().filter(is_candidate).collect();
+        // Cached, because a report may change a key during the sort.
+        candidates.sort_by_cached_key(|peer| {
+            let progress = self.raft_group.raft.prs().get(peer.id);
+            (self.fullness(peer), Reverse(progress.map(|progress| progress.next_idx)))
+        });
+
+        let mut quorum = vec![self.peer.id];
+        for candidate in candidates {
+            if has_quorum(region, |peer| quorum.contains(&peer.id)) {
+                break;
+            }
+            quorum.push(candidate.id);
+        }
+        quorum
+    }
+
+    /// Whether a follower may be sent what it lacks. `is_needed` means that nothing commits without it.
+    fn may_replicate_to(&self, follower: &metapb::Peer, is_needed: bool) -> bool {
+        let Some(progress) = self.raft_group.raft.prs().get(follower.id) else { return true };
+        let storage = self.raft_group.store();
+        let needs_snapshot = progress.next_idx <= storage.log.truncated().index;
+        let would_grow = needs_snapshot || progress.next_idx <= self.full_disks.last_put_index;
+
+        match self.fullness(follower) {
+            DiskUsage::Enough | DiskUsage::Short => true,
+            DiskUsage::Full => {
+                let shrinks_until = self.full_disks.shrinking.get(&follower.id);
+                let would_shrink = shrinks_until.is_some_and(|index| progress.matched < *index);
+                is_needed || !would_grow || would_shrink
+            }
+            DiskUsage::Exhausted if !is_needed || needs_snapshot => false,
+            DiskUsage::Exhausted => {
+                !would_grow
+                    || storage.bytes_after(progress.next_idx - 1) <= EXHAUSTED_BACKLOG_BYTES_MAX
+            }
+        }
+    }
+
+    /// Reports a newly paused follower at once, so that the scheduler stops relying on it.
+    pub(super) fn report_paused_followers(&mut self, effects: &mut Effects) {
+        let is_unreported = |peer: &metapb::Peer| {
+            self.is_follower_paused(peer.id) && !self.reported_unhealthy.contains(&peer.peer_id())
+        };
+        if self.full_disks.has_paused && self.region().peers.iter().any(is_unreported) {
+            self.report(effects);
+        }
+    }
+
+    // ---- Catching up to free space (step 5) ---------------------------------------------------------
+
+    /// Periodically asks the paused followers how small the region must be for them to catch up.
+    pub(super) fn tick_paused_followers(&mut self, effects: &mut Effects) {
+        if !self.is_leader() || !self.ticks.is_multiple_of(self.environment.config.log_gc_ticks) {
+            return;
+        }
+        let followers = self.raft_group.raft.prs();
+        self.full_disks.shrinking.retain(|id, index| {
+            followers.get(*id).is_some_and(|progress| progress.matched < *index)
+        });
+
+        // A follower that is catching up is asked too: its free space may no longer suffice.
+        for peer in &self.region().peers {
+            if self.is_follower_paused(peer.id) || self.full_disks.shrinking.contains_key(&peer.id)
+            {
+                self.send_extra(*peer, ExtraMessageType::MsgCatchUpLimitRequest, None, effects);
+            }
+        }
+    }
+
+    /// Responds to that request, or has this replica measured for the next one.
+    pub(super) fn send_catch_up_limit(&mut self, leader: metapb::Peer, effects: &mut Effects) {
+        if !self.is_initialised() || self.installing.is_some() || self.measuring.written.is_some() {
+            return;
+        }
+        if self.full_disks.measured_index != self.applied.applied_index {
+            self.full_disks.measured_index = self.applied.applied_index;
+            return self.measure(effects);
+        }
+
+        // A snapshot lies beside the old copy until it is installed.
+        let own_bytes = self.size.region_size.bytes;
+        let free_bytes = self.environment.space.snapshot_bytes_max();
+        let response = ExtraMessage {
+            r#type: ExtraMessageType::MsgCatchUpLimitResponse.into(),
+            region_bytes_max: (own_bytes - own_bytes / SAVING_PART).min(free_bytes),
+            ..ExtraMessage::default()
+        };
+        self.send_beside_raft(leader, response, effects);
+    }
+
+    /// Handles the response of a follower whose copy of the region is at `version`.
+    pub(super) fn note_catch_up_limit(&mut self, peer_id: u64, version: u64, bytes_max: u64) {
+        let progress = self.raft_group.raft.prs().get(peer_id).filter(|_| self.is_leader());
+        let Some(next_index) = progress.map(|progress| progress.next_idx) else { return };
+        if !self.size.is_bound || self.size.region_size.bytes >= bytes_max {
+            self.full_disks.shrinking.remove(&peer_id);
+            return;
+        }
+
+        let is_in_log = next_index > self.raft_group.store().log.truncated().index;
+        if version == self.region().epoch().version || !is_in_log {
+            let last_index = self.raft_group.raft.raft_log.last_index();
+            self.full_disks.shrinking.entry(peer_id).or_insert(last_index);
+        } else if self.is_follower_paused(peer_id) {
+            // The log also has the data of ranges that were split off since. Only a snapshot is sure to be smaller.
+            self.propose_compaction(next_index, None);
+        }
+    }
+}

@@ -1,0 +1,290 @@
+//! The disk states of this store and its peers, and the admission of writes that follows from them.
+//!
+//! | the best majority of a region's voters | writes that add data | others: deletes, commits, rollbacks |
+//! | --- | --- | --- |
+//! | enough, short | allowed | allowed |
+//! | full | rejected | allowed: they need little space and free a lot |
+//! | exhausted | rejected | rejected, until the stores have reclaimed space themselves |
+//!
+//! 1. The store's disk monitor determines the local state ([`DiskSpace::set_own`]).
+//! 2. Stores send their state with every batch of raft messages ([`DiskSpace::on_report`]), several times a second even
+//!    while all regions sleep.
+//! 3. The leader rejects a write before proposing it if it could not commit without a store that lacks space. Learners
+//!    and silent stores do not count, and a joint configuration needs both of its majorities.
+//!
+//! **Invariant.** A rejected write has certainly not happened. Checked by
+//! `a_leader_with_a_full_disk_refuses_new_data_without_proposing_it`.
+//!
+//! **Invariant.** A minority of full disks never stops writes. Checked by `full_disk_seeds_hold`.
+//!
+//! What it does not do: it does not keep admitted writes away from the full stores. Leaders do (`peer/full_disk.rs`).
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicI32, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use skerry_base::time::{Clock, SystemClock};
+use skerry_proto::metapb::{DiskUsage, Peer, Region};
+use skerry_proto::types::{RegionId, StoreId};
+
+use crate::config::RaftConfig;
+use crate::planted::planted;
+use crate::region::has_quorum;
+
+/// A store counts as silent after this many election timeouts without a report.
+const SILENT_AFTER_TIMEOUTS: u64 = 2;
+/// The last report of a silent store is kept this much longer. The store may have left the cluster.
+const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+/// Why a write is not admitted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum NoSpace {
+    /// Too few voters respond and have space. The lists are store ids.
+    InMajority { full: Vec<u64>, silent: Vec<u64> },
+    /// A majority has space, but the leader has none at all. It is about to transfer its leadership.
+    OnLeader(RegionId),
+}
+
+/// The last message from another store.
+struct Report {
+    usage: DiskUsage,
+    received_at: Duration,
+}
+
+/// The disk states of this store and its peers.
+pub struct DiskSpace {
+    store_id: StoreId,
+    /// A [`DiskUsage`].
+    own: AtomicI32,
+    snapshot_bytes_max: AtomicU64,
+    /// Whether any of `reports` is full or exhausted. Lets almost all writes skip the mutex.
+    is_any_other_full: AtomicBool,
+    reports: Mutex<BTreeMap<StoreId, Report>>,
+    silent_after: Duration,
+    refused: AtomicU64,
+    clock: Arc<dyn Clock>,
+}
+
+impl DiskSpace {
+    /// Creates states that no replica sees. Those of a running store come from its handle.
+    pub fn new(store_id: StoreId) -> Arc<DiskSpace> {
+        DiskSpace::of_store(store_id, &RaftConfig::default(), Arc::new(SystemClock))
+    }
+
+    /// Assumes enough space until the disk is first checked.
+    pub(crate) fn of_store(
+        store_id: StoreId,
+        config: &RaftConfig,
+        clock: Arc<dyn Clock>,
+    ) -> Arc<DiskSpace> {
+        Arc::new(DiskSpace {
+            store_id,
+            own: AtomicI32::new(DiskUsage::Enough.into()),
+            snapshot_bytes_max: AtomicU64::new(u64::MAX),
+            is_any_other_full: AtomicBool::new(false),
+            reports: Mutex::default(),
+            silent_after: Duration::from_millis(SILENT_AFTER_TIMEOUTS * config.election_ms()),
+            refused: AtomicU64::new(0),
+            clock,
+        })
+    }
+
+    /// The state of this store's disk.
+    pub fn own(&self) -> DiskUsage {
+        DiskUsage::try_from(self.own.load(Ordering::Relaxed)).unwrap_or_default()
+    }
+
+    /// Records the state of this store's disk.
+    pub fn set_own(&self, usage: DiskUsage) {
+        self.own.store(usage.into(), Ordering::Relaxed);
+    }
+
+    /// How many more bytes of snapshots this store can receive and still have space for deletes.
+    pub fn snapshot_bytes_max(&self) -> u64 {
+        self.snapshot_bytes_max.load(Ordering::Relaxed)
+    }
+
+    pub fn set_snapshot_bytes_max(&self, bytes: u64) {
+        self.snapshot_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Records the state that another store reported.
+    pub fn on_report(&self, store_id: StoreId, usage: DiskUsage) {
+        let now = self.clock.monotonic();
+        let mut reports = self.lock();
+        let is_new = reports.insert(store_id, Report { usage, received_at: now }).is_none();
+
+        if is_new || usage >= DiskUsage::Full || self.is_any_other_full() {
+            let age_max = self.silent_after + FORGET_AFTER;
+            reports.retain(|_, report| now.saturating_sub(report.received_at) < age_max);
+            let is_any_full = reports.values().any(|report| report.usage >= DiskUsage::Full);
+            self.is_any_other_full.store(is_any_full, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether another store has reported a full or exhausted disk.
+    pub fn is_any_other_full(&self) -> bool {
+        self.is_any_other_full.load(Ordering::Relaxed)
+    }
+
+    /// The last known state of a store's disk. An unknown store is assumed to have space.
+    pub fn usage_of(&self, store_id: StoreId) -> DiskUsage {
+        if store_id == self.store_id {
+            return self.own();
+        }
+        self.lock().get(&store_id).map_or(DiskUsage::Enough, |report| report.usage)
+    }
+
+    /// How many writes were refused because no majority had space.
+    pub fn refused(&self) -> u64 {
+        self.refused.load(Ordering::Relaxed)
+    }
+
+    /// Rejects a write that could not commit without a disk that is `refused_from` or worse. `region` returns the
+    /// write's region if this store leads it.
+    pub fn admit(
+        &self,
+        refused_from: DiskUsage,
+        region: impl FnOnce() -> Option<Arc<Region>>,
+    ) -> Result<(), NoSpace> {
+        let own = self.own();
+        if own < refused_from && !self.is_any_other_full() {
+            return Ok(());
+        }
+        let Some(region) = region() else { return Ok(()) };
+
+        let mut full = Vec::new();
+        let mut silent = Vec::new();
+        for voter in region.peers.iter().filter(|peer| !peer.is_learner()) {
+            match self.recent_usage_of(voter.store()) {
+                None => silent.push(voter.store_id),
+                Some(usage) if usage >= refused_from => full.push(voter.store_id),
+                Some(_) => {}
+            }
+        }
+
+        // Without a full disk, a lack of voters is for raft to handle.
+        let can_store =
+            |peer: &Peer| !full.contains(&peer.store_id) && !silent.contains(&peer.store_id);
+        let is_admitted = full.is_empty() || has_quorum(&region, can_store);
+        planted!(OneFullDiskRefuses, let is_admitted = full.is_empty());
+        if !is_admitted {
+            self.refused.fetch_add(1, Ordering::Relaxed);
+            return Err(NoSpace::InMajority { full, silent });
+        }
+
+        // A full leader has space for the few writes before its transfer. An exhausted one has not.
+        if own == DiskUsage::Exhausted {
+            return Err(NoSpace::OnLeader(region.region_id()));
+        }
+        Ok(())
+    }
+
+    /// Returns the state of a store's disk, or `None` if the store is silent.
+    fn recent_usage_of(&self, store_id: StoreId) -> Option<DiskUsage> {
+        if store_id == self.store_id {
+            return Some(self.own());
+        }
+        let reports = self.lock();
+        let report = reports.get(&store_id)?;
+        let age = self.clock.monotonic().saturating_sub(report.received_at);
+        (age < self.silent_after).then_some(report.usage)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<StoreId, Report>> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_base::time::ManualClock;
+    use skerry_proto::metapb::DiskUsage::{Enough, Exhausted, Full, Short};
+    use skerry_proto::metapb::PeerRole::{self, DemotingVoter, IncomingVoter, Learner, Voter};
+
+    use super::*;
+
+    /// Returns what store 1 knows of stores 1 to n with these disks.
+    fn space_with(disks: &[DiskUsage], clock: &ManualClock) -> Arc<DiskSpace> {
+        let clock = Arc::new(clock.clone());
+        let space = DiskSpace::of_store(StoreId::new(1), &RaftConfig::default(), clock);
+        space.set_own(disks[0]);
+        for (store, usage) in (1..).zip(disks).skip(1) {
+            space.on_report(StoreId::new(store), *usage);
+        }
+        space
+    }
+
+    fn region(roles: &[PeerRole]) -> Option<Arc<Region>> {
+        let peer = |(store_id, role): (u64, &PeerRole)| Peer {
+            id: store_id,
+            store_id,
+            role: (*role).into(),
+        };
+        let peers = (1..).zip(roles).map(peer).collect();
+        Some(Arc::new(Region { id: 7, peers, ..Region::default() }))
+    }
+
+    /// Returns whether a put and a delete are admitted.
+    fn admitted(disks: &[DiskUsage], roles: &[PeerRole]) -> [bool; 2] {
+        let space = space_with(disks, &ManualClock::default());
+        [Full, Exhausted].map(|refused_from| space.admit(refused_from, || region(roles)).is_ok())
+    }
+
+    #[test]
+    fn a_write_needs_a_majority_with_space() {
+        let cases: [(&[DiskUsage], [bool; 2]); 10] = [
+            (&[Short], [true, true]),
+            (&[Full], [false, true]),
+            (&[Exhausted], [false, false]),
+            (&[Enough, Full], [false, true]),
+            (&[Full, Short, Enough], [true, true]),
+            (&[Enough, Enough, Exhausted], [true, true]),
+            (&[Enough, Full, Exhausted], [false, true]),
+            (&[Enough, Exhausted, Exhausted], [false, false]),
+            (&[Enough, Enough, Enough, Full, Exhausted], [true, true]),
+            (&[Enough, Enough, Full, Full, Full], [false, true]),
+        ];
+        for (disks, expected) in cases {
+            assert_eq!(admitted(disks, &vec![Voter; disks.len()]), expected, "{disks:?}");
+        }
+    }
+
+    #[test]
+    fn learners_do_not_count_and_a_joint_configuration_needs_both_majorities() {
+        assert_eq!(admitted(&[Enough, Full, Full], &[Voter, Learner, Learner]), [true, true]);
+        assert_eq!(admitted(&[Enough, Full, Enough], &[Voter, Voter, Learner]), [false, true]);
+
+        let joint = [Voter, Voter, DemotingVoter, IncomingVoter];
+        assert_eq!(admitted(&[Enough, Enough, Full, Full], &joint), [true, true]);
+        assert_eq!(admitted(&[Enough, Full, Full, Enough], &joint), [false, true]);
+        assert_eq!(admitted(&[Enough, Full, Enough, Full], &joint), [false, true]);
+    }
+
+    #[test]
+    fn a_full_and_a_silent_store_of_three_are_both_named_and_deletes_go_on() {
+        let clock = ManualClock::default();
+        let space = space_with(&[Enough, Full, Enough], &clock);
+        let three = || region(&[Voter; 3]);
+
+        clock.advance_ms(2_000);
+        space.on_report(StoreId::new(2), Full);
+        let refusal = NoSpace::InMajority { full: vec![2], silent: vec![3] };
+        assert_eq!(space.admit(Full, three), Err(refusal));
+        assert_eq!(space.admit(Exhausted, three), Ok(()));
+        assert_eq!(space.refused(), 1);
+
+        clock.advance_ms(62_000);
+        space.on_report(StoreId::new(3), Enough);
+        assert!(!space.is_any_other_full(), "store 2 may have left");
+    }
+
+    #[test]
+    fn an_exhausted_leader_leaves_writes_to_its_successor() {
+        let space = space_with(&[Exhausted, Enough, Enough], &ManualClock::default());
+        let refusal = NoSpace::OnLeader(RegionId::new(7));
+        assert_eq!(space.admit(Full, || region(&[Voter; 3])), Err(refusal));
+        assert_eq!(space.admit(Full, || None), Ok(()), "a follower has a refusal of its own");
+    }
+}
