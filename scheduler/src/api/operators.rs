@@ -75,6 +75,7 @@ fn why(name: &str) -> &'static str {
     match name {
         "make-up-replica" => "a replica is missing",
         "replace-down-replica" => "a store is down",
+        "replace-full-replica" => "a store's disk is full",
         "replace-offline-replica" => "a store is being emptied",
         "move-to-better-place" => "replicas are too close together",
         "remove-extra-replica" | "remove-extra-learner" => "there is an extra replica",

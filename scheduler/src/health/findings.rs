@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::Ts;
+use skerry_raftstore::region::has_quorum;
 
 use super::{Command, Condition, Facts, Finding, Level, command};
 use crate::cluster::corruption::Healing;
@@ -36,7 +37,10 @@ type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
 pub(super) const CHECKS: [Check; 14] = [
     ("alarms", alarms),
     ("regions", |facts| {
-        [holes(facts), leaderless(facts), unreported(facts)].into_iter().flatten().collect()
+        [holes(facts), leaderless(facts), without_space(facts), unreported(facts)]
+            .into_iter()
+            .flatten()
+            .collect()
     }),
     ("corruption", corruption),
     ("stores", stores),
@@ -379,11 +383,12 @@ fn of_store(facts: &Facts, summary: &StoreSummary) -> Option<Finding> {
     }
     match record.heartbeat.as_ref()?.stats.disk_usage() {
         DiskUsage::Full | DiskUsage::Exhausted => {
-            let advice = "Its regions accept only deletes. Free space on its disk, or add a store.";
+            let advice = "Its replicas take no new data, so their regions tolerate fewer failures. Free space on its disk, \
+                or add a store.";
             Some(finding(Level::Fault, "has a full disk", advice))
         }
         DiskUsage::Short => {
-            let advice = "Free space on its disk, or add a store, before writes are refused.";
+            let advice = "Free space on its disk, or add a store, before the disk is full.";
             Some(finding(Level::Warning, "is low on disk space", advice))
         }
         DiskUsage::Enough => (record.slow_score() >= SLOW)
@@ -403,6 +408,34 @@ fn leaderless(facts: &Facts) -> Option<Finding> {
         Finding::new(Level::Fault, title, advice)
             .about("leaderless", facts.ids(Condition::Leaderless)),
     )
+}
+
+/// Finds the regions that would have a majority, but for full disks.
+fn without_space(facts: &Facts) -> Option<Finding> {
+    let mut full = BTreeSet::new();
+    let mut writable = BTreeSet::new();
+    for store in facts.stores.iter().filter(|store| !facts.is_silent(store)) {
+        let stores = if store.record.has_full_disk() { &mut full } else { &mut writable };
+        stores.insert(store.record.id());
+    }
+    if full.is_empty() {
+        return None;
+    }
+
+    let regions = facts.regions.iter().map(|(record, _)| &record.region);
+    let refusing: Vec<u64> = regions
+        .filter(|region| !has_quorum(region, |peer| writable.contains(&peer.store())))
+        .filter(|region| {
+            has_quorum(region, |peer| {
+                writable.contains(&peer.store()) || full.contains(&peer.store())
+            })
+        })
+        .map(|region| region.id)
+        .collect();
+    let title = counted(refusing.len(), "region refuses new data", "regions refuse new data")?;
+    let advice = "No majority of their stores responds and has disk space. Free space, delete data, start the stores \
+        that have stopped, or add a store.";
+    Some(Finding::new(Level::Fault, title, advice).about("no-space", refusing.into_iter()))
 }
 
 fn degraded(facts: &Facts) -> Option<Finding> {

@@ -160,7 +160,33 @@ impl<'a> ClusterView<'a> {
 
     /// Whether a replica has to go elsewhere.
     pub fn must_leave(&self, record: &RegionRecord, peer: &Peer) -> bool {
-        self.is_dead(record, peer) || self.liveness(peer.store()) == Liveness::Offline
+        self.is_dead(record, peer)
+            || self.liveness(peer.store()) == Liveness::Offline
+            || self.must_leave_full_disk(record, peer)
+    }
+
+    /// See [`StoreRecord::has_full_disk`].
+    pub fn has_full_disk(&self, id: StoreId) -> bool {
+        self.stores.get(id).is_some_and(StoreRecord::has_full_disk)
+    }
+
+    /// Whether a replica is replaced because its disk is full: at once if full disks stop the region's writes, and
+    /// otherwise when it has lagged for as long as a store may be down. It stays if no other store has space.
+    pub fn must_leave_full_disk(&self, record: &RegionRecord, peer: &Peer) -> bool {
+        if !self.has_full_disk(peer.store()) {
+            return false;
+        }
+        let full_voters = record.voters().filter(|voter| self.has_full_disk(voter.store())).count();
+        let stops_writes = !peer.is_learner() && 2 * full_voters >= record.voters().count();
+        let has_lagged_long = record
+            .pending_since(peer)
+            .is_some_and(|since| self.now.since(since) > self.patience.down);
+        let is_spare = |store: &StoreRecord| {
+            self.is_up(store.id())
+                && !store.has_full_disk()
+                && record.voters().all(|voter| voter.store() != store.id())
+        };
+        (stops_writes || has_lagged_long) && self.stores.iter().any(is_spare)
     }
 
     /// The stores of a region's voters and learners, except `but`.

@@ -257,6 +257,11 @@ pub(crate) fn leader_target(
     if peer.is_learner() {
         return Err(Reason::NoVote);
     }
+    // The store would give the leadership back at once.
+    let is_leader_full = record.leader.is_some_and(|leader| view.has_full_disk(leader.store()));
+    if view.has_full_disk(store) && !is_leader_full {
+        return Err(Reason::Full);
+    }
     has_claim(view, record, store)?;
     if !record.is_well(peer) {
         return Err(Reason::Unwell);

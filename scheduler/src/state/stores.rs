@@ -166,6 +166,12 @@ impl StoreRecord {
         self.heartbeat.as_ref().map_or(0, |heartbeat| heartbeat.stats.slow_score)
     }
 
+    /// Whether the store has reported that it takes no new data.
+    pub fn has_full_disk(&self) -> bool {
+        let usage = self.heartbeat.as_ref().map(|heartbeat| heartbeat.stats.disk_usage());
+        usage >= Some(metapb::DiskUsage::Full)
+    }
+
     /// Whether the last heartbeat announced a shutdown.
     pub fn has_stopped(&self) -> bool {
         self.heartbeat.as_ref().is_some_and(|heartbeat| heartbeat.stats.is_stopping)

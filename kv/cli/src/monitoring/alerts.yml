@@ -26,7 +26,7 @@ groups:
         for: 1m
         labels: { severity: critical }
         annotations:
-          summary: The disk of {{ $labels.instance }} is full, so its regions take deletes only.
+          summary: The disk of {{ $labels.instance }} is full, so its replicas take no new data.
           runbook: skerry monitoring explain SkerryDiskFull
 
       - alert: SkerryDiskHangs

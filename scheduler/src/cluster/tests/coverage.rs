@@ -5,7 +5,7 @@ use crate::schedule::filter::Reason;
 use crate::schedule::operator::limits::Way;
 
 /// The operator names of checkers.
-const CHECKS: [&str; 19] = [
+const CHECKS: [&str; 20] = [
     "merge-region",
     "remove-corrupted-replica",
     "split-by-rule",
@@ -21,6 +21,7 @@ const CHECKS: [&str; 19] = [
     "remove-extra-replica",
     "make-up-replica",
     "replace-down-replica",
+    "replace-full-replica",
     "replace-offline-replica",
     "remove-extra-learner",
     "move-to-better-place",

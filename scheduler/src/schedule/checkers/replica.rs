@@ -9,7 +9,8 @@
 //!    every write to a single-replica region would wait for an empty replica.
 //! 3. *Dead*: replace a voter that neither the scheduler nor its leader hears from ([`ClusterView::is_dead`]), keeping
 //!    the number of voters constant. If its store returns before the new replica has its data, the old one stays.
-//! 4. *Leaving*: the same for a store that is being emptied; a leader there transfers leadership first.
+//! 4. *Leaving*: the same for a store that is being emptied, or is full ([`ClusterView::must_leave_full_disk`]); a
+//!    leader there transfers leadership first.
 //! 5. *Not needed*: remove the remaining learners, except manually added ones.
 //! 6. *Misplaced*: move a voter if another store is farther from the other replicas, by the location labels. Only the
 //!    patrol checks this.
@@ -34,6 +35,8 @@ mod planted;
 
 /// The name of the operator that replaces a dead replica.
 pub(crate) const REPLACE_DOWN: &str = "replace-down-replica";
+/// The name of the operator that replaces a replica on a full disk.
+pub(crate) const REPLACE_FULL: &str = "replace-full-replica";
 
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let (voters, wanted) = (record.voters().count(), view.replicas_max);
@@ -58,7 +61,9 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
         return replace(view, record, peer, REPLACE_DOWN);
     }
     if let Some(peer) = leaving() {
-        return replace(view, record, peer, "replace-offline-replica");
+        let is_full = view.must_leave_full_disk(record, peer);
+        let name = if is_full { REPLACE_FULL } else { "replace-offline-replica" };
+        return replace(view, record, peer, name);
     }
     // Only now, because the cases above may have a use for a learner.
     let is_unwanted = |peer: &&Peer| peer.is_learner() && !view.is_kept(record, peer);
@@ -133,7 +138,11 @@ fn replace(
             plan(record, name, goal.with_heirs(heirs(view, record)))
         }
         Err(refusals) => {
-            let state = view.liveness(leaving.store()).to_string().to_lowercase();
+            let state = if view.must_leave_full_disk(record, leaving) {
+                "full".to_string()
+            } else {
+                view.liveness(leaving.store()).to_string().to_lowercase()
+            };
             let wish = format!("replace {leaving} (its store is {state})");
             Verdict::Stuck(Blocked::new(wish, refusals))
         }

@@ -22,7 +22,7 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::StoreId;
 
-use super::replica::{REPLACE_DOWN, heirs, is_whole};
+use super::replica::{REPLACE_DOWN, REPLACE_FULL, heirs, is_whole};
 use super::{Blocked, Verdict, first_to_do};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{Reason, Refusal, leader_target, replica_target, snapshot_sender};
@@ -82,6 +82,7 @@ impl<'a> Case<'a> {
         };
         let name = match self.view.must_leave(self.record, old) {
             true if self.view.is_dead(self.record, old) => REPLACE_DOWN,
+            true if self.view.must_leave_full_disk(self.record, old) => REPLACE_FULL,
             true => "replace-offline-replica",
             false => "move-by-rule",
         };
