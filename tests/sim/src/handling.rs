@@ -93,6 +93,7 @@ impl World {
             self.queue.plan(until, Event::Deliver { node, message });
             return Ok(());
         }
+        self.report_disk_usage(node, message.from_peer.unwrap_or_default().store_id);
         let Some(store) = &mut self.nodes[node].store else { return Ok(()) };
         self.invariants.delivered(node, &message, self.now);
         self.trace.mix(self.now, 1, message.region_id);
@@ -165,6 +166,10 @@ impl World {
             ..RequestContext::default()
         };
         self.nodes[node].move_clock(self.now);
+        if !self.has_space_for(node, &request)? {
+            post(&self.letters, &request, Answer::Refused(Refusal::Busy("disks are full")));
+            return self.after(node);
+        }
         let acting = &mut self.nodes[node];
         let Some(store) = &mut acting.store else { return Ok(()) };
         let (id, steps) = (acting.id, self.steps);

@@ -14,9 +14,10 @@ use std::sync::atomic::Ordering;
 
 use skerry_base::config::ByteSize;
 use skerry_base::random::Rng;
-use skerry_proto::metapb::Peer;
+use skerry_proto::metapb::{DiskUsage, Peer};
 use skerry_raftstore::config::RaftConfig;
 
+use super::Settings;
 use super::clients::{Request, Way};
 use super::faults::Part;
 use super::invariants::{Broken, CACHES_BOUNDED, LOGS_BOUNDED, SERVED_SOON, hold};
@@ -56,6 +57,8 @@ enum LastingFault {
     StoreAway(usize),
     /// A store's raft log writes hang.
     DiskHangs(usize),
+    /// A store's disk is full or exhausted.
+    DiskFull(usize, DiskUsage),
     /// Two stores do not hear each other, though all others hear both.
     ConnectionBroken(usize, usize),
     /// No store hears another for [`ALL_CUT`], though all reach the scheduler.
@@ -65,10 +68,13 @@ enum LastingFault {
 }
 
 impl LastingFault {
-    fn of_seed(seed: u64, stores: usize) -> LastingFault {
+    fn new(settings: &Settings) -> LastingFault {
+        let Settings { seed, stores, full_disks, .. } = *settings;
         let mut rng = Rng::for_purpose(seed, "lasting");
         let store = rng.index(stores);
         match seed % 4 {
+            0 | 2 if full_disks => LastingFault::DiskFull(store, DiskUsage::Full),
+            _ if full_disks => LastingFault::DiskFull(store, DiskUsage::Exhausted),
             0 => LastingFault::StoreAway(store),
             1 => LastingFault::DiskHangs(store),
             2 if seed % 8 == 6 => LastingFault::AllCut,
@@ -81,6 +87,8 @@ impl LastingFault {
         match self {
             LastingFault::StoreAway(_) => "lasting: store away",
             LastingFault::DiskHangs(_) => "lasting: disk hangs",
+            LastingFault::DiskFull(_, DiskUsage::Exhausted) => "lasting: disk exhausted",
+            LastingFault::DiskFull(..) => "lasting: disk full",
             LastingFault::ConnectionBroken(..) => "lasting: connection broken",
             LastingFault::AllCut => "lasting: all stores cut",
             LastingFault::SchedulerAway => "lasting: scheduler away",
@@ -95,7 +103,9 @@ impl LastingFault {
             LastingFault::ConnectionBroken(one, other) => {
                 way == Way::Replica && [*one, *other].contains(&node)
             }
-            LastingFault::AllCut | LastingFault::SchedulerAway => false,
+            LastingFault::DiskFull(..) | LastingFault::AllCut | LastingFault::SchedulerAway => {
+                false
+            }
         }
     }
 }
@@ -121,8 +131,8 @@ pub(super) struct Lasting {
 }
 
 impl Lasting {
-    pub(super) fn of_seed(seed: u64, stores: usize, clients: usize) -> Lasting {
-        let wrong = LastingFault::of_seed(seed, stores);
+    pub(super) fn new(settings: &Settings, clients: usize) -> Lasting {
+        let wrong = LastingFault::new(settings);
         let noticed_at =
             WRONG_FROM + NOTICED + if wrong == LastingFault::AllCut { ALL_CUT } else { 0 };
         Lasting { wrong, noticed_at, waits: vec![None; clients], looks: 0 }
@@ -197,6 +207,11 @@ impl World {
         }
         lasting.looks += 1;
         let (looks, wrong) = (lasting.looks, lasting.wrong.clone());
+        if let LastingFault::DiskFull(node, _) = wrong
+            && self.now >= lasting.noticed_at
+        {
+            self.full_store_lags(node)?;
+        }
         if looks == 1 {
             self.go_wrong(&wrong);
         }
@@ -219,6 +234,7 @@ impl World {
                 self.invariants.stopped(node);
             }
             LastingFault::DiskHangs(node) => drop(self.stall(node, Part::LogWriter, end)),
+            LastingFault::DiskFull(node, usage) => self.nodes[node].set_disk_usage(usage),
             LastingFault::ConnectionBroken(one, other) => {
                 self.network.close(one, other);
                 self.network.close(other, one);

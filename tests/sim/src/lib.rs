@@ -31,7 +31,7 @@
 //!
 //! A *life* of a store or client lasts from one start to the next crash. Events for an earlier life are dropped.
 //!
-//! In some runs a single fault lasts for minutes or an hour ([`lasting`]).
+//! In some runs a single fault lasts for minutes or an hour ([`lasting`]). In some, disks fill up (`full_disks`).
 //!
 //! In some runs clients commit transactions over several keys instead ([`transactions`]), and their history must
 //! satisfy snapshot isolation ([`crate::checker::isolation`]).
@@ -67,6 +67,7 @@ mod disaster;
 pub mod disk;
 mod etcd;
 pub mod faults;
+mod full_disks;
 mod handling;
 mod health;
 pub mod invariants;
@@ -117,6 +118,8 @@ pub struct Settings {
     pub recovers: bool,
     /// Whether there is one long fault instead of many short ones.
     pub lasting: bool,
+    /// Whether disks fill up, and their stores know it.
+    pub full_disks: bool,
     /// Whether the nodes are the members of a scheduler group instead of stores.
     pub members: bool,
     /// Whether the stores also serve etcd's tenants.
@@ -168,6 +171,7 @@ impl Settings {
             merges: false,
             recovers: false,
             lasting: false,
+            full_disks: false,
             members: false,
             etcd: false,
             disaster: false,

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use skerry_base::random::Rng;
 use skerry_base::time::Clock;
+use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::StoreId;
 use skerry_raftstore::config::RaftConfig;
 use skerry_raftstore::engine::format;
@@ -76,6 +77,8 @@ pub struct Node {
     pub stalled: Vec<Moment>,
     /// How many times slower than usual its disk is.
     pub disk_slowness: u64,
+    /// What a disk monitor would report. Outlives the store.
+    pub(crate) disk_usage: DiskUsage,
     /// Outlives the store. `None` only inside `lose_power`.
     disk: Option<Disk>,
     pub(crate) clock: Arc<DriftingClock>,
@@ -112,6 +115,7 @@ impl Node {
             scheduled: Vec::new(),
             stalled: Vec::new(),
             disk_slowness: 1,
+            disk_usage: DiskUsage::Enough,
             disk: Some(Disk::new()),
             clock: Arc::new(DriftingClock::default()),
             clock_pace: Pace::TRUE,
@@ -135,6 +139,13 @@ impl Node {
 
     pub fn disk(&self) -> &Disk {
         self.disk.as_ref().expect("a disk is taken only while power is lost")
+    }
+
+    pub(crate) fn set_disk_usage(&mut self, usage: DiskUsage) {
+        self.disk_usage = usage;
+        if let Some(store) = &self.store {
+            store.handle().disk_space().set_own(usage);
+        }
     }
 
     /// Whether the store is running and not paused.
@@ -164,6 +175,7 @@ impl Node {
             return false;
         }
         let store = store.unwrap_or_else(|error| panic!("{} does not start: {error}", self.id));
+        store.handle().disk_space().set_own(self.disk_usage);
         self.scheduled = vec![false; store.actors()];
         self.stalled = vec![0; store.actors()];
         let serves = |settings| {
@@ -212,11 +224,12 @@ impl Node {
         self.move_clock(now);
     }
 
-    /// Ends clock drift, disk slowness and stalls.
+    /// Ends clock drift, disk slowness, lack of space and stalls.
     pub fn set_right(&mut self, now: Moment) {
         self.move_clock(now);
         (self.clock_pace, self.tick_pace) = (Pace::TRUE, Pace::TRUE);
         self.disk_slowness = 1;
+        self.set_disk_usage(DiskUsage::Enough);
         self.stalled.fill(0);
     }
 

@@ -78,6 +78,8 @@ pub(super) enum Event {
     Fault,
     /// The periodic check during a long-lasting fault.
     Last,
+    /// A disk fills up or is emptied.
+    DiskUsage,
     /// A fault ends.
     Over(Fault),
     /// A store starts.

@@ -19,6 +19,7 @@ use skerry_raftstore::store::bootstrap;
 use super::clients::{Answer, Client, Next, PATIENCE, Profile};
 use super::etcd::{EtcdEvent, Tenants};
 use super::faults::Plan;
+use super::full_disks::FullDisks;
 use super::health::Health;
 use super::invariants::{Broken, Invariants};
 use super::lasting::{self, Lasting};
@@ -88,6 +89,7 @@ pub struct World {
     pub(super) held: Option<Held>,
     /// The long-lasting fault, in runs that have one.
     pub(super) lasting: Option<Lasting>,
+    pub(super) full_disks: FullDisks,
     /// The merges that a plot has seen a store get ready for: its number, the region and the version.
     pub(super) ambushed: BTreeSet<(usize, u64, u64)>,
     /// The store that is waiting to be released from corrupted replicas.
@@ -137,7 +139,7 @@ impl World {
             true => Profile::of_long_seed(seed),
             false => Profile::of_seed(seed),
         };
-        let lasting = settings.lasting.then(|| Lasting::of_seed(seed, settings.stores, clients));
+        let lasting = settings.lasting.then(|| Lasting::new(&settings, clients));
         for node in &nodes[..replicas] {
             let disk = node.disk();
             bootstrap::bootstrap(&*disk.engine(), &*disk.log(), &region)
@@ -170,6 +172,7 @@ impl World {
             ambushed: BTreeSet::new(),
             healing: None,
             lasting,
+            full_disks: FullDisks::of_seed(seed),
             transactions,
             nodes,
             scheduler,
@@ -202,6 +205,9 @@ impl World {
         }
         // Long enough for the first region to have three replicas.
         self.queue.plan(5 * SECOND, Event::Fault);
+        if self.settings.full_disks {
+            self.queue.plan(5 * SECOND, Event::DiskUsage);
+        }
     }
 
     /// Runs all phases and checks the history.
@@ -306,6 +312,7 @@ impl World {
             }
             Event::Fault => self.fault(),
             Event::Last => self.last(),
+            Event::DiskUsage => self.change_disk_usage(),
             Event::Over(fault) => self.fault_is_over(fault),
             Event::Betray { leader, voter, back } => {
                 self.betray(leader, voter, back);

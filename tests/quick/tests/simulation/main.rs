@@ -541,6 +541,34 @@ fn lasting_seeds_hold() {
     LASTING.hold(&[]);
 }
 
+const FULL_DISK: Kind = Kind {
+    name: "full-disk",
+    settings: |seed| {
+        let settings = match seed % 5 {
+            1 | 2 => Settings { lasting: true, dangerous: 90 * SECOND, ..Settings::of_seed(seed) },
+            3 => Settings { merges: true, ..Settings::of_seed(seed) },
+            4 => Settings { merges: true, governed: true, ..Settings::of_seed(seed) },
+            _ => (ETCD.settings)(seed),
+        };
+        Settings { full_disks: true, ..settings }
+    },
+    usual: 20,
+    kept: &[],
+    is_thin: |_| false,
+    events: &[
+        "lasting: disk full",
+        "lasting: disk exhausted",
+        "write refused for full disks",
+        "snapshot install",
+    ],
+};
+
+/// A minority of full disks never stops writes, and their stores catch up once they have space.
+#[test]
+fn full_disk_seeds_hold() {
+    FULL_DISK.hold(&[]);
+}
+
 #[test]
 fn a_seed_is_a_run() {
     let run = |seed| {

@@ -9,8 +9,8 @@ use skerry_tests::text_from_environment;
 use self::Bug::{Backup, Client, Etcd, Executor, Scheduler, Store};
 use crate::kind::run;
 use crate::{
-    BACKUP, DISASTER, ETCD, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY, TRANSACTIONAL,
-    WATCH,
+    BACKUP, DISASTER, ETCD, FULL_DISK, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY,
+    TRANSACTIONAL, WATCH,
 };
 
 /// Within this many seeds each bug must be found.
@@ -104,6 +104,17 @@ fn bugs_planted_in_stores_are_found() {
         (Store(LogKept), LASTING.settings, 4),
         (Store(CacheKept), LASTING.settings, 1),
         (Store(HangOverlooked), LASTING.settings, 9),
+    ]);
+}
+
+#[test]
+#[ignore = "nightly"]
+fn bugs_planted_in_the_handling_of_full_disks_are_found() {
+    use skerry_raftstore::planted::Planted::*;
+    find_all(&[
+        (Store(OneFullDiskRefuses), FULL_DISK.settings, 1),
+        (Store(FullFollowerReplicated), FULL_DISK.settings, 1),
+        (Store(FullLeaderStays), FULL_DISK.settings, 2),
     ]);
 }
 

@@ -149,8 +149,9 @@ impl World {
     pub(crate) fn start_etcd(&mut self, node: usize) {
         let Some(Tenants { shared, config, .. }) = &self.tenants else { return };
         let records = TENANTS.map(|tenant| shared.history(tenant).record.clone()).into();
-        let (rng, tells) = (Rng::new(self.rng.draw()), self.trace.tells());
-        self.nodes[node].etcd = Some(Server::new(&self.nodes[node], *config, records, rng, tells));
+        let rng = Rng::new(self.rng.draw());
+        self.nodes[node].etcd =
+            Some(Server::new(&self.nodes[node], *config, records, rng, &self.settings));
         for tenant in TENANTS {
             let (caller, watcher) =
                 (self.etcd_client(node, tenant), self.etcd_client(node, tenant));
@@ -193,7 +194,11 @@ impl World {
             return Ok(());
         }
         let (shared, polled) = (self.etcd_shared(), &mut self.nodes[node]);
-        let is_full = polled.disk().is_full();
+        let is_full = if self.settings.full_disks {
+            polled.disk_usage >= DiskUsage::Full
+        } else {
+            polled.disk().is_full()
+        };
         polled.move_clock(self.now);
         shared.now.set(self.now);
         let Some(server) = polled.etcd.as_mut().filter(|_| polled.life == life) else {
@@ -201,7 +206,7 @@ impl World {
         };
         server.is_due = false;
         server.space.set_own(if is_full { DiskUsage::Full } else { DiskUsage::Enough });
-        if is_full {
+        if is_full || server.space.is_any_other_full() {
             shared.histories.iter().for_each(|history| history.borrow_mut().full_at = self.now);
         }
         let (effects, verdict) = server.poll(self.is_dangerous);

@@ -26,6 +26,7 @@ use skerry_storage::storage::etcd::{EtcdReplicas, Observer};
 use skerry_storage::storage::{DiskSpace, Permits, ReplicatedStorage};
 use tokio::sync::oneshot;
 
+use crate::Settings;
 use crate::invariants::Broken;
 use crate::node::Node;
 use crate::trace::{MILLISECOND, Moment};
@@ -93,10 +94,14 @@ impl Server {
         config: Config,
         records: Vec<Arc<Tenant>>,
         rng: Rng,
-        tells: bool,
+        settings: &Settings,
     ) -> Server {
         let store = node.store.as_ref().expect("it has started").handle().clone();
-        let (permits, space) = (Permits::new(WRITES_MAX, 1 << 20), DiskSpace::new(node.id));
+        let permits = Permits::new(WRITES_MAX, 1 << 20);
+        // In other runs a full disk only refuses requests, and the replicas do not know of it.
+        let space =
+            if settings.full_disks { store.disk_space().clone() } else { DiskSpace::new(node.id) };
+        let tells = settings.tells;
         let link = Arc::new(Link {
             replicas: EtcdReplicas::new(ReplicatedStorage::new(
                 node.id,

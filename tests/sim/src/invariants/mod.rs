@@ -169,6 +169,8 @@ invariants! {
     NO_ROW_LEFT = "a compacted tenant has no needless row, and knows its size";
     // During a long-lasting fault, and after everything has healed.
     SERVED_SOON = "a client unaffected by a fault is served within two seconds";
+    FULL_MINORITY_STOPS_NOTHING = "a minority of full disks never stops writes";
+    FULL_STORE_LAGS = "a full store leads nothing, and an exhausted one is sent no entries";
     CACHES_BOUNDED = "entries in memory stay within their budget";
     LOGS_BOUNDED = "a log is truncated even while a store is down";
     AT_REST = "a cluster at rest is at rest";

@@ -99,6 +99,7 @@ impl Scheduler {
             store_id: node.id.get(),
             region_count: u32::try_from(replicas).expect("a few"),
             format: node.formats.1,
+            disk_usage: node.disk_usage.into(),
             report: Some(report),
             ..StoreStats::default()
         };

@@ -1,0 +1,107 @@
+//! Runs in which stores know that their disks are full, and act on it as in production.
+//!
+//! * In a lasting run, one disk is full or exhausted until the end ([`crate::lasting`]). No write may be refused for
+//!   it, clients must be served as promptly as ever, and the other stores must stay within their budgets.
+//! * In other runs, any number of disks fill up and are emptied, beside all the usual faults.
+//!
+//! What it does not do: it counts no bytes. Another program fills the disks, and deletes do not empty them.
+
+use std::collections::BTreeMap;
+
+use skerry_base::random::Rng;
+use skerry_proto::metapb::DiskUsage;
+use skerry_raftstore::region::is_joint;
+use skerry_raftstore::shared::disk_space::NoSpace;
+
+use crate::checker::Action;
+use crate::clients::Request;
+use crate::invariants::{Broken, FULL_MINORITY_STOPS_NOTHING, FULL_STORE_LAGS, hold};
+use crate::queue::Event;
+use crate::trace::SECOND;
+use crate::world::World;
+
+pub(super) struct FullDisks {
+    rng: Rng,
+    /// By peer id, the last index of each replica on the exhausted disk of a lasting run.
+    last_indexes: BTreeMap<u64, u64>,
+}
+
+impl FullDisks {
+    pub(super) fn of_seed(seed: u64) -> FullDisks {
+        FullDisks { rng: Rng::for_purpose(seed, "full disks"), last_indexes: BTreeMap::new() }
+    }
+}
+
+impl World {
+    /// Gives a random disk a random state, and schedules the next change.
+    pub(super) fn change_disk_usage(&mut self) -> Result<(), Broken> {
+        if !self.is_dangerous {
+            return Ok(());
+        }
+        let rng = &mut self.full_disks.rng;
+        self.queue.plan(self.now + rng.between(SECOND / 10, 2 * SECOND), Event::DiskUsage);
+
+        let node = &mut self.nodes[rng.index(self.settings.stores)];
+        let usage = match rng.below(10) {
+            // The model of etcd knows no refused delete.
+            0 if !self.settings.etcd => DiskUsage::Exhausted,
+            0..3 => DiskUsage::Full,
+            _ => DiskUsage::Enough,
+        };
+        node.set_disk_usage(usage);
+        self.trace.tell(self.now, "!", || format!("the disk of {} is {usage:?}", node.id));
+        Ok(())
+    }
+
+    /// Tells a store the disk state of a message's sender, as the transport does with every batch.
+    pub(super) fn report_disk_usage(&mut self, node: usize, sender: u64) {
+        let Some(sender) = self.node_of(sender).filter(|_| self.settings.full_disks) else {
+            return;
+        };
+        self.nodes[node].move_clock(self.now);
+        if let Some(store) = &self.nodes[node].store {
+            let sender = &self.nodes[sender];
+            store.handle().disk_space().on_report(sender.id, sender.disk_usage);
+        }
+    }
+
+    /// Returns whether a store admits a request, by the check that servers make before they propose a write.
+    pub(super) fn has_space_for(&mut self, node: usize, request: &Request) -> Result<bool, Broken> {
+        let refused_from = match request.action {
+            Action::Get => return Ok(true),
+            Action::Put(_) => DiskUsage::Full,
+            _ => DiskUsage::Exhausted,
+        };
+        let Some(store) = &self.nodes[node].store else { return Ok(true) };
+        let region = || store.handle().reader().region(request.region.region_id());
+        let Err(refusal) = store.handle().disk_space().admit(refused_from, region) else {
+            return Ok(true);
+        };
+
+        if let NoSpace::InMajority { full, silent } = &refusal {
+            self.trace.count("write refused for full disks");
+            // Beside other faults, a store may rightly take another for silent. One of two voters is no minority.
+            let region = region().expect("only a leader refuses");
+            let voters = region.peers.iter().filter(|peer| !peer.is_learner()).count();
+            let is_one_of_many = full.len() == 1 && voters >= 3 && !is_joint(&region);
+            let has_other_fault = !self.settings.lasting && !silent.is_empty();
+            hold(!is_one_of_many || has_other_fault, FULL_MINORITY_STOPS_NOTHING, || {
+                format!("{region:#}: {refusal:?}")
+            })?;
+        }
+        Ok(false)
+    }
+
+    /// Checks that the one full store of a lasting run leads nothing, and that its logs stand still if it is exhausted.
+    pub(super) fn full_store_lags(&mut self, node: usize) -> Result<(), Broken> {
+        let is_exhausted = self.nodes[node].disk_usage == DiskUsage::Exhausted;
+        for status in self.invariants.shown(node) {
+            let before = *self.full_disks.last_indexes.entry(status.peer.id).or_insert(status.last);
+            let has_grown = is_exhausted && status.last > before;
+            hold(!status.is_leader && !has_grown, FULL_STORE_LAGS, || {
+                format!("its log ended at {before}: {status:?}")
+            })?;
+        }
+        Ok(())
+    }
+}
