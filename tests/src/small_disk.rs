@@ -5,6 +5,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use skerry_raftstore::engine::disk::Disk;
+
 /// Written at a time by [`SmallDisk::fill`].
 const PIECE: usize = 64 << 10;
 
@@ -48,6 +50,15 @@ impl SmallDisk {
             .arg(&self.path)
             .status();
         assert!(status.is_ok_and(|status| status.success()), "a mounted disk can be resized");
+    }
+
+    /// Like [`SmallDisk::fill`], but leaves `percent` of the disk free.
+    pub fn fill_leaving(&self, percent: u64) -> PathBuf {
+        let path = self.path.join("filler");
+        let Disk { capacity, free } = Disk::of(&self.path).expect("it is mounted");
+        let bytes = free - capacity * percent / 100;
+        std::fs::write(&path, vec![7; bytes as usize]).expect("it fits");
+        path
     }
 
     /// Fills all free space with one file, as another program's log might, and returns its path.

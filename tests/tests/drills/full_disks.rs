@@ -1,16 +1,21 @@
 //! Drill: disks fill up. No process dies, every request is answered, and writes resume after data is deleted.
 //!
 //! Three stores have small disks of their own, one of them smaller than the others, and clients write until they are
-//! refused: the smallest disk must stop them, whichever store leads. In `make test-all` the disks have a few hundred
+//! refused: the smallest disk falls behind, and the next stops them. In `make test-all` the disks have a few hundred
 //! megabytes; `DRILL_DISK_MIB=700` sets their size, `DRILL_ROUNDS=5` how often they are filled and emptied.
+//!
+//! In the other drills another program takes the space. One full disk of three must stop no client.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::splitmix64;
+use skerry_proto::metapb::Peer;
 use skerry_tests::client::{Failure, Router};
 use skerry_tests::cluster::{Cluster, Instance};
+use skerry_tests::etcd::{Etcd, block_on, next};
+use skerry_tests::http::Http;
 use skerry_tests::process::{Ground, ctl};
 use skerry_tests::small_disk::SmallDisk;
 use skerry_tests::wait::{self, Stopwatch};
@@ -77,13 +82,16 @@ fn fill(cluster: &Cluster, ledger: &Ledger) {
     cluster.assert_alive();
 }
 
-/// Clients write until `health` reports a full disk. A store may still be clearing old logs when they first give up,
+/// Clients write until `health` reports refusals. A store may still be clearing old logs when they first give up,
 /// and then rightly has space again.
 fn fill_until_reported(cluster: &Cluster, ledger: &Ledger) {
     fill(cluster, ledger);
     wait::until_ok("a full disk is reported", || {
         let health = cluster.ctl("health");
-        if health.stdout.contains("has a full disk") && !health.status.success() {
+        if health.stdout.contains("new data")
+            && health.stdout.contains("refuse")
+            && !health.status.success()
+        {
             return Ok(());
         }
         fill(cluster, ledger);
@@ -134,6 +142,135 @@ fn clients_fill_three_disks_and_every_store_lives_on() {
     cluster.stores().for_each(Instance::start);
     ledger.assert_kept(cluster.address());
     free_space(&cluster, &ledger);
+
+    // The smallest disk is still full of data whose deletion it has missed. It must recover without help.
+    let mut router = Router::new(cluster.address(), wait::PATIENCE);
+    for key in ledger.acknowledged_keys().into_iter().skip(10) {
+        assert_eq!(send(&mut router, &ledger, &ledger.begin_delete(key)), Written::Done);
+    }
+    wait::until_within(SPACE_TIMEOUT, "the smallest store has caught up", || {
+        wait::let_pass(PAUSE);
+        ledger.read_through(&cluster, 1)
+    });
+    cluster.assert_alive();
+}
+
+/// Starts three nodes on small disks. Also returns the number of the node that leads all regions and the schedulers.
+fn nodes_with_one_leader() -> Option<(Cluster, usize)> {
+    if !skerry_tests::root::goes_on_as_root() {
+        return None;
+    }
+    let short_logs = "[raftstore]\nlog-gc-count-max = 100\n";
+    let cluster = Cluster::builder().config(short_logs).small_disks(&[200; 3]).try_start()?;
+    let leader = cluster.scheduler_leader();
+    assert_all_apis_write(&cluster, leader);
+    cluster.until_replicated(3);
+    cluster.transfer_all_leaders(leader);
+    cluster.run("scheduler pause all 0");
+    Some((cluster, leader))
+}
+
+/// Writes a raw and a transactional key, and then over the HTTP and etcd ports of `node`.
+fn assert_all_apis_write(cluster: &Cluster, node: usize) {
+    for words in ["raw put apple red", "txn put alice 70 bob 30"] {
+        wait::until(words, || cluster.ctl(words).status.success().then_some(()));
+    }
+
+    let node = cluster.store(node);
+    wait::until("HTTP takes a write", || {
+        let response = block_on(async {
+            Http::plain(node.scheduler_address()).await.ask("PUT /kv/txn/carol", b"5").await
+        });
+        (response.ok()?.status == 204).then_some(())
+    });
+
+    let etcd = Etcd::at(node.etcd_address());
+    wait::until("etcd takes a write, and a watch sees it", || {
+        let mut watch = etcd.watch("pear").ok()?;
+        etcd.put("pear", "green").ok()?;
+        next(&mut watch).ok()?.events.pop()
+    });
+}
+
+fn until_health_says(cluster: &Cluster, text: &str) -> String {
+    wait::until_ok(text, || {
+        let health = cluster.ctl("health").stdout;
+        if health.contains(text) { Ok(health) } else { Err(health) }
+    })
+}
+
+#[test]
+fn one_full_disk_of_three_stops_no_write_and_its_store_catches_up() {
+    let Some((cluster, full)) = nodes_with_one_leader() else { return };
+    let full_id = cluster.store_id(full);
+    let filler = cluster.store(full).small_disk().fill_leaving(10);
+    let health = until_health_says(&cluster, "has a full disk");
+    assert!(!health.contains("refuse"), "{health}");
+    wait::until("its leaders have moved", || {
+        let regions = cluster.regions().ok()?;
+        let has_moved = |leader: Option<Peer>| leader.is_some_and(|peer| peer.store_id != full_id);
+        regions.iter().all(|region| has_moved(region.leader)).then_some(())
+    });
+
+    // More than the free space of that disk.
+    let before = cluster.store(full).disk_bytes();
+    let ledger = Ledger::default();
+    ledger.write(cluster.address(), 0..400, VALUE_BYTES);
+    assert_all_apis_write(&cluster, full);
+    let growth = cluster.store(full).disk_bytes().saturating_sub(before);
+    assert!(growth < 4 << 20, "the full store has grown by {growth} bytes");
+
+    std::fs::remove_file(filler).expect("it is there");
+    wait::until("it has caught up", || ledger.read_through(&cluster, full));
+    cluster.until_replicated(3);
+    cluster.assert_alive();
+}
+
+#[test]
+fn a_full_and_a_dead_store_of_three_refuse_new_data_and_take_deletes() {
+    let Some((cluster, full)) = nodes_with_one_leader() else { return };
+    cluster.store(full).small_disk().fill_leaving(15);
+    until_health_says(&cluster, "has a full disk");
+    assert_all_apis_write(&cluster, full);
+
+    let dead = (full + 1) % 3;
+    let reason = format!(
+        "out of disk space on store {}, and no response from store {}",
+        cluster.store_id(full),
+        cluster.store_id(dead)
+    );
+    cluster.store(dead).kill();
+    until_health_says(&cluster, "regions refuse new data");
+    wait::until_ok("a put is refused", || {
+        let error = cluster.ctl("raw put apple green").stderr;
+        if error.contains(&reason) { Ok(()) } else { Err(error) }
+    });
+    cluster.run("raw delete apple");
+    cluster.run("txn delete alice");
+
+    cluster.store(dead).start();
+    assert_all_apis_write(&cluster, full);
+}
+
+/// The node may exit if it writes before it has released its reserve. Either way the others go on.
+#[test]
+fn a_leading_node_that_loses_its_last_byte_stops_no_write() {
+    let Some((cluster, full)) = nodes_with_one_leader() else { return };
+    let other = (full + 1) % 3;
+    let address = cluster.store(other).scheduler_address();
+    let ledger = Ledger::default();
+
+    let filler = cluster.store(full).small_disk().fill();
+    ledger.write(address, 0..200, VALUE_BYTES);
+    assert_all_apis_write(&cluster, other);
+
+    std::fs::remove_file(filler).expect("it is there");
+    wait::until("it has caught up", || {
+        if cluster.store(full).exited().is_some() {
+            cluster.store(full).start();
+        }
+        ledger.read_through(&cluster, full)
+    });
 }
 
 /// Another program, not a client, takes all the free space, and the stores are killed.

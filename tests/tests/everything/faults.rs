@@ -257,7 +257,7 @@ fn slow_disk(scene: &mut Scene) {
     scene.machine.slow_disk().takes(Duration::ZERO);
 }
 
-/// Writes are refused meanwhile in all regions of that store, so it does not wait for the loads.
+/// Another file takes nearly all free space of one store for some seconds.
 fn full_disk(scene: &mut Scene) {
     const LEFT: u64 = 256 << 20;
     let path = scene.machine.small_disk().path().join("filler");
