@@ -65,6 +65,15 @@ impl Accepted {
         }
     }
 
+    /// Fails if other watches need the memory of responses that this peer does not read.
+    fn check_slow_reader(&self, context: &Context<'_>) -> io::Result<()> {
+        if self.peer.client().is_slow_reader(context.waker()) {
+            let sentence = "the peer does not read its watch, and other watches need the memory";
+            return Err(self.cut(Reason::SlowReader, sentence));
+        }
+        Ok(())
+    }
+
     /// Fails if a response has waited for too long. A peer that reads its socket but keeps HTTP/2's window closed never
     /// blocks a write.
     fn check_unsent(&mut self, context: &mut Context<'_>) -> io::Result<()> {
@@ -145,6 +154,7 @@ impl Connection {
         }
         // HTTP/2 does not read while it cannot write.
         accepted.check_backlog(&[], context)?;
+        accepted.check_slow_reader(context)?;
         let stall = accepted.stall.get_or_insert_with(|| Box::pin(sleep(accepted.write_timeout)));
         ready!(stall.as_mut().poll(context));
         Poll::Ready(Err(accepted.cut(Reason::SlowReader, "the peer has stopped reading")))
@@ -178,6 +188,7 @@ impl AsyncRead for Connection {
         }
         self.check_standing()?;
         if let Some(accepted) = &mut self.accepted {
+            accepted.check_slow_reader(context)?;
             accepted.check_unsent(context)?;
         }
         let before = buffer.filled().len();

@@ -15,10 +15,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::timeout;
 
 use super::Tenant;
+use super::slow_readers::SlowReaders;
 use crate::locked;
 
 /// The largest reservation that counts as small.
@@ -28,11 +31,15 @@ const FACTOR: usize = 2;
 const FACTOR_MAX: usize = 7;
 /// A tenant gets this much even if very many others have left nothing.
 const TENANT_BYTES_MIN: usize = 32 << 10;
+/// A watch that has waited for this long disconnects slow readers, and then again at the same interval.
+const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// See the module docs.
 pub struct Budget {
     capacity: usize,
     state: Mutex<State>,
+    /// Only the budget of watch responses has them.
+    slow_readers: Option<Arc<SlowReaders>>,
 }
 
 /// The maps have no empty entries.
@@ -53,11 +60,16 @@ struct Waiter {
 
 impl Budget {
     pub fn new(capacity: usize) -> Arc<Budget> {
-        Arc::new(Budget { capacity, state: Mutex::default() })
+        Arc::new(Budget { capacity, state: Mutex::default(), slow_readers: None })
+    }
+
+    /// Returns a budget whose waiters take memory back from `slow_readers`.
+    pub(super) fn for_watches(capacity: usize, slow_readers: Arc<SlowReaders>) -> Arc<Budget> {
+        Arc::new(Budget { capacity, state: Mutex::default(), slow_readers: Some(slow_readers) })
     }
 
     /// The largest reservation. One for more counts as this much, so a tenant has only one such at a time.
-    pub(super) fn bytes_max(&self) -> usize {
+    pub fn bytes_max(&self) -> usize {
         self.capacity / 2
     }
 
@@ -152,6 +164,12 @@ impl Reservation {
         self.budget.nothing(tenant)
     }
 
+    /// Returns whether two thirds of the budget would still be free with `bytes` more. A caller that can do with less
+    /// memory should not take more than that.
+    pub fn can_spare(&self, bytes: usize) -> bool {
+        locked(&self.budget.state).used + bytes <= self.budget.capacity / 3
+    }
+
     /// Changes the size, unless that would need a wait. Shrinking always succeeds.
     #[must_use]
     pub fn try_resize(&mut self, bytes: usize) -> bool {
@@ -194,8 +212,22 @@ impl Reservation {
             (self.bytes, self.ticket) = (bytes, Some(ticket));
             self.budget.serve_waiters(&mut state);
         }
-        let _dropped = granted.await;
+        match &self.budget.slow_readers {
+            // Boxed, so that the futures of other requests need no space for the timer.
+            Some(slow_readers) => Box::pin(self.reclaim_until(granted, slow_readers)).await,
+            None => _ = granted.await,
+        }
         self
+    }
+
+    /// Waits for `granted`, and disconnects slow readers while that takes too long.
+    async fn reclaim_until(&self, mut granted: oneshot::Receiver<()>, slow_readers: &SlowReaders) {
+        while timeout(STARVATION_TIMEOUT, &mut granted).await.is_err() {
+            // A tenant that has used up its share must not close the connections of those that hold less.
+            let held_by = |tenant| locked(&self.budget.state).held_by(tenant);
+            let less = 1..held_by(self.tenant);
+            slow_readers.disconnect(self.bytes, |tenant| !less.contains(&held_by(tenant)));
+        }
     }
 }
 

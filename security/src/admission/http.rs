@@ -62,9 +62,13 @@ impl Admitted {
         })
     }
 
+    /// Returns an empty reservation in the budget for decoded requests.
+    pub fn decoded_memory(&self) -> Reservation {
+        self.admission.decoded.nothing(self.client.tenant)
+    }
+
     /// Waits for the memory of what a body decodes to.
     pub async fn reserve_decoded(&self, bytes: usize) -> Reservation {
-        let memory = self.admission.decoded.nothing(self.client.tenant);
-        memory.resized(bytes.saturating_sub(FREE_BYTES)).await
+        self.decoded_memory().resized(bytes.saturating_sub(FREE_BYTES)).await
     }
 }

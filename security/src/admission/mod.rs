@@ -15,6 +15,9 @@
 //! A fourth budget of half the size is for what HTTP/2 buffers while a message waits (`backlog`). Processor time is
 //! shared in [`TimeSlices`].
 //!
+//! The responses of watches have a budget of their own, of a quarter of the size. So a client that stops reading its
+//! watches takes no memory from reads, and `slow_readers` keeps it from starving other watches.
+//!
 //! A scheduler has all of this in one layer ([`crate::Admitting`]). A store drives it itself, and so does the HTTP
 //! API for keys.
 //!
@@ -30,16 +33,19 @@ mod http;
 mod requests;
 mod responses;
 mod slices;
+mod slow_readers;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::task::Waker;
 
 use bytes::Bytes;
+use futures_util::task::AtomicWaker;
 use hyper::{HeaderMap, Uri};
 use skerry_proto::shape::Shape;
 use tonic::Status;
@@ -50,6 +56,7 @@ pub(crate) use self::body::{admit, take_body};
 pub use self::budget::{Budget, Reservation};
 pub use self::requests::{HEADER_BYTES, Received, Requests};
 pub use self::slices::TimeSlices;
+use self::slow_readers::SlowReaders;
 use crate::locked;
 use crate::table::{self, Access};
 
@@ -90,6 +97,10 @@ struct Link {
     arriving: Arc<()>,
     /// Has a clone for each unsent response since [`Client::take_unsent`].
     unsent: Mutex<Arc<()>>,
+    /// Set when other watches need the memory of its unsent responses.
+    is_slow_reader: AtomicBool,
+    /// The task of the connection.
+    task: AtomicWaker,
     readers: Mutex<Readers>,
     /// Set by its first call.
     backlogs: OnceLock<Arc<Budget>>,
@@ -117,6 +128,17 @@ impl Client {
         Arc::new(Client { tenant, link, time: OnceLock::new() })
     }
 
+    fn mark_as_slow_reader(&self) {
+        self.link.is_slow_reader.store(true, Ordering::SeqCst);
+        self.link.task.wake();
+    }
+
+    /// Returns whether the connection must close to free its watch responses. Wakes `task` once it must.
+    pub(crate) fn is_slow_reader(&self, task: &Waker) -> bool {
+        self.link.task.register(task);
+        self.link.is_slow_reader.load(Ordering::SeqCst)
+    }
+
     /// If responses wait to be sent, returns a reference that is alive until all of those are gone.
     pub(crate) fn take_unsent(&self) -> Option<Weak<()>> {
         let mut unsent = locked(&self.link.unsent);
@@ -132,6 +154,8 @@ pub struct Admission {
     received: Arc<Budget>,
     decoded: Arc<Budget>,
     responses: Arc<Budget>,
+    watch_responses: Arc<Budget>,
+    slow_readers: Arc<SlowReaders>,
     backlogs: Arc<Budget>,
     /// Of the tenants that can have several connections.
     times: Mutex<BTreeMap<Tenant, Arc<TimeSlices>>>,
@@ -146,12 +170,15 @@ impl Admission {
         let [received, decoded, responses] = [budget_bytes; 3].map(Budget::new);
         let (backlogs, times) =
             (Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)), Mutex::default());
+        let slow_readers = Arc::<SlowReaders>::default();
         Arc::new(Admission {
             request_bytes_max,
             limit,
             received,
             decoded,
             responses,
+            watch_responses: Budget::for_watches(budget_bytes / 4, slow_readers.clone()),
+            slow_readers,
             backlogs,
             times,
         })
@@ -201,7 +228,12 @@ impl Admission {
         }
         client.link.backlogs.get_or_init(|| self.backlogs.clone());
         client.time.get_or_init(|| self.time_of(client.tenant));
-        Ok(Arc::new(Admitted { admission: self.clone(), client: client.clone(), _memory: memory }))
+        Ok(Arc::new(Admitted {
+            admission: self.clone(),
+            client: client.clone(),
+            is_watch: AtomicBool::new(false),
+            _memory: memory,
+        }))
     }
 
     /// The connections of a tenant have their time in common.
@@ -234,6 +266,7 @@ impl Admission {
 pub struct Admitted {
     admission: Arc<Admission>,
     client: Arc<Client>,
+    is_watch: AtomicBool,
     _memory: Reservation,
 }
 

@@ -2,6 +2,7 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -10,13 +11,32 @@ use hyper::{HeaderMap, Response};
 use tonic::Status;
 use tonic::body::Body;
 
-use super::{Admitted, FREE_BYTES, Reservation, holding};
+use super::{Admitted, FREE_BYTES, Reservation, Tenant, holding};
 use crate::locked;
 
 impl Admitted {
+    /// Makes the call's further responses count against the budget of watches.
+    pub fn mark_as_watch(&self) {
+        self.is_watch.store(true, Ordering::Relaxed);
+    }
+
+    fn is_watch(&self) -> bool {
+        self.is_watch.load(Ordering::Relaxed)
+    }
+
+    /// Closes the connection whose watch response is most overdue, if any is. It spares other certificates and tenants.
+    pub fn disconnect_slowest_watch(&self) {
+        self.admission.slow_readers.disconnect(1, |tenant| {
+            tenant == self.client.tenant || matches!(tenant, Tenant::Connection(_))
+        });
+    }
+
     /// Returns an empty reservation for a response.
     pub fn response_memory(&self) -> Reservation {
-        self.admission.responses.nothing(self.client.tenant)
+        let admission = &self.admission;
+        let budget =
+            if self.is_watch() { &admission.watch_responses } else { &admission.responses };
+        budget.nothing(self.client.tenant)
     }
 
     /// Reserves a buffer for responses, or refuses a call that has not begun. `what` names the buffer.
@@ -31,7 +51,10 @@ impl Admitted {
         bytes: impl Into<Bytes>,
         memory: impl Send + 'static,
     ) -> Bytes {
-        holding(bytes.into(), (memory, self.clone(), locked(&self.client.link.unsent).clone()))
+        let bytes = bytes.into();
+        let track = || self.admission.slow_readers.track(self.client.clone(), bytes.len());
+        let tracked = self.is_watch().then(track);
+        holding(bytes, (memory, tracked, self.clone(), locked(&self.client.link.unsent).clone()))
     }
 
     /// Reserves each piece of a response; `memory` is what the first one has already. A piece for which there is no

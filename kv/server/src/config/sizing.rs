@@ -82,7 +82,7 @@ impl Sizing<'_> {
         self.size(
             "rocksdb.block-cache-size",
             &mut rocksdb.block_cache_size,
-            budget.saturating_sub(256 * MIB) / 8 * 3,
+            budget.saturating_sub(320 * MIB) / 8 * 3,
         );
         let (buffers, logs) = ("rocksdb.write-buffers-total-size", "rocksdb.wal-total-size-max");
         let most = self
@@ -192,12 +192,12 @@ mod tests {
                     + raft.apply_waiting_size_max.0;
                 let sum = rocksdb.block_cache_size.0
                     + rocksdb.write_buffers_total_size.0
-                    + server.requests_in_flight_size_max.0 * 7 / 2
+                    + server.requests_in_flight_size_max.0 * 15 / 4
                     + storage.pending_writes_size_max.0
                     + raft.entry_caches_size_max.0
                     + queues * raft.workers as u64;
                 let (budget, of_node) =
-                    (storage.memory_usage_limit.0, sum + 3 * config.http_budget().0);
+                    (storage.memory_usage_limit.0, sum + config.http_budget().0 * 13 / 4);
                 let of_etcd = server.requests_in_flight_size_max.0 / 4 * 3
                     + u64::from(config.security.etcd_connections_max) * ETCD_CONNECTION_BYTES;
                 assert!(
@@ -225,6 +225,6 @@ mod tests {
         }
         let cache = |text| fitted(text, 64 << 10, 8).rocksdb.block_cache_size;
         assert_eq!(cache("rocksdb.block-cache-size = '3MiB'"), ByteSize::mib(3));
-        assert_eq!(cache("storage.memory-usage-limit = '1GiB'"), ByteSize::mib(288));
+        assert_eq!(cache("storage.memory-usage-limit = '1GiB'"), ByteSize::mib(264));
     }
 }

@@ -39,6 +39,8 @@ use crate::config::ResponseCompression;
 use crate::metrics::Metrics;
 
 const BATCH_COMMANDS: &str = "/tikvpb.Tikv/BatchCommands";
+/// How the paths of all calls of a watch begin.
+const WATCH_PREFIX: &str = "/tikvpb.Tikv/Watch";
 static GRPC_TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 /// The gRPC status code for an unknown method or service.
 const UNIMPLEMENTED: &str = "12";
@@ -162,6 +164,9 @@ impl Dispatch {
     fn admit(&self, peer: &Peer, shape: Shape, head: &Parts, body: Body) -> Result<Call, Status> {
         peer.check_command(head.uri.path())?;
         let call = self.admission.open(peer.client(), &head.uri, &head.headers)?;
+        if head.uri.path().starts_with(WATCH_PREFIX) {
+            call.mark_as_watch();
+        }
         let requests = Requests::new(&call, shape, &head.headers, body);
         Ok((call, requests))
     }

@@ -63,9 +63,9 @@ fn a_change_reaches_all_stores_or_one_and_those_that_were_down() {
         large.stdout.contains("as set with --store") && large.stderr.contains("4GiB"),
         "{large:?}"
     );
-    assert!(told(at, "config unset block-cache-size").contains("1440MiB on store 1"));
+    assert!(told(at, "config unset block-cache-size").contains("1416MiB on store 1"));
     let shown = told(at, "config show");
-    assert!(shown.lines().any(|it| it.contains(" 64MiB") && it.ends_with("672MiB")), "{shown}");
+    assert!(shown.lines().any(|it| it.contains(" 64MiB") && it.ends_with("648MiB")), "{shown}");
 
     for (words, reason) in [
         ("split-size 120MiB", &format!("on store {id}, raftstore.region-size-max is 100MiB")[..]),
