@@ -33,4 +33,8 @@ pub enum Planted {
     LockDroppedOnAnswer,
     /// The commits that a full buffer has dropped are not read again.
     DroppedCommitsNotReread,
+    /// The reload that replaces a large transaction lacks the keys that arrive later.
+    LargeCommitPartlyReloaded,
+    /// A watch skips its backlog without a reload.
+    SkippedBacklogNotReloaded,
 }

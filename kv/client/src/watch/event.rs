@@ -19,6 +19,12 @@ pub struct WatchOptions {
     /// The memory for commits that wait for earlier ones. Beyond it, the newer half is dropped and read again later.
     /// A single transaction may exceed it. Default: 64 MiB.
     pub buffer_bytes_max: usize,
+    /// A transaction whose changes take more memory than this, and than the buffer, is delivered as [`Event::Reload`]s
+    /// of the range from its first to its last key. Default: 256 MiB.
+    pub commit_bytes_max: usize,
+    /// Each overflow of the buffer costs a scan of the whole range. After this many in a row, the watch skips the rest
+    /// of its backlog, and reloads the range. Default: 16.
+    pub rescans_max: usize,
     pub(super) space: Space,
     pub(super) is_bulk: bool,
 }
@@ -57,6 +63,8 @@ impl WatchOptions {
             from: Start::Now,
             name: None,
             buffer_bytes_max: 64 << 20,
+            commit_bytes_max: 256 << 20,
+            rescans_max: 16,
             space: Space::Transactional,
             is_bulk: false,
         }
@@ -116,8 +124,8 @@ pub enum Event {
     Commit { ts: Ts, changes: Vec<Change> },
     /// All keys of the range were deleted. It follows a commit with the same timestamp.
     DeleteRange { ts: Ts, start: Vec<u8>, end: Vec<u8> },
-    /// The range has exactly these pairs: a page of a snapshot, or of a range whose history is gone. The commits since
-    /// the last checkpoint may have lacked their keys in this range.
+    /// The range has exactly these pairs: a page of a snapshot, or of a range whose history is gone or too large. The
+    /// commits since the last checkpoint may have lacked their keys in this range.
     Reload { ts: Ts, start: Vec<u8>, end: Vec<u8>, pairs: Vec<Change> },
     /// All commits up to this timestamp were delivered, or all raw writes that were acknowledged before it. One comes
     /// about every second, also without changes.

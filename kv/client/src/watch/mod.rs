@@ -131,8 +131,17 @@ impl Watch {
             self.step();
             if self.order.events.is_empty() {
                 let received = self.receive().await;
-                let held = self.order.bytes + SPAN_BYTES * self.spans.iter().len();
-                self.failure = received.and_then(|()| (self.reserve)(held)).err();
+                self.failure = received.and_then(|()| self.reserve_memory()).err();
+            }
+        }
+    }
+
+    /// Reserves the memory that the watch holds. Gives up waiting commits for as long as that fails.
+    fn reserve_memory(&mut self) -> Result<()> {
+        loop {
+            let reserved = (self.reserve)(self.order.bytes + SPAN_BYTES * self.spans.iter().len());
+            if reserved.is_ok() || !self.order.shrink() {
+                return reserved;
             }
         }
     }
@@ -145,7 +154,8 @@ impl Watch {
         }))
     }
 
-    /// Has `reserve` called after each response, with the bytes that the watch holds. Its error ends the watch.
+    /// Has `reserve` called after each response, with the bytes that the watch holds. After an error the watch
+    /// tries to hold less, and ends if it cannot.
     #[doc(hidden)]
     pub fn reserve_with(
         &mut self,
@@ -395,8 +405,8 @@ impl Watch {
             let span = self.spans.get_mut(&start).expect("it was just listed");
             let Some((store, state)) = span.leader.clone() else { continue };
             let cursor = Cursor { start, end: span.end.clone(), position: span.position };
-            let (end, after) =
-                (state.position.unwrap_or_default(), span.resolved.0.max(self.order.delivered));
+            let end = state.position.unwrap_or_default();
+            let after = span.resolved.0.max(self.order.delivered).max(self.order.skipped);
             let is_old = |ts: Ts| ts.physical_ms() + LOCK_PATIENCE_MS <= confirmed.physical_ms();
             let locks_slot = if self.subject.options.is_bulk {
                 Slot::RegionLocks(end.region_id)

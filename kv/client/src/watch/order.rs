@@ -9,6 +9,9 @@
 //! | was read from the log, like all commits before it | a `DeleteRange` |
 //! | is only on record: it was skipped, has bypassed raft, or has failed | a `Reload` at its timestamp |
 //! | overlaps a scan | the same, and there is no checkpoint before it |
+//!
+//! Commits that do not fit into memory are read again later. A transaction that never fits, and a backlog that needs
+//! too many such scans, become a `Reload` too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use skerry_proto::watchpb::change::Kind;
 use skerry_proto::watchpb::{self, Cursor, DeletionsResponse};
 
 use super::subject::Subject;
-use super::{Change, Event};
+use super::{Change, Event, WatchOptions};
 use crate::error::{Error, Result};
 use crate::planted::planted;
 
@@ -42,6 +45,10 @@ pub(super) struct Order {
     pub(super) bytes: usize,
     /// The commits above this were dropped for lack of memory.
     pub(super) ceiling: Ts,
+    /// How often the range was scanned for dropped commits since the watch last caught up.
+    rescans: usize,
+    /// The commits up to here are not needed, because the whole range is reloaded at this timestamp.
+    pub(super) skipped: Ts,
     deletions: BTreeMap<Ts, Deletion>,
     /// All deletions that affect the changes up to here are known.
     verified: Ts,
@@ -57,6 +64,8 @@ struct Deletion {
     is_logged: bool,
     /// Whether earlier changes may be missing.
     is_lossy: bool,
+    /// Whether it stands for the commit at its timestamp, and so must grow to include all keys of that.
+    replaces_commit: bool,
 }
 
 impl Order {
@@ -72,6 +81,8 @@ impl Order {
             commits: BTreeMap::new(),
             bytes: 0,
             ceiling: Ts::MAX,
+            rescans: 0,
+            skipped: Ts::ZERO,
             deletions: BTreeMap::new(),
             verified: Ts::ZERO,
             unverified: Some(Vec::new()),
@@ -91,10 +102,15 @@ impl Order {
             }
             return;
         }
+        if self.deletions.get(&ts).is_some_and(|deletion| deletion.replaces_commit) {
+            planted!(LargeCommitPartlyReloaded, return);
+            self.deletion(ts, self.subject.around(&change.key).bounds());
+            return;
+        }
         let change = self.subject.change(change);
         if options.is_raw() || options.is_bulk {
             self.push(ts, change, None);
-        } else if ts <= self.ceiling {
+        } else if self.skipped < ts && ts <= self.ceiling {
             let bytes = bytes_of(&change.key, &change.value);
             if self.commits.insert((ts, change.key), change.value).is_none() {
                 self.bytes += bytes;
@@ -110,16 +126,45 @@ impl Order {
         }
     }
 
-    /// Drops the newer half, but never a part of a transaction or the oldest one.
     fn keep_within_memory(&mut self) {
-        let bytes_max = self.subject.options.buffer_bytes_max;
-        let Some(&(oldest, _)) = self.commits.keys().next().filter(|_| self.bytes > bytes_max)
-        else {
+        let WatchOptions { buffer_bytes_max, commit_bytes_max, .. } = self.subject.options;
+        if self.bytes > buffer_bytes_max {
+            self.drop_newest(buffer_bytes_max / 2);
+        }
+        if self.bytes > buffer_bytes_max.max(commit_bytes_max) {
+            self.replace_only_commit();
+        }
+    }
+
+    /// Frees some of the memory of the waiting commits. Returns `false` if there are none.
+    pub(super) fn shrink(&mut self) -> bool {
+        let before = self.bytes;
+        self.drop_newest(before / 2);
+        if self.bytes == before {
+            self.replace_only_commit();
+        }
+        self.bytes < before
+    }
+
+    /// Drops the only waiting transaction, and plans a reload of its keys at its timestamp.
+    fn replace_only_commit(&mut self) {
+        let commits = std::mem::take(&mut self.commits);
+        self.bytes = 0;
+        let Some((first, last)) = commits.keys().next().zip(commits.keys().next_back()) else {
             return;
         };
+        assert_eq!(first.0, last.0, "the newer transactions were dropped before");
+        for (ts, key) in [first, last] {
+            self.deletion(*ts, self.subject.around_user_key(key).bounds()).replaces_commit = true;
+        }
+    }
+
+    /// Drops commits until `bytes_max` are left, but never a part of a transaction or the oldest one.
+    fn drop_newest(&mut self, bytes_max: usize) {
+        let Some(&(oldest, _)) = self.commits.keys().next() else { return };
         while let Some(last) = self.commits.last_entry()
             && last.key().0 > oldest
-            && (self.bytes > bytes_max / 2 || last.key().0 > self.ceiling)
+            && (self.bytes > bytes_max || last.key().0 > self.ceiling)
         {
             let ((ts, key), value) = last.remove_entry();
             self.bytes -= bytes_of(&key, &value);
@@ -144,8 +189,12 @@ impl Order {
 
     /// Returns the deletion at `ts`, widened to include `range`.
     fn deletion(&mut self, ts: Ts, range: KeyBounds<'_>) -> &mut Deletion {
-        let new =
-            || Deletion { range: Cursor::new(range, None), is_logged: false, is_lossy: false };
+        let new = || Deletion {
+            range: Cursor::new(range, None),
+            is_logged: false,
+            is_lossy: false,
+            replaces_commit: false,
+        };
         let it = self.deletions.entry(ts).or_insert_with(new);
         let known = it.range.bounds();
         if !known.encloses(&range) {
@@ -230,9 +279,20 @@ impl Order {
         commit.max(deletion).max(Some(self.ceiling).filter(|ceiling| *ceiling < limit))
     }
 
-    /// Delivers the changes up to `frontier`. Returns the ranges that must be read anew.
-    pub(super) fn advance(&mut self, frontier: Ts) -> Vec<Cursor> {
-        let frontier = frontier.min(self.ceiling);
+    /// Counts a scan for dropped commits. After too many, gives up the commits up to `resolved` for a reload.
+    fn count_rescan(&mut self, resolved: Ts) {
+        self.rescans += 1;
+        if self.rescans > self.subject.options.rescans_max && resolved > self.delivered {
+            self.rescans = 0;
+            self.skipped = resolved;
+            planted!(SkippedBacklogNotReloaded, return);
+            self.plan_reload(resolved, self.subject.range.clone().bounds());
+        }
+    }
+
+    /// Delivers the changes up to `resolved`. Returns the ranges that must be read anew.
+    pub(super) fn advance(&mut self, resolved: Ts) -> Vec<Cursor> {
+        let frontier = resolved.min(self.ceiling);
         if self.unverified.is_none() && self.verifying.is_none() {
             self.verified = frontier;
         }
@@ -253,12 +313,16 @@ impl Order {
                 if is_exact && rewound.is_empty() && limit > self.checkpoint {
                     self.checkpoint = limit;
                     self.events.push_back((Event::Checkpoint(limit), Some(limit)));
+                    if self.ceiling == Ts::MAX {
+                        self.rescans = 0;
+                    }
                 }
                 if limit == self.ceiling {
                     (self.ceiling, self.verified) = (Ts::MAX, limit);
                     self.verifying.iter_mut().for_each(|(_, ts)| *ts = limit.min(*ts));
                     planted!(DroppedCommitsNotReread, break);
                     rewound.push(self.subject.range.clone());
+                    self.count_rescan(resolved);
                 }
                 break;
             };

@@ -55,6 +55,11 @@ impl Subject {
         (range.end.is_empty() || start < end).then(|| (self.prefix.user(&start), user_end))
     }
 
+    /// Returns the boundaries around one key of the application.
+    pub(super) fn around_user_key(&self, key: &[u8]) -> Cursor {
+        self.around(&self.prefix.wire(key))
+    }
+
     /// Returns the boundaries around one wire key.
     pub(super) fn around(&self, key: &[u8]) -> Cursor {
         let next = [key, &[0]].concat();

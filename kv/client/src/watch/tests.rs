@@ -81,10 +81,7 @@ fn a_position_beyond_the_log_of_a_new_leader_is_not_caught_up() {
 
 /// Begins after 10, and has memory for four changes.
 fn order() -> Order {
-    let options = WatchOptions { buffer_bytes_max: 600, ..WatchOptions::range("a", "z") };
-    let mut order = Order::new(Arc::new(Subject::new(options, None)), 10.into());
-    verify(&mut order, 10, &[]).expect("the start is at the safe point");
-    order
+    order_with(|_| {})
 }
 
 fn range() -> Cursor {
@@ -168,4 +165,59 @@ fn a_commit_below_a_checkpoint_reloads_its_key_unless_a_rollback_has_repeated_it
     assert_eq!(events(&mut order, 40), "@40");
     commit(&mut order, "b", 20);
     assert_eq!((events(&mut order, 50).as_str(), order.reload.unwrap().start), ("", range().start));
+}
+
+fn order_with(change: impl FnOnce(&mut WatchOptions)) -> Order {
+    let mut options = WatchOptions { buffer_bytes_max: 600, ..WatchOptions::range("a", "z") };
+    change(&mut options);
+    let mut order = Order::new(Arc::new(Subject::new(options, None)), 10.into());
+    verify(&mut order, 10, &[]).expect("the start is at the safe point");
+    order
+}
+
+/// Delivers the planned reload as one page, which must have these bounds.
+fn reload(order: &mut Order, start: &[u8], end: &[u8]) {
+    let range = order.reload.clone().unwrap();
+    assert_eq!(range.bounds(), KeyBounds::new(&encode_bytes(start), &encode_bytes(end)));
+    order.reloaded(range, Vec::new());
+    verify(order, 0, &[]).unwrap();
+}
+
+#[test]
+fn a_huge_transaction_becomes_a_reload_of_its_keys_between_the_other_commits() {
+    let mut order = order_with(|options| options.commit_bytes_max = 700);
+    commit(&mut order, "cdefghibm", 30);
+    assert_eq!(order.bytes, 0);
+    commit(&mut order, "x", 20);
+    commit(&mut order, "y", 35);
+
+    assert_eq!(events(&mut order, 40), "x@20");
+    reload(&mut order, b"b", b"m\0");
+    assert_eq!(events(&mut order, 40), "reload@30? y@35 @40");
+}
+
+#[test]
+fn a_backlog_that_needs_too_many_scans_becomes_a_reload() {
+    let mut order = order_with(|options| options.rescans_max = 1);
+    (11..30).for_each(|ts| commit(&mut order, "a", ts));
+    assert_eq!(events(&mut order, 40), "a@11 a@12 @12 rewind");
+    (13..30).for_each(|ts| commit(&mut order, "a", ts));
+    assert_eq!(events(&mut order, 40), "a@13 a@14 @14 rewind");
+
+    (15..42).for_each(|ts| commit(&mut order, "a", ts));
+    assert_eq!([30, 50].map(|ts| events(&mut order, ts)), ["", ""]);
+    reload(&mut order, b"a", b"z");
+    assert_eq!(events(&mut order, 50), "reload@40? a@41 @50");
+}
+
+#[test]
+fn without_any_memory_the_oldest_commit_is_reloaded_and_the_others_are_read_again() {
+    let mut order = order();
+    commit(&mut order, "bc", 20);
+    commit(&mut order, "d", 30);
+    assert_eq!([(); 3].map(|()| order.shrink()), [true, true, false]);
+
+    assert_eq!(events(&mut order, 40), "");
+    reload(&mut order, b"b", b"c\0");
+    assert_eq!(events(&mut order, 40), "reload@20? @29 rewind");
 }

@@ -28,8 +28,12 @@ use super::reply::{Refusal, Reply, Result};
 const CONTENT_TYPE: &str = "text/event-stream";
 /// Reserved for each watch besides its changes and cursors: for its tasks, and for responses under way.
 const BASE_BYTES: usize = 128 << 10;
-/// A larger transaction ends the watch. It is the largest reservation of the smallest budget.
+/// A larger transaction becomes a reload. It is the largest reservation of the smallest budget.
 const HELD_BYTES_MAX: usize = 8 << 20;
+/// The changes and cursors that [`BASE_BYTES`] covers too, so that small commits pass when the memory is used up.
+const HELD_BYTES_FREE: usize = 16 << 10;
+/// The buffer is small, so a backlog of many buffers is reloaded sooner than it is scanned for.
+const RESCANS_MAX: usize = 4;
 /// Without checkpoints, a comment this often keeps proxies from closing the connection.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 
@@ -63,24 +67,30 @@ impl Watches {
         if matches!(&options.from, Start::Token(token) if token.len() > TOKEN_BYTES_MAX) {
             return Err(Refusal::malformed("the token is too long"));
         }
-        let decoded = reader.call.reserve_decoded(0).await;
+        let call = reader.call.clone();
+        call.mark_as_watch();
+        let decoded = call.decoded_memory();
         let mut memory = [self.budget.nothing(decoded.tenant()), decoded];
         let mut reserve = move |held: usize| {
             if held > HELD_BYTES_MAX {
                 return Err(Error::Invalid(
-                    "a transaction, or the range, is too large for a watch over HTTP".into(),
+                    "the range has too many regions for a watch over HTTP".into(),
                 ));
             }
-            let fits = memory.iter_mut().all(|it| it.try_resize(BASE_BYTES + held));
+            let bytes = BASE_BYTES + held.saturating_sub(HELD_BYTES_FREE);
+            let fits = memory.iter_mut().all(|reservation| reservation.try_resize(bytes));
             if fits {
                 Ok(())
             } else {
+                // Watches that are not read may hold the memory. Then the next attempt gets it.
+                call.disconnect_slowest_watch();
                 Err(Error::Busy("this client's share of the memory for watches is used up".into()))
             }
         };
         reserve(0)
             .map_err(|error| Refusal::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()))?;
         options.buffer_bytes_max = HELD_BYTES_MAX / 4;
+        options.rescans_max = RESCANS_MAX;
         let mut watch = client
             .with_response_limit(BASE_BYTES as u32 / 4)
             .watch(options)

@@ -48,7 +48,7 @@ async fn a_stream_has_only_its_keyspace_resumes_by_its_id_and_ends_with_the_keys
 }
 
 #[tokio::test]
-async fn a_stream_ends_at_a_transaction_that_is_too_large_and_when_the_node_stops() {
+async fn a_stream_reloads_a_huge_transaction_and_ends_when_the_node_stops() {
     let ground = Ground::new();
     let (process, at, client) = start(&ground, "");
     let (mut all, mut one) = (Http::plain(at).await, Http::plain(at).await);
@@ -56,8 +56,14 @@ async fn a_stream_ends_at_a_transaction_that_is_too_large_and_when_the_node_stop
     one.watch("GET /kv/watch/txn?key=k").await;
     let pairs = || (1..10).map(|length| ("k".repeat(length), vec![b'v'; 1 << 20]));
     client.transaction(|txn| txn.put_many(pairs())).unwrap();
-    let (_, event) = all.receive_event().await.unwrap();
-    assert!(event["error"].to_string().contains("too large"), "{:.200}", event.to_string());
+    put(&client, "k/after", "1");
+    let mut reloaded = 0;
+    let after = loop {
+        let (_, event) = all.receive_event().await.unwrap();
+        let Some(pairs) = event["pairs"].as_array() else { break event };
+        reloaded += pairs.len();
+    };
+    assert_eq!((reloaded, &after["changes"]), (9, &json!([{"key": "k/after", "value": "1"}])));
     assert_eq!(one.receive_event().await.unwrap().1["changes"].as_array().unwrap().len(), 1);
     process.stop().assert_clean();
     while !one.receive_chunk().await.expect("the stream is ended, not cut").is_empty() {}

@@ -3,7 +3,7 @@
 //! **Invariant.** Between two checkpoints come exactly the commits between their timestamps, except in reloaded ranges.
 //! Unless the watch is a bulk one, they come once, whole and in order.
 //!
-//! **Invariant.** A range is reloaded only for a snapshot, or after a range deletion.
+//! **Invariant.** A range is reloaded only for a snapshot, after a range deletion, or beyond the limits of the watch.
 //!
 //! **Invariant.** At a checkpoint, the mirror has the newest commit of each key, unless a range deletion followed it.
 
@@ -56,7 +56,7 @@ impl Consumer {
                 return Ok(());
             }
             Event::Commit { .. } => {}
-            Event::Reload { .. } if self.awaits_snapshot => {}
+            Event::Reload { .. } if self.awaits_snapshot || self.may_skip_commits() => {}
             Event::Reload { .. } => self.check_cause(event, shared, |ts| ts > self.checkpoint)?,
             Event::DeleteRange { ts, .. } => self.check_cause(event, shared, |it| it == *ts)?,
         }

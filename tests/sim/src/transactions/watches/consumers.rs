@@ -90,7 +90,16 @@ impl Consumer {
         let mut options = WatchOptions::range(starts[rng.index(4)], &ends[rng.index(4)]);
         keys.retain(|key| KeyBounds::new(&options.start, &options.end).contains(key));
         options.buffer_bytes_max = [1, 400, 4_000, options.buffer_bytes_max][rng.index(4)];
-        let past = Ts::compose(now.physical_ms().saturating_sub(rng.below(4_000)), 0);
+        let age_ms = rng.below(4_000);
+        let past = Ts::compose(now.physical_ms().saturating_sub(age_ms), 0);
+        // Most consumers must get every commit. The others take a reload for a backlog, or for a large transaction.
+        options.rescans_max = usize::MAX;
+        match age_ms % 4 {
+            _ if options.buffer_bytes_max > 400 => {}
+            0 => options.rescans_max = 0,
+            1 => options.commit_bytes_max = 0,
+            _ => {}
+        }
         let (from, checkpoint) = match rng.below(3) {
             0 => (Start::Now, now),
             1 if !is_raw => (Start::After(past), past),
@@ -113,6 +122,11 @@ impl Consumer {
             pending: Vec::new(),
             seen: BTreeMap::new(),
         }
+    }
+
+    /// Whether its options let a reload take the place of commits.
+    pub(super) fn may_skip_commits(&self) -> bool {
+        !self.is_bulk && (self.options.rescans_max == 0 || self.options.commit_bytes_max == 0)
     }
 
     async fn open(&mut self, app: &App) -> skerry_client::Result<Watch> {
