@@ -29,7 +29,8 @@ use skerry_proto::v3electionpb::{
 };
 use skerry_proto::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 
-use crate::watch::{Allowances, Watches};
+use crate::host::Allowance;
+use crate::watch::{StreamMemory, Watches};
 use crate::{Error, Etcd, Request, Response, Result, TenantId};
 
 /// gRPC's code for all of etcd's errors here.
@@ -59,7 +60,10 @@ pub struct Concurrency {
     pub etcd: Arc<Etcd>,
     pub watches: Arc<Watches>,
     pub tenant: TenantId,
-    pub allowances: Allowances,
+    /// Returns a new allowance for each of its requests.
+    pub allowances: Arc<dyn Fn() -> Allowance + Send + Sync>,
+    /// For its watch stream. It has one at a time.
+    pub memory: Arc<dyn StreamMemory>,
 }
 
 type Caller = oneshot::Sender<Result<CampaignResponse>>;
@@ -218,7 +222,7 @@ impl Concurrency {
             };
             Ok(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
         });
-        let responses = self.watches.open(self.tenant, self.allowances.clone(), requests.boxed());
+        let responses = self.watches.open(self.tenant, self.memory.clone(), requests.boxed());
         let events = responses.map(|response| match response? {
             WatchResponse { compact_revision: 1.., .. } => Err(Error::COMPACTED),
             WatchResponse { canceled: true, cancel_reason, .. } => {
@@ -301,6 +305,7 @@ mod tests {
 
     use super::*;
     use crate::tests::fixture::{Fixture, TENANT, put, unlimited};
+    use crate::watch::Unlimited;
 
     /// Has the leases 10 to 13.
     fn start() -> (Fixture, Concurrency) {
@@ -308,7 +313,10 @@ mod tests {
         fixture
             .execute_all((10..14).map(|id| Request::LeaseGrant(LeaseGrantRequest { id, ttl: 50 })));
         let (etcd, allowances) = (fixture.etcd.clone(), Arc::new(unlimited));
-        (fixture, Concurrency { etcd, watches, tenant: TENANT, allowances })
+        (
+            fixture,
+            Concurrency { etcd, watches, tenant: TENANT, allowances, memory: Arc::new(Unlimited) },
+        )
     }
 
     #[test]

@@ -54,7 +54,7 @@ pub struct Config {
     pub leases_max: usize,
     /// For the leases of all tenants that this store leads.
     pub leases_bytes: usize,
-    /// For the events that watchers have yet to get, of all tenants together. Others are read from the log.
+    /// For the events that watchers have yet to get and for the index of old events, of all tenants together.
     pub watch_cache_bytes: usize,
     /// For the values that were read last, of all tenants together.
     pub value_cache_bytes: usize,
@@ -154,10 +154,12 @@ pub trait Cluster: Send + Sync {
 /// A tenant's blocking work waits only for that of the same lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// Ranges and old events. Clients may ask for any number, and each may take seconds.
+    /// Ranges. Clients may ask for any number, and each may take seconds.
     Scans,
     /// The sequencer, new events and single rows. As in etcd, no read holds up writes or leases.
     Urgent,
+    /// Old events, for watchers that are behind. However many resume at once, no Range waits for them.
+    CatchUp,
 }
 
 /// Time, chance and tasks.

@@ -49,4 +49,6 @@ pub enum Planted {
     ProgressOvertakesEvents,
     /// A watcher that has read the log on its own goes on one revision too late.
     WatcherRejoinsLate,
+    /// A segment of the log's index claims the row after its last one too.
+    SegmentEndsLate,
 }

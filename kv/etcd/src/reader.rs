@@ -16,7 +16,7 @@ use skerry_raftstore::engine::{KeyRange, View};
 use crate::error::{Error, Result};
 use crate::planted::planted;
 use crate::rows::{
-    CONTINUE, Kind, LeaseRow, LogRow, Position, Rows, State, Version, Visit, attachment_key,
+    CONTINUE, Kind, LeaseRow, LogKey, LogRow, Position, Rows, State, Version, Visit, attachment_key,
 };
 use crate::values::{Replica, ValueCache};
 
@@ -97,6 +97,23 @@ impl Reader {
         self.log(from, self.state.revision, |LogRow { version, key, value, .. }| {
             visit(Change { position: version.position, kv: version.key_value(key, value), version })
         })
+    }
+
+    /// Returns a row of the log that is known to exist. That is cheaper than a scan of one row.
+    pub(crate) fn change_at(&self, position: Position) -> Result<Change> {
+        let LogRow { version, key, value, .. } = self.log_row(position)?;
+        Ok(Change { position, kv: version.key_value(key, value), version })
+    }
+
+    /// Visits the log like [`Reader::changes`], but copies no values.
+    pub(crate) fn changed_keys(
+        &self,
+        from: Position,
+        mut visit: impl FnMut(LogKey) -> Visit,
+    ) -> Result<()> {
+        let end = Position::first_of(self.state.revision + 1);
+        let range = KeyRange::new(from.key().to_vec(), end.key().to_vec());
+        self.rows.scan(&range, 0, |_, row| visit(row))
     }
 
     pub fn event(&self, change: &Change, with_prev_kv: bool) -> Result<Event> {

@@ -72,6 +72,11 @@ impl Position {
         Position { revision, ordinal: 0 }
     }
 
+    /// Returns the least position after this one. The log may have no row there.
+    pub(crate) fn successor(self) -> Position {
+        Position { ordinal: self.ordinal + 1, ..self }
+    }
+
     pub(crate) fn key(self) -> [u8; 16] {
         ((self.revision as u128) << 64 | u128::from(self.ordinal)).to_be_bytes()
     }
@@ -252,6 +257,15 @@ pub(crate) struct LogRow {
     pub(crate) previous_bytes: u64,
 }
 
+/// The first two fields of a [`LogRow`]. Decoding skips the value.
+#[derive(Message)]
+pub(crate) struct LogKey {
+    #[prost(message, required, tag = 1)]
+    pub(crate) version: Version,
+    #[prost(bytes = "bytes", tag = 2)]
+    pub(crate) key: Bytes,
+}
+
 #[derive(Clone, Copy, Message)]
 pub(crate) struct LeaseRow {
     #[prost(int64, tag = 1)]
@@ -319,6 +333,10 @@ impl Row for Version {
 }
 
 impl Row for LogRow {
+    const KIND: Kind = Kind::Log;
+}
+
+impl Row for LogKey {
     const KIND: Kind = Kind::Log;
 }
 
@@ -463,6 +481,8 @@ impl Rows {
 
     /// Counts a row of this size against the limits on a request's work.
     pub(crate) fn count_read(&self, bytes: usize) -> Result<()> {
+        #[cfg(test)]
+        crate::tests::fixture::ROWS_READ.with(|count| count.update(|count| count + 1));
         let before = self.read_count.replace(self.read_count.get() + 1 + bytes / BYTES_PER_ROW);
         if self.read_count.get() >= SLICE_ROWS && cache_only::is_on() {
             return Err(cache_only::miss().into());

@@ -6,3 +6,4 @@ mod gateway;
 mod port;
 mod reserved;
 mod tenants;
+mod watches;

@@ -1,7 +1,7 @@
 //! One store with one tenant on the memory engine. Its tasks run on the test's thread, and its time passes only when
 //! all of them wait.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -33,6 +33,11 @@ pub(crate) const TENANT: TenantId = TenantId(1);
 pub(crate) const ENTRY_BYTES_MAX: usize = 64 << 10;
 const HERE: StoreId = StoreId::new(1);
 
+thread_local! {
+    /// The rows that all readers of this test have read, and the scans that they have begun.
+    pub(crate) static ROWS_READ: Cell<usize> = const { Cell::new(0) };
+}
+
 /// What a test may change, and look at.
 #[derive(Default)]
 pub(crate) struct World {
@@ -53,6 +58,8 @@ pub(crate) struct World {
     pub(crate) forwards: VecDeque<Result<Response>>,
     pub(crate) linearizable_views: usize,
     pub(crate) blocking_reads: usize,
+    /// Those of them in [`Lane::Scans`].
+    pub(crate) blocking_scans: usize,
     /// The time that passes whenever the clock is read.
     pub(crate) tick: Duration,
     pub(crate) on_apply: Option<Arc<dyn Fn() + Send + Sync>>,
@@ -278,8 +285,9 @@ impl Runtime for Store {
         lock(&self.world).spawned.push(task);
     }
 
-    fn spawn_blocking(&self, _: TenantId, _: Lane, work: Box<dyn FnOnce() + Send>) {
+    fn spawn_blocking(&self, _: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {
         lock(&self.world).blocking_reads += 1;
+        lock(&self.world).blocking_scans += usize::from(lane == Lane::Scans);
         self.spawn(async { work() }.boxed());
     }
 }

@@ -1,41 +1,73 @@
 //! Collects the events of one response for `stream`, from the cache or from the log, and decides where it ends.
+//!
+//! A batch holds an eighth of `batch_bytes`, or one event. A response may need more, because it has whole revisions.
+//! Unless the watcher takes fragments, the batch then only measures the rest, and further batches read that again as
+//! the client takes it. So neither a huge revision nor a client that does not read needs much memory.
 
-use std::ops::{ControlFlow, Range};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
 
+use super::WENT_BACK;
 use super::cache::Cache;
+use super::catch_up::LogIndex;
 use super::group::Wanted;
-use super::{Allowances, WENT_BACK};
+use super::output::{StreamMemory, field_len};
+use super::segment::Runs;
 use crate::Result;
-use crate::host::{Allowance, Config};
-use crate::reader::Reader;
-use crate::rows::Position;
+use crate::host::Config;
+use crate::reader::{Change, Reader};
+use crate::rows::{Position, stop_if};
 
-/// Sizes in `batch_bytes`, which is also that of a fragment. A response takes no further revision beyond the first
-/// size. A single revision beyond the second needs fragments.
-const RESPONSE_BATCHES: usize = 16;
-pub(super) const REVISION_BATCHES: usize = 64;
-/// One turn on a blocking thread reads this much.
+/// A batch holds this fraction of `batch_bytes`.
+const HELD_DIVISOR: usize = 8;
+/// etcd sends a short backlog as one response, however large its values are, and the tests of its client expect that. So
+/// a response takes further revisions until it has this many events, or this many times `batch_bytes`.
+const BACKLOG_EVENTS: usize = 12;
+/// No gRPC library takes a message of 2 GiB. The margin is for the header.
+pub(super) const RESPONSE_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { (2 << 30) - 1024 };
+/// One turn on a blocking thread reads this many times `batch_bytes`.
 const READ_BATCHES: usize = 4;
+/// After this many cached events of other watchers in a row, the index finds the next event sooner.
+const CACHE_MISSES_MAX: usize = if cfg!(test) { 16 } else { 512 };
 /// Counted for each event besides its bytes.
 const EVENT_BYTES: usize = 64;
-/// This much needs no allowance: a store counts more for each call.
+/// Counted for the other fields of a response, so that the reservation covers the encoded part.
+const HEADER_BYTES: usize = 64;
+/// This much needs no reservation: a store counts more for each call.
 pub(super) const FREE_BYTES: usize = 4 << 10;
 
 /// Why a batch takes no more events.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// It has the watcher's events up to `revision`.
+    /// It holds, or has measured, the watcher's events up to `revision`.
     Whole,
     /// More events up to `revision` follow.
     Fragment,
-    /// The allowance does not cover the least that could be sent.
-    NoMemory,
     TooLarge,
     Compacted(i64),
+}
+
+/// What a batch needs next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// The segment at the start of `rows`, and then [`Batch::search`].
+    Search,
+    /// [`Batch::fill_from_log`].
+    Read,
+    /// [`Batch::reserve`], for its first event.
+    Reserve(usize),
+    Finish(End),
+}
+
+/// The events of a response that were measured, but are not held.
+#[derive(Clone, Copy)]
+pub(super) struct Rest {
+    pub(super) start: Position,
+    /// Their encoded length.
+    pub(super) bytes: usize,
 }
 
 pub(super) struct Batch {
@@ -45,13 +77,20 @@ pub(super) struct Batch {
     /// The last that it may include.
     pub(super) revision: i64,
     pub(super) events: Vec<Bytes>,
-    /// The first event of the newest revision in `events`, and its place there.
-    newest: (Position, usize),
-    bytes: usize,
+    pub(super) rest: Option<Rest>,
+    /// Set if it continues a response. Then `revision` is fixed, and the batch may end at any event.
+    pub(super) is_continuation: bool,
+    /// The watcher's unread events before `searched`, according to the index.
+    runs: Runs,
+    searched: Position,
+    /// The revision of the last event.
+    newest_revision: i64,
+    /// The number and the encoded length of all events, including the rest.
+    count: usize,
+    encoded_bytes: usize,
     batch_bytes: usize,
-    allowances: Allowances,
-    allowance: Option<Allowance>,
-    allowed_bytes: usize,
+    memory: Arc<dyn StreamMemory>,
+    reserved_bytes: usize,
 }
 
 impl Batch {
@@ -60,67 +99,124 @@ impl Batch {
         rows: Range<Position>,
         revision: i64,
         config: &Config,
-        allowances: &Allowances,
+        memory: Arc<dyn StreamMemory>,
     ) -> Batch {
         Batch {
             wanted,
-            newest: (rows.start, 0),
+            searched: rows.start,
             rows,
             revision,
             events: Vec::new(),
-            bytes: 0,
+            rest: None,
+            is_continuation: false,
+            runs: Runs::new(),
+            newest_revision: 0,
+            count: 0,
+            encoded_bytes: 0,
             batch_bytes: config.batch_bytes,
-            allowances: allowances.clone(),
-            allowance: None,
-            allowed_bytes: FREE_BYTES,
+            memory,
+            reserved_bytes: FREE_BYTES,
         }
+    }
+
+    /// Goes on as far as it can without the disk.
+    pub(super) fn search(&mut self, cache: &Cache, index: &LogIndex) -> Step {
+        self.fill_from_cache(cache).unwrap_or_else(|| self.search_index(index))
     }
 
     /// Returns `None` if the rest must come from the log.
-    pub(super) fn fill_from_cache(&mut self, cache: &Cache) -> Option<End> {
+    fn fill_from_cache(&mut self, cache: &Cache) -> Option<Step> {
         let end = self.rows.end;
+        let mut misses = 0;
         for event in cache.since(self.rows.start)?.take_while(|event| event.position < end) {
-            if self.wanted.matches(&event.key, event.is_delete) {
-                self.rows.start = event.position;
-                if event.position.revision > self.revision {
-                    return Some(End::Whole);
+            if !self.wanted.matches(&event.key, event.is_delete) {
+                misses += 1;
+                if misses > CACHE_MISSES_MAX {
+                    return None;
                 }
-                if let Some(end) = self.push(event.event(self.has_prev_kv())?) {
-                    return Some(end);
-                }
+                continue;
             }
+
+            self.rows.start = event.position;
+            if event.position.revision > self.revision {
+                return Some(Step::Finish(End::Whole));
+            }
+            if let Some(step) = self.push(event.event(self.has_prev_kv())?) {
+                return Some(step);
+            }
+            self.rows.start = event.position.successor();
+            misses = 0;
         }
         self.rows.start = end;
-        Some(End::Whole)
+        Some(Step::Finish(End::Whole))
     }
 
-    /// Returns `None` if it needs another turn.
-    pub(super) fn fill_from_log(&mut self, reader: &Reader) -> Result<Option<End>> {
+    /// Passes over the rows that are no events of the watcher, and notes the next ones that are.
+    fn search_index(&mut self, index: &LogIndex) -> Step {
+        let end = self.rows.end.min(Position::first_of(self.revision + 1));
+        self.runs.clear();
+        while self.rows.start < end {
+            let Some(segment) = index.segment_at(self.rows.start) else {
+                // The client gets whole revisions now, and need not wait for the scan.
+                if self.count > 0 && self.may_end_here() {
+                    return self.end_here();
+                }
+                if self.rows.start.revision < index.removed_before {
+                    return Step::Finish(End::Compacted(index.compacted));
+                }
+                return Step::Search;
+            };
+            self.searched = segment.search(&self.wanted, self.rows.start..end, &mut self.runs);
+            if let Some(run) = self.runs.front() {
+                self.rows.start = *run.start();
+                return Step::Read;
+            }
+            self.rows.start = self.searched;
+        }
+        Step::Finish(End::Whole)
+    }
+
+    /// Reads the events that [`Batch::search`] has found, for one turn on a blocking thread.
+    pub(super) fn fill_from_log(&mut self, reader: &Reader) -> Result<Step> {
         if reader.state.revision < self.revision {
             return Err(WENT_BACK);
         }
         if self.rows.start.revision < reader.state.removing {
-            return Ok(Some(End::Compacted(reader.state.compacted)));
+            return Ok(Step::Finish(End::Compacted(reader.state.compacted)));
         }
-        let end = self.rows.end.min(Position::first_of(self.revision + 1));
-        let (mut read_bytes, mut early) = (0, None);
-        reader.changes(self.rows.start, |change| {
-            self.rows.start = change.position;
-            if change.position >= end {
-                return Ok(ControlFlow::Break(()));
-            } else if read_bytes >= READ_BATCHES * self.batch_bytes {
-                early = Some(None);
-            } else if self.wanted.matches(&change.kv.key, change.is_delete()) {
-                let event = reader.event(&change, self.has_prev_kv())?;
-                early = self.push(event.encode_to_vec().into()).map(Some);
+
+        let bytes_max = self.encoded_bytes + READ_BATCHES * self.batch_bytes;
+        for run in std::mem::take(&mut self.runs) {
+            let mut early = None;
+            if run.start() == run.end() {
+                early = self.push_change(reader, &reader.change_at(*run.start())?, bytes_max)?;
+            } else {
+                reader.changes(*run.start(), |change| {
+                    early = self.push_change(reader, &change, bytes_max)?;
+                    stop_if(early.is_some() || change.position >= *run.end())
+                })?;
             }
-            read_bytes += EVENT_BYTES + change.kv.encoded_len();
-            Ok(if early.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
-        })?;
-        Ok(early.unwrap_or_else(|| {
-            self.rows.start = Position::first_of(self.revision + 1);
-            Some(End::Whole)
-        }))
+            if let Some(step) = early {
+                return Ok(step);
+            }
+        }
+        self.rows.start = self.searched;
+        Ok(Step::Search)
+    }
+
+    /// Like [`Batch::push`]. It also ends the turn once the response has `bytes_max`.
+    fn push_change(
+        &mut self,
+        reader: &Reader,
+        change: &Change,
+        bytes_max: usize,
+    ) -> Result<Option<Step>> {
+        self.rows.start = change.position;
+        if self.encoded_bytes >= bytes_max {
+            return Ok(Some(Step::Search));
+        }
+        let event = reader.event(change, self.has_prev_kv())?;
+        Ok(self.push(event.encode_to_vec().into()))
     }
 
     /// Whether the event at the start of `rows` gets one. In etcd, those of the compacted revision have lost it, and
@@ -129,37 +225,78 @@ impl Batch {
         self.wanted.prev_kv && self.rows.start.revision > self.wanted.compacted
     }
 
-    /// Adds the event at the start of `rows`, or ends the batch.
-    fn push(&mut self, event: Bytes) -> Option<End> {
-        if self.rows.start.revision > self.newest.0.revision {
-            self.newest = (self.rows.start, self.events.len());
-        }
-        let (batches_max, end) = if self.wanted.fragments && !self.events.is_empty() {
-            (1, End::Fragment)
-        } else if self.newest.1 > 0 {
-            (RESPONSE_BATCHES, End::Whole)
-        } else {
-            (REVISION_BATCHES, End::TooLarge)
-        };
-        self.bytes += EVENT_BYTES + event.len();
-        let fits = self.bytes <= batches_max * self.batch_bytes;
-        if fits && self.is_allowed() {
+    /// Holds or measures the event at the start of `rows`. Returns a step if it has done neither.
+    fn push(&mut self, event: Bytes) -> Option<Step> {
+        let length = field_len(&event);
+        let memory_bytes =
+            HEADER_BYTES + self.encoded_bytes + length + EVENT_BYTES * (self.count + 1);
+        if self.rest.is_none() && self.try_reserve(memory_bytes) {
             self.events.push(event);
-            return None;
+        } else if self.events.is_empty() {
+            return Some(Step::Reserve(memory_bytes));
+        } else if self.is_continuation {
+            return Some(Step::Finish(End::Fragment));
+        } else if self.may_end_here() && !self.is_short_backlog() {
+            return Some(self.end_here());
+        } else if self.wanted.fragments {
+            // The client joins the fragments in memory, so they must not go on for the whole log.
+            let further = if self.is_short_backlog() { BACKLOG_EVENTS - self.count } else { 0 };
+            self.revision = self.revision.min(self.rows.start.revision + further as i64);
+            return Some(Step::Finish(End::Fragment));
+        } else if self.encoded_bytes + length > RESPONSE_BYTES_MAX {
+            return Some(Step::Finish(End::TooLarge));
+        } else {
+            self.rest.get_or_insert(Rest { start: self.rows.start, bytes: 0 }).bytes += length;
         }
-        if end == End::Whole {
-            self.events.truncate(self.newest.1);
-            (self.rows.start, self.revision) = (self.newest.0, self.newest.0.revision - 1);
-        }
-        Some(if end == End::TooLarge && fits { End::NoMemory } else { end })
+
+        self.newest_revision = self.rows.start.revision;
+        self.count += 1;
+        self.encoded_bytes += length;
+        None
     }
 
-    fn is_allowed(&mut self) -> bool {
-        if self.bytes <= self.allowed_bytes {
+    fn is_short_backlog(&self) -> bool {
+        self.count < BACKLOG_EVENTS
+            && self.encoded_bytes < BACKLOG_EVENTS * self.batch_bytes
+            && !self.memory.is_scarce()
+    }
+
+    /// Whether the response has only whole revisions if it ends before the start of `rows`.
+    fn may_end_here(&self) -> bool {
+        !self.is_continuation && self.rows.start.revision > self.newest_revision
+    }
+
+    fn end_here(&mut self) -> Step {
+        self.revision = self.rows.start.revision - 1;
+        Step::Finish(End::Whole)
+    }
+
+    /// Returns whether the batch may hold `bytes` in all.
+    fn try_reserve(&mut self, bytes: usize) -> bool {
+        let is_first = self.events.is_empty();
+        let held_bytes_max = self.batch_bytes / HELD_DIVISOR;
+        if !is_first && bytes > held_bytes_max {
+            return false;
+        }
+        if bytes <= self.reserved_bytes {
             return true;
         }
-        // In steps, because all of a store's calls share the budget's lock.
-        self.allowed_bytes = self.bytes + self.bytes / 4;
-        self.allowance.get_or_insert_with(&*self.allowances)(self.allowed_bytes)
+        if !is_first && self.memory.is_scarce() {
+            return false;
+        }
+
+        // In steps, because all of a store's watches share the budget's lock.
+        let wanted = if is_first { bytes } else { (2 * bytes).min(held_bytes_max) };
+        let is_reserved = self.memory.try_reserve_events(wanted);
+        if is_reserved {
+            self.reserved_bytes = wanted;
+        }
+        is_reserved
+    }
+
+    /// Waits for the memory that [`Step::Reserve`] names.
+    pub(super) async fn reserve(&mut self, bytes: usize) {
+        self.memory.reserve_events(bytes).await;
+        self.reserved_bytes = bytes;
     }
 }

@@ -2,17 +2,16 @@
 //! has no timer while the replica is well, and never wakes the region.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex};
-use std::task::{Poll, Waker};
+use std::task::Waker;
 
 use futures_channel::mpsc;
 use futures_util::StreamExt as _;
 
 use super::cache::Encoded;
 use super::group::Group;
-use super::{NO_REPLICA, WENT_BACK, pause};
+use super::{NO_REPLICA, WENT_BACK, pause, yield_now};
 use crate::host::{Consistency, Host, lock};
 use crate::reader::Reader;
 use crate::rows::Position;
@@ -109,15 +108,4 @@ fn read(reader: &Reader, next: Position, with_prev_kv: bool, bytes_max: usize) -
         Ok(ControlFlow::Continue(()))
     })?;
     Ok(rows)
-}
-
-fn yield_now() -> impl Future<Output = ()> {
-    let mut has_yielded = false;
-    poll_fn(move |task| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        task.waker().wake_by_ref();
-        Poll::Pending
-    })
 }

@@ -10,6 +10,7 @@ use skerry_proto::etcdserverpb::ResponseHeader;
 use skerry_raftstore::engine::KeyRange;
 
 use super::cache::{Cache, Encoded};
+use super::catch_up::LogIndex;
 use super::index::Index;
 use crate::Error;
 use crate::rows::Position;
@@ -35,7 +36,11 @@ pub(super) struct Wanted {
 
 impl Wanted {
     pub(super) fn matches(&self, key: &[u8], is_delete: bool) -> bool {
-        (if is_delete { self.deletes } else { self.puts }) && self.range.contains(key)
+        self.passes_filters(is_delete) && self.range.contains(key)
+    }
+
+    pub(super) fn passes_filters(&self, is_delete: bool) -> bool {
+        if is_delete { self.deletes } else { self.puts }
     }
 }
 
@@ -63,6 +68,8 @@ pub(super) struct Group {
     pub(super) header: ResponseHeader,
     /// Empty while all watchers are synced.
     pub(super) cache: Cache,
+    /// Finds the events that the cache lacks.
+    pub(super) log_index: LogIndex,
     /// The streams to wake when `next` has moved.
     pub(super) waiting: BTreeSet<StreamId>,
     streams: BTreeMap<StreamId, Shared>,
@@ -75,11 +82,12 @@ pub(super) struct Group {
 }
 
 impl Group {
-    pub(super) fn new(cache: Cache) -> Group {
+    pub(super) fn new(cache: Cache, log_index: LogIndex) -> Group {
         Group {
             next: Position::default(),
             header: ResponseHeader::default(),
             cache,
+            log_index,
             waiting: BTreeSet::new(),
             streams: BTreeMap::new(),
             watchers: BTreeMap::new(),
@@ -122,7 +130,10 @@ impl Group {
 
     /// Ends all streams.
     pub(super) fn fail(&mut self, error: &Error) {
-        for stream in self.streams.values_mut() {
+        // The next replica may have another log.
+        self.log_index.clear();
+        for (id, stream) in &mut self.streams {
+            self.log_index.cancel_request(*id);
             stream.error.get_or_insert_with(|| error.clone());
             stream.waker.take().into_iter().for_each(Waker::wake);
         }
@@ -153,6 +164,10 @@ impl Group {
     /// Adds a watcher. The replica has reached `revision`.
     pub(super) fn add(&mut self, id: WatcherId, wanted: Wanted, revision: i64, random: u64) {
         if self.watchers.is_empty() {
+            // Without watchers, `follow` has not checked that the replica's log still has what was indexed.
+            if revision < self.revision() {
+                self.log_index.clear();
+            }
             self.next = Position::first_of(revision + 1);
         }
         self.watchers_with_prev_kv += usize::from(wanted.prev_kv);
@@ -166,6 +181,9 @@ impl Group {
         let Watcher { wanted, .. } = self.watchers.remove(&id)?;
         self.watchers_with_prev_kv -= usize::from(wanted.prev_kv);
         self.index.remove(&wanted.range, id);
+        if self.stream(id.0).unsynced == 0 {
+            self.log_index.cancel_request(id.0);
+        }
         Some(wanted)
     }
 
@@ -174,7 +192,7 @@ impl Group {
         let (mut ids, position) = (Vec::new(), event.position);
         self.index.find(&event.key, &mut |id| ids.push(id));
         for id in &ids {
-            self.extend(*id, position..Position { ordinal: position.ordinal + 1, ..position });
+            self.extend(*id, position..position.successor());
         }
         if !self.unsynced.is_empty() {
             self.cache.push(event);
@@ -194,7 +212,14 @@ impl Group {
     pub(super) fn advance(&mut self, next: Position) -> Vec<Waker> {
         self.next = next;
         let waiting = std::mem::take(&mut self.waiting);
-        waiting.into_iter().filter_map(|stream| self.stream(stream).waker.take()).collect()
+        self.take_wakers(waiting)
+    }
+
+    pub(super) fn take_wakers(
+        &mut self,
+        streams: impl IntoIterator<Item = StreamId>,
+    ) -> Vec<Waker> {
+        streams.into_iter().filter_map(|stream| self.stream(stream).waker.take()).collect()
     }
 
     fn extend(&mut self, id: WatcherId, rows: Range<Position>) {

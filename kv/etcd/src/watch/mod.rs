@@ -5,6 +5,7 @@
 //! 3. The tenant's `group` finds the event's watchers in an `index`. It notes which part of the log each has yet to
 //!    get, and keeps the event in a `cache` of bounded size.
 //! 4. A `stream` builds a response (`batch`) only when it is polled: from the cache, or else from the log itself.
+//! 5. Watchers that are behind the cache share one scan (`catch_up`), which finds the rows that each must read.
 //!
 //! So a slow client holds no queue, and elections and snapshots need no code here.
 //!
@@ -19,16 +20,21 @@
 
 mod batch;
 mod cache;
+mod catch_up;
 mod follow;
 mod group;
 mod index;
+mod output;
+mod segment;
 mod stream;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
+use std::future::poll_fn;
 use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 
 use futures_channel::mpsc;
 use futures_util::future::BoxFuture;
@@ -36,16 +42,22 @@ use futures_util::stream::{BoxStream, try_unfold};
 use skerry_proto::etcdserverpb::{WatchRequest, WatchResponse};
 
 use self::cache::Cache;
+use self::catch_up::LogIndex;
 use self::group::{Group, StreamId};
+pub use self::output::{Part, StreamMemory, Unlimited};
 use self::stream::Stream;
 use crate::error::UNAVAILABLE;
-use crate::host::{Allowance, Host, lock};
+use crate::host::{Host, lock};
 use crate::{Error, Result, TenantId};
 
-/// Clients resume their watches after these two.
+/// Clients resume their watches after these errors.
 const NO_REPLICA: Error =
     Error::new(UNAVAILABLE, "skerry: this store no longer has a replica of the etcd tenant");
 const WENT_BACK: Error = Error::new(UNAVAILABLE, "skerry: the replica's revision has gone back");
+const PART_COMPACTED: Error = Error::new(
+    UNAVAILABLE,
+    "skerry: compaction has overtaken a watch response that was being sent",
+);
 
 /// The watches of all tenants on one store.
 pub struct Watches {
@@ -62,9 +74,6 @@ struct Watched {
     notices: mpsc::Sender<()>,
 }
 
-/// Returns a new allowance. A stream keeps one for its watchers, and takes another while it builds a large response.
-pub type Allowances = Arc<dyn Fn() -> Allowance + Send + Sync>;
-
 impl Watches {
     pub fn new(host: Arc<Host>) -> Arc<Watches> {
         Arc::new(Watches { host, groups: Mutex::default(), cached_bytes: Arc::default() })
@@ -78,15 +87,29 @@ impl Watches {
     }
 
     /// Returns the responses to `requests`. As in etcd, they go on after the last request, and end only with an error.
+    pub fn open_in_parts(
+        self: &Arc<Self>,
+        tenant: TenantId,
+        memory: Arc<dyn StreamMemory>,
+        requests: BoxStream<'static, Result<WatchRequest>>,
+    ) -> BoxStream<'static, Result<Part>> {
+        let stream = Box::new(Stream::new(self.clone(), tenant, memory, requests));
+        Box::pin(try_unfold(stream, |mut stream| async {
+            Ok(Some((stream.next().await?, stream)))
+        }))
+    }
+
+    /// Like [`Watches::open_in_parts`], but joins the parts, outside `memory`. So the size of a response is bounded only
+    /// if its watcher asks for fragments.
     pub fn open(
         self: &Arc<Self>,
         tenant: TenantId,
-        allowances: Allowances,
+        memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
     ) -> BoxStream<'static, Result<WatchResponse>> {
-        let stream = Box::new(Stream::new(self.clone(), tenant, allowances, requests));
-        Box::pin(try_unfold(stream, |mut stream| async {
-            Ok(Some((stream.next().await?, stream)))
+        let parts = self.open_in_parts(tenant, memory, requests);
+        Box::pin(try_unfold(parts, |mut parts| async {
+            Ok(output::join_parts(&mut parts).await?.map(|response| (response, parts)))
         }))
     }
 
@@ -97,19 +120,28 @@ impl Watches {
     }
 
     fn join(&self, tenant: TenantId) -> (Arc<Mutex<Group>>, StreamId) {
-        let (mut groups, mut task) = (lock(&self.groups), None);
+        let mut groups = lock(&self.groups);
+        let mut tasks: Vec<BoxFuture<'static, ()>> = Vec::new();
         let watched = groups.entry(tenant).or_insert_with(|| {
+            let (notices, noticed) = mpsc::channel(0);
+            let (requests, requested) = mpsc::channel(0);
             let cache = Cache::new(&self.host.config, self.cached_bytes.clone());
-            let (group, (notices, noticed)) =
-                (Arc::new(Mutex::new(Group::new(cache))), mpsc::channel(0));
-            task = Some(Box::pin(follow::run(self.host.clone(), tenant, group.clone(), noticed)));
+            let log_index = LogIndex::new(self.host.config, self.cached_bytes.clone(), requests);
+            let group = Arc::new(Mutex::new(Group::new(cache, log_index)));
+            tasks.push(Box::pin(follow::run(self.host.clone(), tenant, group.clone(), noticed)));
+            tasks.push(Box::pin(catch_up::run(
+                self.host.clone(),
+                tenant,
+                group.clone(),
+                requested,
+            )));
             Watched { group, streams: 0, notices }
         });
         watched.streams += 1;
         let group = watched.group.clone();
         // `notify` must not wait for a group.
         drop(groups);
-        task.into_iter().for_each(|task| self.host.runtime.spawn(task));
+        tasks.into_iter().for_each(|task| self.host.runtime.spawn(task));
         let id = lock(&group).add_stream();
         (group, id)
     }
@@ -119,12 +151,26 @@ impl Watches {
         let watched = groups.get_mut(&tenant).expect("the stream has joined");
         watched.streams -= 1;
         if watched.streams == 0 {
+            let group = watched.group.clone();
             groups.remove(&tenant);
+            drop(groups);
+            lock(&group).log_index.close();
         }
     }
 }
 
-/// Waits between attempts, while a replica installs a snapshot or memory is short.
+/// Waits between attempts, while a replica installs a snapshot.
 fn pause(host: &Host) -> BoxFuture<'static, ()> {
     host.runtime.sleep(host.config.election_timeout / 10)
+}
+
+fn yield_now() -> impl Future<Output = ()> {
+    let mut has_yielded = false;
+    poll_fn(move |task| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        task.waker().wake_by_ref();
+        Poll::Pending
+    })
 }

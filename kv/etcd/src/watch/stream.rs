@@ -13,10 +13,11 @@ use skerry_proto::etcdserverpb::watch_create_request::FilterType;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
 use skerry_proto::etcdserverpb::{ResponseHeader, WatchCreateRequest, WatchRequest, WatchResponse};
 
-use super::batch::{Batch, End, FREE_BYTES, REVISION_BATCHES};
+use super::batch::{Batch, End, FREE_BYTES, RESPONSE_BYTES_MAX, Step};
 use super::group::{Group, StreamId, Wanted};
-use super::{Allowances, NO_REPLICA, Watches, pause};
-use crate::host::{Allowance, Consistency, Lane, lock};
+use super::output::{Part, StreamMemory, field_len};
+use super::{NO_REPLICA, PART_COMPACTED, Watches, pause, yield_now};
+use crate::host::{Consistency, Lane, lock};
 use crate::planted::planted;
 use crate::reader::{Reader, key_range};
 use crate::rows::{Position, State};
@@ -28,12 +29,12 @@ const NO_ID: i64 = -1;
 pub(super) const WATCHERS_MAX: usize = if cfg!(test) { 300 } else { 1 << 18 };
 /// The memory of a watcher, besides its keys.
 const WATCHER_BYTES: usize = 640;
-/// Of all watchers of a stream. The allowance is no such limit: a store's budget grants one reservation of any size.
+/// Of all watchers of a stream.
 const WATCHERS_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
 /// As in etcd, each revision has a response of its own until a stream is this many responses behind.
 const BEHIND_MAX: i64 = 128;
-/// From then on, a response covers up to this many.
-const REVISIONS_MAX: i64 = 1024;
+/// The stream lets other tasks run after this many steps without a response.
+const STEPS_PER_TURN: usize = 256;
 const PROGRESS_INTERVAL_DEFAULT_MS: u64 = 600_000;
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
 
@@ -42,15 +43,13 @@ pub(super) struct Stream {
     tenant: TenantId,
     group: Arc<Mutex<Group>>,
     id: StreamId,
-    allowances: Allowances,
+    memory: Arc<dyn StreamMemory>,
     requests: Fuse<BoxStream<'static, Result<WatchRequest>>>,
     next_watch_id: i64,
     watchers_bytes: usize,
-    allowance: Allowance,
     /// Comes before all other work.
     due: Option<Box<Work>>,
-    /// The watcher and the revision of a response in fragments. Clients take nothing else until its end.
-    fragmented: Option<(i64, i64)>,
+    unfinished: Option<Unfinished>,
     /// The revision that will answer a progress request. Later events wait, so that all watchers meet there.
     progress: Option<i64>,
     /// Runs once a watcher has asked for progress notifications.
@@ -61,11 +60,19 @@ pub(super) struct Stream {
     turn: u8,
 }
 
+/// A response whose further fragments or parts are due. Clients take nothing else until its end.
+#[derive(Clone, Copy)]
+struct Unfinished {
+    watch_id: i64,
+    revision: i64,
+    /// The encoded length of its further parts. `None` for fragments, each of which is a message of its own.
+    remaining_bytes: Option<usize>,
+}
+
 enum Work {
     Request(Option<RequestUnion>),
-    Read(i64, Box<Batch>),
-    Respond(WatchResponse),
-    Pause,
+    Continue(i64, Box<Batch>, Step),
+    Respond(Part),
     Nothing,
 }
 
@@ -73,7 +80,7 @@ impl Stream {
     pub(super) fn new(
         watches: Arc<Watches>,
         tenant: TenantId,
-        allowances: Allowances,
+        memory: Arc<dyn StreamMemory>,
         requests: BoxStream<'static, Result<WatchRequest>>,
     ) -> Stream {
         let (group, id) = watches.join(tenant);
@@ -85,10 +92,9 @@ impl Stream {
             requests: requests.fuse(),
             next_watch_id: 0,
             watchers_bytes: 0,
-            allowance: allowances(),
             due: None,
-            allowances,
-            fragmented: None,
+            memory,
+            unfinished: None,
             progress: None,
             timer: None,
             notifying: None,
@@ -96,17 +102,24 @@ impl Stream {
         }
     }
 
-    pub(super) async fn next(&mut self) -> Result<WatchResponse> {
+    pub(super) async fn next(&mut self) -> Result<Part> {
         let mut work = self.due.take().map_or(Work::Nothing, |work| *work);
         loop {
-            // Boxed, so that an idle stream needs no space for these steps.
-            work = match work {
-                Work::Nothing => poll_fn(|task| self.poll_work(task)).await?,
-                Work::Respond(response) => return Ok(response),
-                Work::Request(request) => self.handle(request).boxed().await?,
-                Work::Read(id, batch) => self.read(id, batch).boxed().await?,
-                Work::Pause => pause(&self.watches.host).map(|()| Work::Nothing).await,
-            };
+            for _ in 0..STEPS_PER_TURN {
+                // Boxed, so that an idle stream needs no space for these steps.
+                work = match work {
+                    Work::Nothing => {
+                        self.memory.try_reserve_events(0);
+                        poll_fn(|task| self.poll_work(task)).await?
+                    }
+                    Work::Respond(part) => return Ok(part),
+                    Work::Request(request) => self.handle(request).boxed().await?,
+                    Work::Continue(id, batch, step) => {
+                        self.advance(id, batch, step).boxed().await?
+                    }
+                };
+            }
+            yield_now().await;
         }
     }
 
@@ -116,7 +129,7 @@ impl Stream {
             self.notifying.get_or_insert(i64::MIN);
             self.start_timer();
         }
-        let is_requests_turn = self.turn.is_multiple_of(16) && self.fragmented.is_none();
+        let is_requests_turn = self.turn.is_multiple_of(16) && self.unfinished.is_none();
         if is_requests_turn && let Poll::Ready(work) = self.poll_request(task) {
             return Poll::Ready(work);
         }
@@ -126,7 +139,7 @@ impl Stream {
             return Poll::Ready(Err(error));
         }
         if let Some(work) = self.choose(&mut group) {
-            return Poll::Ready(Ok(work));
+            return Poll::Ready(work);
         }
         let shared = group.stream(self.id);
         shared.waker = Some(task.waker().clone());
@@ -145,30 +158,35 @@ impl Stream {
     }
 
     /// Returns the work for the next events or progress, if any are due.
-    fn choose(&mut self, group: &mut Group) -> Option<Work> {
-        if let Some((id, revision)) = self.fragmented {
-            return Some(self.collect(group, id, revision));
+    fn choose(&mut self, group: &mut Group) -> Option<Result<Work>> {
+        if let Some(Unfinished { watch_id, revision, .. }) = self.unfinished {
+            return self.collect(group, watch_id, revision);
         }
         let revision = group.revision().min(self.progress.unwrap_or(i64::MAX));
         if let Some(id) = self.next_to_notify(group, revision) {
-            return Some(Work::Respond(response(group, id, revision)));
+            return Some(Ok(Work::Respond(response(group, id, revision).into())));
         }
-        // A watcher far in the past must not hold up the others.
-        let cached = group.cache.start().filter(|_| self.turn % 2 == 1);
-        let unsynced = cached
-            .and_then(|start| group.first_unsynced(self.id, start.revision..=revision))
-            .or_else(|| group.first_unsynced(self.id, 0..=revision));
-        planted!(ProgressOvertakesEvents if self.progress == Some(revision), let unsynced = None);
-        if let Some(id) = unsynced {
-            return Some(self.collect(group, id, revision));
+
+        let oldest = group.first_unsynced(self.id, 0..=revision);
+        planted!(ProgressOvertakesEvents if self.progress == Some(revision), let oldest = None);
+        if oldest.is_some() {
+            // A watcher far in the past must not hold up the others, neither with its events nor while it awaits a scan.
+            let cache_start = group.cache.start();
+            let cached = cache_start
+                .and_then(|start| group.first_unsynced(self.id, start.revision..=revision));
+            let order = if self.turn % 2 == 1 { [cached, oldest] } else { [oldest, cached] };
+            return order.into_iter().flatten().find_map(|id| self.collect(group, id, revision));
         }
+
         self.progress.take_if(|progress| *progress == revision)?;
         // As in etcd, there is no answer without a watcher, or while one starts in the future.
         let watchers = group.watchers_from((self.id, i64::MIN));
-        Some(match watchers.map(|(_, watcher)| watcher.wanted.progress_min).max() {
-            Some(least) if least <= revision => Work::Respond(response(group, NO_ID, revision)),
+        Some(Ok(match watchers.map(|(_, watcher)| watcher.wanted.progress_min).max() {
+            Some(least) if least <= revision => {
+                Work::Respond(response(group, NO_ID, revision).into())
+            }
             _ => Work::Nothing,
-        })
+        }))
     }
 
     fn next_to_notify(&mut self, group: &mut Group, revision: i64) -> Option<i64> {
@@ -195,73 +213,153 @@ impl Stream {
         self.timer = Some(host.runtime.sleep(Duration::from_millis(interval_ms + jitter_ms)));
     }
 
-    /// Begins a response with events of an unsynced watcher, up to `revision` at most.
-    fn collect(&mut self, group: &mut Group, id: i64, revision: i64) -> Work {
+    /// Begins a response with events of an unsynced watcher, up to `revision` at most. Returns `None` if the watcher
+    /// waits for a scan, and the stream is free for other work.
+    fn collect(&mut self, group: &mut Group, id: i64, revision: i64) -> Option<Result<Work>> {
         let unsynced = group.stream(self.id).unsynced as i64;
         let watcher = group.watcher((self.id, id)).expect("only this stream removes it");
         let rows = watcher.unsent.clone().expect("only this stream consumes them");
         let first = rows.start.revision;
         let keeps_up = unsynced * (revision - first).min(BEHIND_MAX) < BEHIND_MAX
             && group.cache.start().is_some_and(|start| start <= rows.start)
-            && self.fragmented.is_none();
-        let revision = if keeps_up { first } else { revision.min(first + REVISIONS_MAX - 1) };
+            && self.unfinished.is_none();
+        let revision = if keeps_up { first } else { revision };
+
+        let start = rows.start;
         let config = &self.watches.host.config;
         let mut batch =
-            Batch::new(watcher.wanted.clone(), rows, revision, config, &self.allowances);
-        match batch.fill_from_cache(&group.cache) {
-            Some(end) => self.finish(group, id, batch, end),
-            None => Work::Read(id, Box::new(batch)),
+            Batch::new(watcher.wanted.clone(), rows, revision, config, self.memory.clone());
+        batch.is_continuation = self.unfinished.is_some();
+        match batch.search(&group.cache, &group.log_index) {
+            Step::Finish(end) => Some(self.finish(group, id, batch, end)),
+            Step::Search if batch.events.is_empty() && !batch.is_continuation => {
+                if batch.rows.start == start {
+                    group.log_index.request(self.id, start);
+                    return None;
+                }
+                // The stream's other watchers use the same segments first, which the next scan may evict.
+                group.consume((self.id, id), batch.rows.start, false);
+                Some(Ok(Work::Nothing))
+            }
+            step => Some(Ok(Work::Continue(id, Box::new(batch), step))),
         }
+    }
+
+    /// Takes one step of a batch that could not be finished at once.
+    async fn advance(&mut self, id: i64, mut batch: Box<Batch>, step: Step) -> Result<Work> {
+        match step {
+            Step::Finish(end) => {
+                planted!(WatcherRejoinsLate if end == End::Whole, let batch = {
+                    let mut batch = batch;
+                    batch.rows.start = Position::first_of(batch.revision + 2);
+                    batch
+                });
+                self.finish(&mut lock(&self.group.clone()), id, *batch, end)
+            }
+            Step::Read => self.read(id, batch).await,
+            Step::Reserve(bytes) => {
+                batch.reserve(bytes).await;
+                Ok(Work::Continue(id, batch, Step::Search))
+            }
+            Step::Search => {
+                let step = poll_fn(|task| self.poll_search(&mut batch, task)).await?;
+                Ok(Work::Continue(id, batch, step))
+            }
+        }
+    }
+
+    /// Waits until the index has the next rows of a batch.
+    fn poll_search(&mut self, batch: &mut Batch, task: &Context<'_>) -> Poll<Result<Step>> {
+        let mut group = lock(&self.group);
+        if let Some(error) = group.stream(self.id).error.take() {
+            return Poll::Ready(Err(error));
+        }
+        let step = batch.search(&group.cache, &group.log_index);
+        if step != Step::Search {
+            return Poll::Ready(Ok(step));
+        }
+        group.log_index.request(self.id, batch.rows.start);
+        group.stream(self.id).waker = Some(task.waker().clone());
+        Poll::Pending
     }
 
     /// Continues a batch from the log, for one turn on a blocking thread.
     async fn read(&mut self, id: i64, mut batch: Box<Batch>) -> Result<Work> {
         let (host, tenant) = (&self.watches.host, self.tenant);
         let view = match host.replicas.view(tenant, Consistency::Serializable).await {
-            Err(error) if error == Error::REFUSED => return Ok(Work::Pause),
+            Err(error) if error == Error::REFUSED => {
+                // A snapshot may take minutes, so the batch gives up its memory and starts over.
+                pause(host).await;
+                return Ok(Work::Nothing);
+            }
             view => view?,
         };
-        let reading = host.read_blocking(tenant, Lane::Scans, move || {
+        let reading = host.read_blocking(tenant, Lane::CatchUp, move || {
             let reader = Reader::new(view.view, tenant)?;
             reader.check_open(None)?;
-            Ok((batch.fill_from_log(&reader)?, batch))
+            let step = batch.fill_from_log(&reader)?;
+            Ok(Work::Continue(id, batch, step))
         });
-        let (end, batch) = reading.await?;
-        let Some(end) = end else { return Ok(Work::Read(id, batch)) };
-        planted!(WatcherRejoinsLate if end == End::Whole, let batch = {
-            let mut batch = batch;
-            batch.rows.start = Position::first_of(batch.revision + 2);
-            batch
-        });
-        Ok(self.finish(&mut lock(&self.group.clone()), id, *batch, end))
+        reading.await
     }
 
-    fn finish(&mut self, group: &mut Group, id: i64, batch: Batch, end: End) -> Work {
-        let mut response = response(group, id, batch.revision);
-        match end {
-            End::NoMemory => return Work::Pause,
-            End::Whole | End::Fragment => {
-                group.consume((self.id, id), batch.rows.start, !batch.events.is_empty());
-                (response.events, response.fragment) = (batch.events, end == End::Fragment);
-            }
-            End::Compacted(revision) => response = compacted(group, id, revision),
-            End::TooLarge => {
-                let (revision, config) = (batch.rows.start.revision, &self.watches.host.config);
-                response = self::response(group, id, revision - 1);
-                response.canceled = true;
-                response.cancel_reason = format!(
-                    "skerry: the events of revision {revision} take over {} bytes: watch with `fragment`",
-                    REVISION_BATCHES * config.batch_bytes
-                );
-            }
+    fn finish(&mut self, group: &mut Group, id: i64, batch: Batch, end: End) -> Result<Work> {
+        if let Some(Unfinished { remaining_bytes: Some(announced), .. }) = self.unfinished.take() {
+            return self.finish_later_part(group, id, batch, end, announced);
         }
-        self.fragmented = response.fragment.then_some((id, batch.revision));
-        if response.canceled {
+
+        let cancellation = match end {
+            End::Whole | End::Fragment => None,
+            End::Compacted(revision) => Some(compacted(group, id, revision)),
+            End::TooLarge => Some(too_large(group, id, batch.rows.start.revision)),
+        };
+        if let Some(response) = cancellation {
             self.remove(group, id);
-        } else if response.events.is_empty() {
-            return Work::Nothing;
+            return Ok(Work::Respond(response.into()));
         }
-        Work::Respond(response)
+
+        let Batch { rows, revision, events, rest, .. } = batch;
+        group.consume(
+            (self.id, id),
+            rest.map_or(rows.start, |rest| rest.start),
+            !events.is_empty(),
+        );
+        if events.is_empty() {
+            return Ok(Work::Nothing);
+        }
+
+        let fragment = end == End::Fragment;
+        let remaining_bytes = rest.map(|rest| rest.bytes);
+        if fragment || rest.is_some() {
+            self.unfinished = Some(Unfinished { watch_id: id, revision, remaining_bytes });
+        }
+        let response = WatchResponse { events, fragment, ..response(group, id, revision) };
+        Ok(Work::Respond(Part { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
+    }
+
+    /// Continues a response of which `announced` bytes are missing.
+    fn finish_later_part(
+        &mut self,
+        group: &mut Group,
+        id: i64,
+        Batch { rows, revision, events, .. }: Batch,
+        end: End,
+        announced: usize,
+    ) -> Result<Work> {
+        // Compaction may have removed events, or their `prev_kv`, since they were measured. The message cannot be
+        // completed then, and the client must drop it.
+        let remaining_bytes = announced.checked_sub(events.iter().map(field_len).sum());
+        match (end, remaining_bytes) {
+            (End::Whole, Some(0)) => {}
+            (End::Fragment, Some(1..)) => {
+                self.unfinished = Some(Unfinished { watch_id: id, revision, remaining_bytes });
+            }
+            _ => return Err(PART_COMPACTED),
+        }
+
+        group.consume((self.id, id), rows.start, true);
+        let response = WatchResponse { events, ..WatchResponse::default() };
+        Ok(Work::Respond(Part { response, remaining_bytes: remaining_bytes.unwrap_or(0) }))
     }
 
     async fn handle(&mut self, request: Option<RequestUnion>) -> Result<Work> {
@@ -272,18 +370,18 @@ impl Stream {
                 let created = self.create(&mut lock(&group), &request, &state);
                 // The group's task ignores notices while there are no watchers.
                 self.watches.notify(self.tenant);
-                Work::Respond(WatchResponse {
+                Work::Respond(Part::from(WatchResponse {
                     created: true,
                     canceled: created.is_err(),
                     cancel_reason: created.err().unwrap_or_default().into(),
                     ..response(&lock(&group), created.unwrap_or(NO_ID), state.revision)
-                })
+                }))
             }
             Some(RequestUnion::CancelRequest(request)) => {
                 let mut group = lock(&group);
                 let response = response(&group, request.watch_id, group.revision());
                 match self.remove(&mut group, request.watch_id) {
-                    true => Work::Respond(WatchResponse { canceled: true, ..response }),
+                    true => Work::Respond(WatchResponse { canceled: true, ..response }.into()),
                     false => Work::Nothing,
                 }
             }
@@ -333,7 +431,9 @@ impl Stream {
             return Err("mvcc: duplicate watch ID provided on the WatchStream");
         } else if group.len() >= WATCHERS_MAX {
             return Err("skerry: this etcd tenant has too many watchers on this store");
-        } else if bytes > WATCHERS_BYTES_MAX || bytes > FREE_BYTES && !(self.allowance)(bytes) {
+        } else if bytes > WATCHERS_BYTES_MAX
+            || bytes > FREE_BYTES && !self.memory.try_reserve_watchers(bytes)
+        {
             return Err(
                 "skerry: no memory for one more watcher: this client has used up its share",
             );
@@ -346,7 +446,7 @@ impl Stream {
             self.next_watch_id = id + 1;
         }
         if wanted.start.revision < state.compacted {
-            self.due = Some(Box::new(Work::Respond(compacted(group, id, state.compacted))));
+            self.due = Some(Box::new(Work::Respond(compacted(group, id, state.compacted).into())));
             return Ok(id);
         }
         if wanted.progress && self.timer.is_none() {
@@ -362,7 +462,7 @@ impl Stream {
     fn remove(&mut self, group: &mut Group, id: i64) -> bool {
         let Some(wanted) = group.remove((self.id, id)) else { return false };
         self.watchers_bytes -= memory_of(&wanted);
-        (self.allowance)(self.watchers_bytes);
+        self.memory.try_reserve_watchers(self.watchers_bytes);
         true
     }
 }
@@ -405,4 +505,12 @@ fn response(group: &Group, watch_id: i64, revision: i64) -> WatchResponse {
 /// Its header has no revision, as in etcd.
 fn compacted(group: &Group, id: i64, compact_revision: i64) -> WatchResponse {
     WatchResponse { canceled: true, compact_revision, ..response(group, id, 0) }
+}
+
+/// Its header has no revision either: the watcher may lack events from before `revision`.
+fn too_large(group: &Group, id: i64, revision: i64) -> WatchResponse {
+    let cancel_reason = format!(
+        "skerry: the events of revision {revision} take over {RESPONSE_BYTES_MAX} bytes: watch with `fragment`"
+    );
+    WatchResponse { canceled: true, cancel_reason, ..response(group, id, 0) }
 }

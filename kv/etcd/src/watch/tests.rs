@@ -1,12 +1,15 @@
 //! Watches on one store. A response is shown as `id@revision`, its flags and its events.
 
+mod catch_up;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_channel::mpsc;
-use futures_util::stream::BoxStream;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _};
 use prost::Message as _;
 use skerry_base::random::Rng;
@@ -16,11 +19,11 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, Engine as _, KeyRange, 
 
 use super::index::Index;
 use super::stream::WATCHERS_MAX;
-use super::{NO_REPLICA, WENT_BACK, Watches};
+use super::{NO_REPLICA, PART_COMPACTED, StreamMemory, Unlimited, WENT_BACK, Watches};
 use crate::reader::key_range;
 use crate::rows::{CONTINUE, Position};
 use crate::tests::fixture::{Fixture, TENANT, put};
-use crate::{Error, Request, Result};
+use crate::{Error, Host, Request, Result};
 
 const NOTHING: [&str; 0] = [];
 const SECOND: Duration = Duration::from_secs(1);
@@ -32,9 +35,40 @@ struct Client<'a> {
     allowed_bytes: Arc<AtomicUsize>,
 }
 
+/// Grants any reservation up to a size.
+struct Limited {
+    bytes_max: Arc<AtomicUsize>,
+    host: Arc<Host>,
+}
+
+impl StreamMemory for Limited {
+    fn try_reserve_watchers(&self, bytes: usize) -> bool {
+        self.try_reserve_events(bytes)
+    }
+
+    fn try_reserve_events(&self, bytes: usize) -> bool {
+        bytes <= self.bytes_max.load(Relaxed)
+    }
+
+    fn reserve_events(&self, bytes: usize) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            while !self.try_reserve_events(bytes) {
+                super::pause(&self.host).await;
+            }
+        })
+    }
+
+    fn is_scarce(&self) -> bool {
+        !self.try_reserve_events(1 << 20)
+    }
+}
+
 impl Fixture {
     pub(crate) fn watched() -> (Fixture, Arc<Watches>) {
-        let fixture = Fixture::new();
+        Fixture::watch(Fixture::new())
+    }
+
+    fn watch(fixture: Fixture) -> (Fixture, Arc<Watches>) {
         let watches = Watches::new(fixture.etcd.host.clone());
         let notified = watches.clone();
         fixture.world().on_apply = Some(Arc::new(move || notified.notify(TENANT)));
@@ -50,9 +84,8 @@ impl Fixture {
     fn client(&self, watches: &Arc<Watches>) -> Client<'_> {
         let ((requests, received), allowed_bytes) =
             (mpsc::channel(1_000), Arc::new(AtomicUsize::new(usize::MAX)));
-        let limit = allowed_bytes.clone();
-        let allowance = Arc::new(move |bytes| bytes <= limit.load(Relaxed));
-        let responses = watches.open(TENANT, Arc::new(move || allowance.clone()), received.boxed());
+        let memory = Limited { bytes_max: allowed_bytes.clone(), host: self.etcd.host.clone() };
+        let responses = watches.open(TENANT, Arc::new(memory), received.boxed());
         Client { fixture: self, requests, responses, allowed_bytes }
     }
 
@@ -230,7 +263,7 @@ fn compaction_cancels_new_watchers_at_once_and_others_only_when_their_events_are
         fixture.client(&watches).create(all_from(30)).create(all_from(31)).read(),
         ["0@31 created", "0@0 canceled compacted=31", "1@31 created", "1@31 k29=vvvv"]
     );
-    assert_eq!(slow.read()[..2], ["0@26 25 events", "0@27 k25=vvvv"]);
+    assert_eq!(slow.read()[..3], ["0@13 12 events", "0@25 12 events", "0@26 k24=vvvv"]);
     fixture.wait(5 * SECOND);
     assert_eq!(slower.read(), ["0@0 canceled compacted=31"]);
     assert_eq!(quiet.progress().read(), ["-1@31"]);
@@ -260,7 +293,7 @@ fn only_the_events_of_the_compacted_revision_lack_prev_kv() {
 }
 
 #[test]
-fn a_huge_revision_needs_fragments_and_nothing_comes_between_them() {
+fn a_huge_revision_comes_whole_or_in_fragments_and_nothing_comes_between_them() {
     let (fixture, watches) = Fixture::watched();
     fixture.set_many(200, 3_000);
     let [mut whole, mut parts] = [(); 2].map(|()| fixture.client(&watches));
@@ -268,12 +301,41 @@ fn a_huge_revision_needs_fragments_and_nothing_comes_between_them() {
     whole.create(all_from(0)).create(request.clone()).read();
     parts.create(Create { fragment: true, ..request }).read();
     fixture.delete(all_from(0));
-    let canceled = "1@201 canceled skerry: the events of revision 202 take over 524288 bytes: watch with `fragment`";
-    assert_eq!(whole.read(), ["0@202 200 events", canceled]);
-    assert_eq!(show(parts.take(1).remove(0)), "0@202 fragment k0-(vvvv) k1-(vvvv)");
+    assert_eq!(whole.read(), ["0@202 200 events", "1@202 200 events"]);
+    assert_eq!(show(parts.take(1).remove(0)), "0@202 fragment k0-(vvvv)");
     let rest = parts.cancel(0).read();
-    assert!(rest[..98].iter().all(|it| it.starts_with("0@202 fragment ")));
-    assert_eq!(rest[98..], ["0@202 k98-(vvvv) k99-(vvvv)", "0@202 canceled"]);
+    assert!(rest[..198].iter().all(|it| it.starts_with("0@202 fragment ")));
+    assert_eq!(rest[198..], ["0@202 k99-(vvvv)", "0@202 canceled"]);
+
+    // Beyond the largest message.
+    fixture.set_many(400, 3_000);
+    whole.cancel(0).read();
+    fixture.delete(all_from(0));
+    let canceled = "1@0 canceled skerry: the events of revision 603 take over 1048576 bytes: watch with `fragment`";
+    assert_eq!(whole.read(), [canceled]);
+}
+
+#[test]
+fn a_huge_response_is_read_as_it_is_sent_and_never_completed_wrongly() {
+    // The first compaction removes only the `prev_kv` of the events, and the second the events too.
+    for compacted in [202, 203] {
+        let (fixture, watches) = Fixture::watched();
+        fixture.set_many(200, 3_000);
+        fixture.delete(all_from(0));
+        fixture.set("a", "");
+        let create = RequestUnion::CreateRequest(Create { prev_kv: true, ..all_from(202) });
+        let requests = stream::iter([Ok(WatchRequest { request_union: Some(create) })]);
+        let mut parts =
+            watches.open_in_parts(TENANT, Arc::new(Unlimited), requests.boxed()).skip(1);
+
+        let first = fixture.run(parts.next()).unwrap().unwrap();
+        assert!(first.response.encoded_len() < 4_000 && first.remaining_bytes > 199 * 3_000);
+
+        fixture.compact(compacted, true);
+        let rest = fixture.run(parts.collect::<Vec<_>>());
+        assert!(rest.iter().flatten().all(|part| part.remaining_bytes > 0));
+        assert_eq!(rest.last().unwrap().as_ref().err(), Some(&PART_COMPACTED));
+    }
 }
 
 #[test]
@@ -286,9 +348,9 @@ fn a_watcher_far_behind_gets_bounded_responses_and_holds_up_no_other() {
     fixture.set("a", "");
     let mut responses = client.read();
     responses[..2].sort();
-    assert_eq!(responses[..3], ["0@3102 a=", "1@1025 1024 events", "1@2049 1024 events"]);
+    assert_eq!(responses[..3], ["0@3102 a=", "1@13 12 events", "1@25 12 events"]);
     fixture.set_many(200, 0);
-    assert_eq!(client.read(), ["1@3302 200 events"]);
+    assert_eq!(client.read()[0], "1@3114 12 events");
 }
 
 #[test]
@@ -301,7 +363,7 @@ fn responses_wait_for_memory_and_watchers_are_refused() {
     assert_eq!(client.create(all_from(1)).read(), ["0@4 created"]);
     client.allowed_bytes.store(13_000, Relaxed);
     fixture.wait(SECOND);
-    assert_eq!(client.read(), ["0@3 k0=vvvv k1=vvvv", "0@4 k2=vvvv"]);
+    assert_eq!(client.read(), ["0@2 k0=vvvv", "0@3 k1=vvvv", "0@4 k2=vvvv"]);
 
     let mut other = fixture.client(&watches);
     assert!(other.create(keys(&"k".repeat(1 << 19), "")).read()[0].contains("no memory"));
@@ -402,6 +464,7 @@ fn run_randomly(seed: u64) {
         responses.extend(client.take(usize::MAX));
         requests.iter().for_each(|request| check(&fixture, request, responses));
     }
+    fixture.wait(100 * SECOND);
     assert_eq!(watches.cached_bytes.load(Relaxed), 0);
 }
 

@@ -205,6 +205,8 @@ fn bugs_planted_in_watches_are_found() {
         (Client(FrontierIgnoresGap), WATCH.settings, 1),
         (Client(OldLocksNotPushed), WATCH.settings, 1),
         (Client(LockDroppedOnAnswer), WATCH.settings, 2),
+        (Client(LargeCommitPartlyReloaded), WATCH.settings, 1),
+        (Client(SkippedBacklogNotReloaded), WATCH.settings, 1),
         (Client(DroppedCommitsNotReread), WATCH.settings, 1),
     ]);
 }
@@ -276,6 +278,7 @@ fn bugs_planted_in_etcd_are_found() {
         (Etcd(StateRowIgnored), ETCD.settings, 1),
         (Etcd(PendingStepsForgotten), ETCD.settings, 1),
         (Etcd(ProgressOvertakesEvents), ETCD.settings, 1),
+        (Etcd(SegmentEndsLate), ETCD.settings, 1),
         (Etcd(WatcherRejoinsLate), ETCD.settings, 1),
         (Etcd(DeleteAtCompactionRemoved), ETCD.settings, 1),
         (Etcd(NewerHeadRemoved), ETCD.settings, 1),

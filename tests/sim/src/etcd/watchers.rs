@@ -6,6 +6,7 @@
 
 use futures_util::StreamExt as _;
 use prost::Message as _;
+use skerry_etcd::watch::Unlimited;
 use skerry_proto::etcdserverpb::event::EventType;
 use skerry_proto::etcdserverpb::watch_create_request::FilterType;
 use skerry_proto::etcdserverpb::watch_request::RequestUnion;
@@ -13,7 +14,7 @@ use skerry_proto::etcdserverpb::*;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::clients::{Client, allowance};
+use super::clients::Client;
 use super::history::History;
 use super::model::{Revision, contains};
 use crate::invariants::{Broken, WATCH_IS_WHOLE, hold};
@@ -151,10 +152,9 @@ impl Client {
 
     async fn run_stream(&mut self) -> Result<(), Broken> {
         let (sender, requests) = mpsc::channel(WATCHERS_MAX);
-        let allowances = std::sync::Arc::new(|| allowance(usize::MAX));
         let mut responses = self.service.watches.open(
             self.tenant,
-            allowances,
+            std::sync::Arc::new(Unlimited),
             ReceiverStream::new(requests).boxed(),
         );
         for id in 1.. {

@@ -22,6 +22,7 @@ use tonic::body::Body;
 use super::caller::Session;
 use super::memory::Memory;
 use super::methods::{Kind, refusal};
+use super::watch::{OBSERVE_PATH, WATCH_PATH};
 use super::{EtcdService, STOPPED, error_of, status_of};
 use crate::server::encoding::Encoding;
 
@@ -30,7 +31,8 @@ const MESSAGE_BYTES_MORE: usize = 512 << 10;
 /// How often a call that requires a leader looks for one.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Encoded messages. Requests are bare, and each response has gRPC's header. Those of a watch may share an item.
+/// Encoded messages. Requests are bare, and each response has gRPC's header. Those of a watch may share an item,
+/// or span several.
 pub(super) type Messages = BoxStream<'static, Result<Bytes>>;
 
 #[derive(Clone)]
@@ -111,6 +113,9 @@ impl Call {
         self.service.record(self.tenant)?;
         if *self.service.stopping.borrow() {
             return Err(STOPPED);
+        }
+        if [WATCH_PATH, OBSERVE_PATH].contains(&path) {
+            self.admitted.mark_as_watch();
         }
         let relay = if kind == Kind::AtReplica { self.relay(path).await? } else { None };
         let responses = match relay {

@@ -56,6 +56,7 @@ mod relay;
 mod runtime;
 mod stores;
 mod watch;
+mod watch_memory;
 
 pub(super) use self::export::Exports;
 pub(super) use self::receiver::Forwarded;
@@ -92,6 +93,8 @@ pub struct EtcdService {
     reporter: Arc<Reporter>,
     admission: Arc<Admission>,
     streams: Arc<Budget>,
+    /// The part of the memory for decoded requests that watchers and the waiters of locks may keep.
+    retained: Arc<Budget>,
     response_bytes_max: usize,
     /// The advertised address of the etcd port.
     address: Option<String>,
@@ -132,6 +135,7 @@ impl EtcdService {
             reporter: parts.reporter,
             admission: parts.admission,
             streams: Admission::budget_for_calls(streams.max(STREAMS_MIN)),
+            retained: Budget::new(config.server.requests_in_flight_size_max.length() / 2),
             response_bytes_max,
             address: config.server.advertised_etcd(),
             scheme: if config.security.tls().is_some() { "https" } else { "http" },

@@ -1,7 +1,7 @@
 //! Passes a call that needs a replica, such as a watch, from a store without one to the tenant's leader.
 //!
 //! Messages go on undecoded, and come back as fast as the client reads them. The streams of one tenant from one host
-//! share connections, so a client that does not read holds up no other tenant and no other host.
+//! share connections, whose windows are large enough that a client that does not read holds up no other.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -15,6 +15,7 @@ use axum::http::{HeaderValue, Request};
 use bytes::{Bytes, BytesMut};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use hyper::body::Body as _;
+use prost::encoding::{WireType, decode_key, decode_varint};
 use skerry_etcd::{Error, Result, TenantId};
 use skerry_proto::types::StoreId;
 use skerry_security::admission::{HEADER_BYTES, Received};
@@ -27,6 +28,7 @@ use tower::ServiceExt as _;
 
 use super::call::{Call, Messages};
 use super::caller::LEADER_HEADER;
+use super::watch::WATCH_PATH;
 use super::{error_of, locked, status_of};
 
 /// Has the id of the tenant that a relayed call is for.
@@ -34,8 +36,12 @@ pub(super) const TENANT_HEADER: &str = "skerry-etcd-tenant";
 /// The streams of one control plane fit one connection.
 const STREAMS_MAX: u32 = 64;
 /// What the leader may send ahead of the clients' reading: for a stream, and for a connection.
-const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-const WINDOW_BYTES: u32 = 512 << 10;
+const STREAM_WINDOW_BYTES: u32 = 32 << 10;
+const WINDOW_BYTES: u32 = 2 * STREAMS_MAX * STREAM_WINDOW_BYTES;
+/// A large watch response is passed on in parts, each of which ends with the first event beyond this size.
+const WATCH_PART_BYTES: usize = 128 << 10;
+/// The longest tag and length of a field.
+const FIELD_HEAD_BYTES_MAX: usize = 15;
 /// A leader that hangs sends nothing, just like a quiet watch. Without a response to a ping its streams end, and their
 /// clients resume them at its successor.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -133,7 +139,14 @@ impl Call {
         let (call, body) = (self.clone(), response.into_body());
         Ok(Relay {
             requests,
-            responses: Responses { call, body, buffer: BytesMut::new(), _channel: channel },
+            responses: Responses {
+                call,
+                body,
+                buffer: BytesMut::new(),
+                is_watch: path == WATCH_PATH,
+                remaining_bytes: 0,
+                _channel: channel,
+            },
         })
     }
 }
@@ -150,22 +163,51 @@ struct Responses {
     call: Call,
     body: Body,
     buffer: BytesMut,
+    is_watch: bool,
+    /// What is missing of a watch response whose first parts were passed on.
+    remaining_bytes: usize,
     _channel: Arc<Channel>,
 }
 
 impl Responses {
     async fn next(mut self) -> Result<Option<(Bytes, Responses)>> {
-        self.fill(HEADER_BYTES).await?;
-        let Some(&[_, length @ ..]) = self.buffer.first_chunk::<HEADER_BYTES>() else {
-            return Ok(None);
-        };
-        let length = HEADER_BYTES + u32::from_be_bytes(length) as usize;
-        let memory = self.call.admitted.response_memory().resized(length).await;
+        let mut length = 0;
+        if self.remaining_bytes == 0 {
+            self.fill(HEADER_BYTES).await?;
+            let Some(&[_, announced @ ..]) = self.buffer.first_chunk::<HEADER_BYTES>() else {
+                return Ok(None);
+            };
+            length = HEADER_BYTES;
+            self.remaining_bytes = HEADER_BYTES + u32::from_be_bytes(announced) as usize;
+        }
+
+        let mut memory = self.call.admitted.response_memory();
+        if self.is_watch && self.remaining_bytes > WATCH_PART_BYTES {
+            memory = memory.resized(WATCH_PART_BYTES).await;
+            while length < WATCH_PART_BYTES {
+                length = self.end_of_field(length).await?;
+            }
+        } else {
+            length = self.remaining_bytes;
+        }
+        self.remaining_bytes = self.remaining_bytes.checked_sub(length).ok_or(Error::CORRUPT)?;
+
+        let memory = memory.resized(length).await;
         self.fill(length).await?;
         // A copy of the rest, so that an idle stream keeps no large buffer.
         let rest = BytesMut::from(self.buffer.get(length..).ok_or(Error::TIMEOUT)?);
         let message = std::mem::replace(&mut self.buffer, rest).split_to(length);
         Ok(Some((self.call.admitted.outgoing(message, memory), self)))
+    }
+
+    /// Returns where the field ends that begins at `offset` in the buffer. It reads only the field's head.
+    async fn end_of_field(&mut self, offset: usize) -> Result<usize> {
+        self.fill(self.remaining_bytes.min(offset + FIELD_HEAD_BYTES_MAX)).await?;
+        let mut rest = self.buffer.get(offset..).ok_or(Error::TIMEOUT)?;
+        let (_, wire_type) = decode_key(&mut rest).or(Err(Error::CORRUPT))?;
+        let number = decode_varint(&mut rest).or(Err(Error::CORRUPT))?;
+        let content = if wire_type == WireType::LengthDelimited { number as usize } else { 0 };
+        Ok((self.buffer.len() - rest.len()).saturating_add(content))
     }
 
     /// Reads until the buffer has `length` bytes, or the call has ended well.

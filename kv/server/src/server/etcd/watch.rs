@@ -1,36 +1,41 @@
 //! The methods that need a replica on this store, for `methods`: Watch, and the Lock and Election services.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::{BufMut as _, Bytes};
 use futures_util::stream::{self, BoxStream};
 use futures_util::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _};
 use prost::Message;
-use skerry_etcd::Result;
 use skerry_etcd::concurrency::Concurrency;
-use skerry_etcd::watch::Allowances;
-use skerry_proto::etcdserverpb::WatchResponse;
-use skerry_security::admission::{Admitted, FREE_BYTES, HEADER_BYTES};
+use skerry_etcd::watch::Part;
+use skerry_etcd::{Error, Result};
+use skerry_security::admission::{HEADER_BYTES, Reservation};
 
 use super::call::{Call, Messages, decode, only};
-use super::locked;
+use super::watch_memory::{Retained, WatchMemory};
 
 /// Responses that are ready together share a frame of HTTP/2, which costs more than a small response does.
 const FRAME_BYTES: usize = 16 << 10;
+/// A waiting call keeps its request, and its name again in the keys that it writes and reads.
+const REQUEST_COPIES: usize = 4;
 
-type Responses = BoxStream<'static, Result<WatchResponse>>;
+pub(super) const WATCH_PATH: &str = "/etcdserverpb.Watch/Watch";
+pub(super) const OBSERVE_PATH: &str = "/v3electionpb.Election/Observe";
 
 impl Call {
+    /// A large response spans several items, each of which ends after an event.
     pub(super) fn watch(self, requests: Messages) -> Messages {
         let requests = requests.map(|request| decode(request?)).boxed();
-        let responses = self.service.watches.open(self.tenant, self.allowances(), requests);
-        Box::pin(stream::try_unfold((self.admitted, responses), |(call, mut responses)| async {
-            let framing = match responses.try_next().await? {
+        let memory = self.watch_memory();
+        let parts = self.service.watches.open_in_parts(self.tenant, memory.clone(), requests);
+        let framer = Framer { parts, memory, is_inside_message: false };
+        Box::pin(stream::try_unfold(framer, |mut framer| async {
+            let framing = match framer.parts.try_next().await? {
                 // Boxed, so that an idle stream needs no space for it.
-                Some(first) => Box::pin(frame(&call, first, &mut responses)),
+                Some(first) => Box::pin(framer.frame(first)),
                 None => return Ok(None),
             };
-            Ok(Some((framing.await, (call, responses))))
+            Ok(Some((framing.await, framer)))
         }))
     }
 
@@ -46,62 +51,102 @@ impl Call {
         F: Future<Output = Result<A>> + Send + 'static,
     {
         Box::pin(stream::once(async move {
-            let response = method(self.concurrency(), decode(only(requests).await?)?).await?;
+            let (request, _retained) = self.retain(only(requests).await?)?;
+            let response = method(self.concurrency(self.watch_memory()), request).await?;
             Ok(self.send(&response).await)
         }))
     }
 
     pub(super) fn observe(self, requests: Messages) -> Messages {
-        let concurrency = self.concurrency();
-        let leaders = only(requests).map(|request| Ok(concurrency.observe(decode(request?)?)));
-        Box::pin(leaders.try_flatten_stream().and_then(move |leader| {
-            let call = self.clone();
-            async move { Ok(call.send(&leader).await) }
-        }))
+        let opening = only(requests).map(move |request| {
+            let (request, retained) = self.retain(request?)?;
+            let memory = self.watch_memory();
+            let leaders = self.concurrency(memory.clone()).observe(request);
+            Ok(leaders.and_then(move |leader| {
+                let _held_by_the_stream = &retained;
+                // The response must not wait for memory of which its own call holds a part.
+                drop(memory.take_events());
+                let call = self.clone();
+                async move { Ok(call.send(&leader).await) }
+            }))
+        });
+        Box::pin(opening.try_flatten_stream())
     }
 
-    fn concurrency(&self) -> Concurrency {
-        let (etcd, watches) = (self.service.etcd.clone(), self.service.watches.clone());
-        Concurrency { etcd, watches, tenant: self.tenant, allowances: self.allowances() }
+    /// Decodes a copy of a request that may wait for days, and so frees the memory in which it has arrived.
+    fn retain<Q: Message + Default>(&self, request: Bytes) -> Result<(Q, Retained)> {
+        let mut retained = Retained::new(&self.admitted, &self.service.retained);
+        if !retained.try_resize(REQUEST_COPIES * request.len()) {
+            return Err(Error::TOO_MANY_REQUESTS);
+        }
+        Ok((decode(Bytes::copy_from_slice(&request))?, retained))
     }
 
-    /// Unlike those of `memory` they also shrink, because a stream's watchers come and go.
-    fn allowances(&self) -> Allowances {
-        let call = self.admitted.clone();
-        Arc::new(move || {
-            let memory = Mutex::new(call.response_memory());
-            Arc::new(move |bytes| {
-                locked(&memory).try_resize(if bytes > FREE_BYTES { bytes } else { 0 })
-            })
-        })
+    fn watch_memory(&self) -> Arc<WatchMemory> {
+        WatchMemory::new(self.admitted.clone(), &self.service.retained)
     }
-}
 
-/// Encodes `first`, and the responses that are ready after it.
-async fn frame(call: &Arc<Admitted>, first: WatchResponse, responses: &mut Responses) -> Bytes {
-    let (mut bytes, mut memory) = (Vec::new(), call.response_memory());
-    append(&mut bytes, first);
-    // Reserved first: a response that is not ready may hold memory, and then this must not wait for any.
-    while bytes.len() < FRAME_BYTES && memory.try_resize(FRAME_BYTES) {
-        match responses.next().now_or_never().flatten() {
-            Some(Ok(response)) => append(&mut bytes, response),
-            Some(error) => {
-                *responses = stream::iter([error]).boxed();
-                break;
-            }
-            None => break,
+    fn concurrency(&self, memory: Arc<WatchMemory>) -> Concurrency {
+        let service = self.service.clone();
+        let tenant = self.tenant;
+        Concurrency {
+            etcd: service.etcd.clone(),
+            watches: service.watches.clone(),
+            tenant,
+            allowances: Arc::new(move || service.memory(tenant).allowance()),
+            memory,
         }
     }
-    bytes.shrink_to_fit();
-    // A large response has just released an allowance of this size, so it hardly ever waits.
-    let memory = memory.resized(bytes.len()).await;
-    call.outgoing(bytes, memory)
 }
 
-fn append(bytes: &mut Vec<u8>, response: WatchResponse) {
-    let length = response.encoded_len();
-    bytes.reserve(HEADER_BYTES + length);
-    bytes.put_u8(0);
-    bytes.put_u32(length.try_into().expect("a watcher is canceled long before"));
-    response.encode_raw(bytes);
+/// Encodes the responses of a watch stream as gRPC messages.
+struct Framer {
+    parts: BoxStream<'static, Result<Part>>,
+    memory: Arc<WatchMemory>,
+    /// Whether the next part continues a message.
+    is_inside_message: bool,
+}
+
+impl Framer {
+    /// Encodes `first`, and the parts that are ready after it.
+    async fn frame(&mut self, first: Part) -> Bytes {
+        let mut bytes = Vec::new();
+        self.append(&mut bytes, first);
+
+        // A large part brings its memory. A small one waits now: a later part that is not ready may hold memory, and
+        // then this frame must not wait for any.
+        let mut memory = self.memory.take_events().resized(bytes.len()).await;
+        let mut further: Vec<Reservation> = Vec::new();
+        while bytes.len() < FRAME_BYTES && memory.try_resize(2 * FRAME_BYTES) {
+            match self.parts.next().now_or_never().flatten() {
+                Some(Ok(part)) => {
+                    self.append(&mut bytes, part);
+                    further
+                        .extend(Some(self.memory.take_events()).filter(|taken| taken.bytes() > 0));
+                }
+                Some(error) => {
+                    self.parts = stream::iter([error]).boxed();
+                    break;
+                }
+                None => break,
+            }
+        }
+
+        bytes.shrink_to_fit();
+        let covered = further.iter().map(Reservation::bytes).sum();
+        let _shrunk = memory.try_resize(bytes.len().saturating_sub(covered));
+        self.memory.call.outgoing(bytes, (memory, further))
+    }
+
+    fn append(&mut self, bytes: &mut Vec<u8>, Part { response, remaining_bytes }: Part) {
+        let length = response.encoded_len();
+        bytes.reserve(HEADER_BYTES + length);
+        if !self.is_inside_message {
+            bytes.put_u8(0);
+            bytes
+                .put_u32((length + remaining_bytes).try_into().expect("a response is below 2 GiB"));
+        }
+        response.encode_raw(bytes);
+        self.is_inside_message = remaining_bytes > 0;
+    }
 }

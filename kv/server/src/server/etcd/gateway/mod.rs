@@ -10,6 +10,7 @@
 
 mod health;
 mod json;
+mod lines;
 mod schema;
 
 use std::convert::Infallible;
@@ -23,7 +24,7 @@ use axum::http::request::Parts;
 use axum::http::uri::{PathAndQuery, Uri};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use bytes::{Buf as _, Bytes};
+use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::body::Body as _;
 use serde::de::IgnoredAny;
@@ -85,13 +86,11 @@ async fn call(
     let responses = call.serve(path, requests).await;
     if !method.server_streaming() {
         let message = responses?.try_next().await?.ok_or(MALFORMED)?;
-        let text = pin!(async { response(&admitted, method.output_type(), message, ["", ""]) });
+        let text = pin!(async { response(&admitted, method.output_type(), message) });
         return Ok(respond(StatusCode::OK, admitted.time().run(text).await?));
     }
-    // Some clients take each chunk of the body for one response.
-    let mut lines = stream::iter([responses]).try_flatten().map_ok(messages).try_flatten().map(
-        move |message| response(&admitted, method.output_type(), message?, ["{\"result\":", "}\n"]),
-    );
+    let frames = stream::iter([responses]).try_flatten().boxed();
+    let mut lines = lines::lines(admitted, method.output_type(), frames);
     let first = lines.next().await;
     let status = if let Some(Err(error)) = &first { status_of(error) } else { StatusCode::OK };
     let lines = stream::unfold(Some(stream::iter(first).chain(lines)), |mut lines| async {
@@ -142,18 +141,9 @@ async fn request(call: Call, path: &str, name: &str, text: Bytes) -> Result<Byte
     Ok(requests.converted(message, text).await.map_err(error_of)?.bytes)
 }
 
-/// Splits responses that share a frame.
-fn messages(mut frame: Bytes) -> impl stream::Stream<Item = Result<Bytes>> {
-    stream::iter(std::iter::from_fn(move || {
-        let length = frame.get(1..HEADER_BYTES)?.get_u32() as usize;
-        Some(Ok(frame.split_to(frame.len().min(HEADER_BYTES + length))))
-    }))
-}
-
-fn response(call: &Arc<Admitted>, name: &str, message: Bytes, around: [&str; 2]) -> Result<Bytes> {
-    let mut text = Vec::from(around[0]);
+fn response(call: &Arc<Admitted>, name: &str, message: Bytes) -> Result<Bytes> {
+    let mut text = Vec::new();
     message.get(HEADER_BYTES..).and_then(|it| json::print(name, it, &mut text)).ok_or(MALFORMED)?;
-    text.extend(around[1].bytes());
     text.shrink_to_fit();
     // The command is done, so the text is sent in any case. Without memory of its own it keeps that of the message.
     let mut memory = call.response_memory();

@@ -1,0 +1,247 @@
+//! The one scan of a tenant's log that serves all its watchers that are behind.
+//!
+//! 1. A stream looks for a watcher's events in the [`LogIndex`]. If that lacks the position, the stream requests it.
+//! 2. The tenant's task ([`run`]) reads one [`Segment`] at a time, and wakes the streams whose positions it covers.
+//! 3. Each stream reads only the rows that are its events, and only when its client takes them.
+//!
+//! Segments stay for a while, so watchers share the scan even if they arrive one after another. If the index outgrows
+//! its memory, late watchers need a scan of their own. The lowest position is served first, so they catch up with the
+//! others, and share the rest.
+//!
+//! **Invariant.** While the index fits, a row is read once, and once more for each watcher that gets it. Checked by
+//! `resuming_watchers_share_one_scan`.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::Range;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::Waker;
+use std::time::Duration;
+
+use futures_channel::mpsc;
+use futures_util::StreamExt as _;
+
+use super::group::{Group, StreamId};
+use super::segment::Segment;
+use super::{NO_REPLICA, WENT_BACK, pause};
+use crate::host::{Config, Consistency, Host, Lane, lock};
+use crate::reader::Reader;
+use crate::rows::Position;
+use crate::{Error, Result, TenantId};
+
+/// The index is dropped once it has not grown for this long. Clients reconnect within less.
+const RETENTION: Duration = Duration::from_secs(60);
+/// One in this many scans is for the oldest request, so that new watchers cannot starve those ahead of them.
+const OLDEST_REQUEST_INTERVAL: u64 = 4;
+
+/// The segments of one tenant's log that are in memory, and the requests for others.
+pub(super) struct LogIndex {
+    /// By their first positions. They do not overlap.
+    segments: BTreeMap<Position, Segment>,
+    /// The keys of `segments`, the oldest first.
+    eviction_order: VecDeque<Position>,
+    bytes: usize,
+    /// Shared with the indexes and caches of all tenants.
+    store_bytes: Arc<AtomicUsize>,
+    config: Config,
+    /// Compaction has removed the rows before this revision, so they cannot be indexed.
+    pub(super) removed_before: i64,
+    /// The tenant's compacted revision when `removed_before` was read.
+    pub(super) compacted: i64,
+    requests: BTreeMap<StreamId, Request>,
+    scan_count: u64,
+    /// Rises when the index is cleared, which voids a scan in progress.
+    generation: u64,
+    /// Wakes the task. Full means that it has a notice already.
+    notices: mpsc::Sender<()>,
+}
+
+struct Request {
+    position: Position,
+    /// The `scan_count` when it was made.
+    since: u64,
+}
+
+/// The part of the log that the task reads next.
+struct Scan {
+    positions: Range<Position>,
+    bytes_max: usize,
+    generation: u64,
+}
+
+enum Scanned {
+    Segment(Segment),
+    Removed { before: i64, compacted: i64 },
+}
+
+impl LogIndex {
+    pub(super) fn new(
+        config: Config,
+        store_bytes: Arc<AtomicUsize>,
+        notices: mpsc::Sender<()>,
+    ) -> LogIndex {
+        LogIndex {
+            segments: BTreeMap::new(),
+            eviction_order: VecDeque::new(),
+            bytes: 0,
+            store_bytes,
+            config,
+            removed_before: 0,
+            compacted: 0,
+            requests: BTreeMap::new(),
+            scan_count: 0,
+            generation: 0,
+            notices,
+        }
+    }
+
+    pub(super) fn segment_at(&self, position: Position) -> Option<&Segment> {
+        let (_, segment) = self.segments.range(..=position).next_back()?;
+        segment.positions.contains(&position).then_some(segment)
+    }
+
+    /// Asks for the missing segment at `position`, unless the stream has a request already. The stream is woken when
+    /// its request is served.
+    pub(super) fn request(&mut self, stream: StreamId, position: Position) {
+        self.requests.entry(stream).or_insert(Request { position, since: self.scan_count });
+        let _full = self.notices.try_send(());
+    }
+
+    pub(super) fn cancel_request(&mut self, stream: StreamId) {
+        self.requests.remove(&stream);
+    }
+
+    /// Forgets all that was read. The requests stay.
+    pub(super) fn clear(&mut self) {
+        while self.evict_oldest() {}
+        self.removed_before = 0;
+        self.generation += 1;
+    }
+
+    /// Ends the task.
+    pub(super) fn close(&mut self) {
+        self.notices.close_channel();
+    }
+
+    /// Chooses a request. No watcher needs rows from `log_end` on.
+    fn next_scan(&mut self, log_end: Position) -> Option<Scan> {
+        let requests = self.requests.values();
+        let request = if self.scan_count.is_multiple_of(OLDEST_REQUEST_INTERVAL) {
+            requests.min_by_key(|request| (request.since, request.position))?
+        } else {
+            requests.min_by_key(|request| request.position)?
+        };
+        self.scan_count += 1;
+
+        let start = request.position;
+        let end = self.segments.range(start..).next().map_or(log_end, |(next, _)| *next);
+        // A tenant keeps its newest segment in any case, so segments shrink when many tenants catch up at once.
+        let batch_bytes = self.config.batch_bytes;
+        let bytes_max = (self.free_bytes() / 4).clamp(batch_bytes / 16, batch_bytes);
+        Some(Scan { positions: start..end, bytes_max, generation: self.generation })
+    }
+
+    /// Takes in the result of a scan. Returns the streams whose requests it serves.
+    fn complete(&mut self, scanned: Scanned) -> Vec<StreamId> {
+        let served = match scanned {
+            Scanned::Removed { before, compacted } => {
+                self.removed_before = before;
+                self.compacted = compacted;
+                Position::default()..Position::first_of(before)
+            }
+            Scanned::Segment(segment) => {
+                // A tenant holds no more than it leaves free.
+                while self.bytes + 2 * segment.bytes > self.free_bytes() && self.evict_oldest() {}
+                let positions = segment.positions.clone();
+                self.bytes += segment.bytes;
+                self.store_bytes.fetch_add(segment.bytes, Ordering::Relaxed);
+                self.eviction_order.push_back(positions.start);
+                self.segments.insert(positions.start, segment);
+                positions
+            }
+        };
+
+        let mut streams = Vec::new();
+        self.requests.retain(|stream, request| {
+            let is_served = served.contains(&request.position);
+            streams.extend(is_served.then_some(*stream));
+            !is_served
+        });
+        streams
+    }
+
+    fn free_bytes(&self) -> usize {
+        self.config.watch_cache_bytes.saturating_sub(self.store_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Returns `false` if there is no segment.
+    fn evict_oldest(&mut self) -> bool {
+        let Some(start) = self.eviction_order.pop_front() else { return false };
+        let segment = self.segments.remove(&start).expect("both have the same segments");
+        self.bytes -= segment.bytes;
+        self.store_bytes.fetch_sub(segment.bytes, Ordering::Relaxed);
+        true
+    }
+}
+
+/// Serves the requests of a group's index, until that is closed. It has no timer while the index is empty.
+pub(super) async fn run(
+    host: Arc<Host>,
+    tenant: TenantId,
+    group: Arc<Mutex<Group>>,
+    mut notices: mpsc::Receiver<()>,
+) {
+    while notices.next().await.is_some() {
+        loop {
+            serve_requests(&host, tenant, &group).await;
+            let expiry = host.runtime.now() + RETENTION;
+            if host.until(expiry, notices.next()).await.flatten().is_none() {
+                break;
+            }
+        }
+        lock(&group).log_index.clear();
+    }
+}
+
+async fn serve_requests(host: &Host, tenant: TenantId, group: &Mutex<Group>) {
+    let next_scan = || {
+        let mut group = lock(group);
+        let log_end = group.next;
+        group.log_index.next_scan(log_end)
+    };
+    while let Some(scan) = next_scan() {
+        let generation = scan.generation;
+        match read(host, tenant, scan).await {
+            Ok(scanned) => {
+                let mut group = lock(group);
+                if group.log_index.generation == generation {
+                    let streams = group.log_index.complete(scanned);
+                    let wakers = group.take_wakers(streams);
+                    drop(group);
+                    wakers.into_iter().for_each(Waker::wake);
+                }
+            }
+            Err(error) if error == Error::REFUSED => pause(host).await,
+            Err(error) => lock(group).fail(&error),
+        }
+    }
+}
+
+async fn read(host: &Host, tenant: TenantId, scan: Scan) -> Result<Scanned> {
+    host.replicas.status(tenant).ok_or(NO_REPLICA)?;
+    let view = host.replicas.view(tenant, Consistency::Serializable).await?;
+    let reading = host.read_blocking(tenant, Lane::CatchUp, move || {
+        let reader = Reader::new(view.view, tenant)?;
+        reader.check_open(None)?;
+        let state = &reader.state;
+        if scan.positions.is_empty() || scan.positions.end > Position::first_of(state.revision + 1)
+        {
+            return Err(WENT_BACK);
+        }
+        if scan.positions.start.revision < state.removing {
+            return Ok(Scanned::Removed { before: state.removing, compacted: state.compacted });
+        }
+        Segment::read(&reader, scan.positions, scan.bytes_max).map(Scanned::Segment)
+    });
+    reading.await
+}

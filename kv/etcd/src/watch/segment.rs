@@ -1,0 +1,124 @@
+//! The keys of consecutive rows of a tenant's log. `catch_up` reads a segment once, and any number of watchers then
+//! find their events in it by a binary search.
+
+use std::collections::VecDeque;
+use std::ops::{ControlFlow, Range, RangeInclusive};
+
+use bytes::Bytes;
+
+use super::group::Wanted;
+use crate::Result;
+use crate::planted::planted;
+use crate::reader::Reader;
+use crate::rows::{CONTINUE, LogKey, Position};
+
+/// The memory of a key besides its bytes, and that of a segment besides its keys and rows.
+const KEY_BYTES: usize = size_of::<Bytes>() + 16;
+const SEGMENT_BYTES: usize = 256;
+/// A segment also ends after values of this many times its size. That bounds one turn on a blocking thread.
+const VALUES_FACTOR: usize = 16;
+/// One search returns at most this many rows. It runs under the lock of the group.
+const MATCHES_MAX: usize = 256;
+
+/// Each is the first and the last of consecutive rows that are all events of a watcher.
+pub(super) type Runs = VecDeque<RangeInclusive<Position>>;
+
+pub(super) struct Segment {
+    /// It has every row of the log within these positions.
+    pub(super) positions: Range<Position>,
+    /// The memory that it takes.
+    pub(super) bytes: usize,
+    /// Sorted and distinct.
+    keys: Vec<Bytes>,
+    /// In the order of the log.
+    rows: Vec<Row>,
+}
+
+struct Row {
+    position: Position,
+    /// An index into [`Segment::keys`].
+    key: u32,
+    is_delete: bool,
+}
+
+impl Segment {
+    /// Reads the log within `positions`, or as much of their beginning as takes about `bytes_max` of memory.
+    pub(super) fn read(
+        reader: &Reader,
+        mut positions: Range<Position>,
+        bytes_max: usize,
+    ) -> Result<Segment> {
+        let mut rows = Vec::new();
+        let mut row_keys = Vec::new();
+        let mut bytes = 0;
+        let mut value_bytes = 0;
+        reader.changed_keys(positions.start, |LogKey { version, key }| {
+            let position = version.position;
+            if position >= positions.end {
+                return Ok(ControlFlow::Break(()));
+            }
+            if bytes > bytes_max || value_bytes > VALUES_FACTOR * bytes_max {
+                planted!(SegmentEndsLate, let position = position.successor());
+                positions.end = position;
+                return Ok(ControlFlow::Break(()));
+            }
+            bytes += size_of::<Row>() + KEY_BYTES + key.len();
+            value_bytes += version.value_bytes as usize;
+            row_keys.push((key, rows.len()));
+            rows.push(Row { position, key: 0, is_delete: !version.is_put() });
+            CONTINUE
+        })?;
+
+        // A key that has changed many times is kept once.
+        row_keys.sort_unstable_by(|left, right| left.0.cmp(&right.0));
+        let mut keys: Vec<Bytes> = Vec::new();
+        for (key, row) in row_keys {
+            if keys.last() == Some(&key) {
+                bytes -= KEY_BYTES + key.len();
+            } else {
+                keys.push(key);
+            }
+            rows[row].key = keys.len() as u32 - 1;
+        }
+
+        keys.shrink_to_fit();
+        rows.shrink_to_fit();
+        Ok(Segment { positions, bytes: SEGMENT_BYTES + bytes, keys, rows })
+    }
+
+    /// Appends the first events of a watcher within `positions` to `runs`. Returns where the search goes on.
+    pub(super) fn search(
+        &self,
+        wanted: &Wanted,
+        positions: Range<Position>,
+        runs: &mut Runs,
+    ) -> Position {
+        let end = positions.end.min(self.positions.end);
+        let first_key = self.keys.partition_point(|key| *key < wanted.range.start);
+        let key_count = self.keys[first_key..].partition_point(|key| wanted.range.contains(key));
+        if key_count == 0 {
+            return end;
+        }
+
+        let keys = first_key as u32..(first_key + key_count) as u32;
+        let row_at = |position| self.rows.partition_point(|row| row.position < position);
+        let mut matches = 0;
+        let mut follows_match = false;
+        for row in &self.rows[row_at(positions.start)..row_at(end)] {
+            if !keys.contains(&row.key) || !wanted.passes_filters(row.is_delete) {
+                follows_match = false;
+                continue;
+            }
+            if matches == MATCHES_MAX {
+                return row.position;
+            }
+            match runs.back_mut() {
+                Some(run) if follows_match => *run = *run.start()..=row.position,
+                _ => runs.push_back(row.position..=row.position),
+            }
+            matches += 1;
+            follows_match = true;
+        }
+        end
+    }
+}

@@ -1,0 +1,109 @@
+//! The memory of a call that watches or waits for a lock, for `watch`. None of it comes from the responses of reads.
+
+use std::sync::{Arc, Mutex};
+
+use futures_util::future::BoxFuture;
+use skerry_etcd::watch::StreamMemory;
+use skerry_security::admission::{Admitted, Budget, FREE_BYTES, Reservation};
+
+use super::locked;
+
+/// Memory for what a request leaves behind, perhaps for days: watchers, or the name and value of a lock's waiter.
+///
+/// It counts as decoded requests, and against a smaller budget too, so that most is always left for other requests.
+pub(super) struct Retained {
+    reservations: [Reservation; 2],
+    /// A budget would grant more than this, without counting it.
+    bytes_max: usize,
+}
+
+impl Retained {
+    pub(super) fn new(call: &Admitted, budget: &Arc<Budget>) -> Retained {
+        let decoded = call.decoded_memory();
+        Retained {
+            reservations: [budget.nothing(decoded.tenant()), decoded],
+            bytes_max: budget.bytes_max(),
+        }
+    }
+
+    /// Changes nothing if it fails.
+    pub(super) fn try_resize(&mut self, bytes: usize) -> bool {
+        let bytes = if bytes > FREE_BYTES { bytes } else { 0 };
+        let [limited, decoded] = &mut self.reservations;
+        if bytes > self.bytes_max || !limited.try_resize(bytes) {
+            return false;
+        }
+        let fits = decoded.try_resize(bytes);
+        if !fits {
+            let _shrunk = limited.try_resize(decoded.bytes());
+        }
+        fits
+    }
+}
+
+pub(super) struct WatchMemory {
+    /// Keeps the call counted while a task cleans up after it.
+    pub(super) call: Arc<Admitted>,
+    watchers: Mutex<Retained>,
+    events: Mutex<Reservation>,
+}
+
+impl WatchMemory {
+    pub(super) fn new(call: Arc<Admitted>, retained: &Arc<Budget>) -> Arc<WatchMemory> {
+        let watchers = Mutex::new(Retained::new(&call, retained));
+        Arc::new(WatchMemory { watchers, events: Mutex::new(call.response_memory()), call })
+    }
+
+    /// Returns the memory of the events that the stream has just returned.
+    pub(super) fn take_events(&self) -> Reservation {
+        std::mem::replace(&mut locked(&self.events), self.call.response_memory())
+    }
+}
+
+impl StreamMemory for WatchMemory {
+    fn try_reserve_watchers(&self, bytes: usize) -> bool {
+        locked(&self.watchers).try_resize(bytes)
+    }
+
+    fn try_reserve_events(&self, bytes: usize) -> bool {
+        locked(&self.events).try_resize(bytes)
+    }
+
+    fn reserve_events(&self, bytes: usize) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let reserved = self.take_events().resized(bytes).await;
+            *locked(&self.events) = reserved;
+        })
+    }
+
+    fn is_scarce(&self) -> bool {
+        !locked(&self.events).can_spare(0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_security::admission::{Admission, Client};
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn watchers_and_lock_waiters_are_limited_and_leave_memory_for_requests() {
+        let admission = Admission::new(MIB, 60 * MIB, "the limit");
+        let call =
+            admission.open(&Client::new(None), &Default::default(), &Default::default()).unwrap();
+        let budget = Budget::new(30 * MIB);
+        let retain = |bytes| {
+            let mut retained = Retained::new(&call, &budget);
+            retained.try_resize(bytes).then_some(retained)
+        };
+        assert!(retain(16 * MIB).is_none());
+
+        let held = Vec::from_iter(std::iter::from_fn(|| retain(MIB)));
+        assert_eq!(held.len(), 20);
+        assert!(call.decoded_memory().try_resize(20 * MIB));
+        assert!(call.response_memory().try_resize(30 * MIB));
+    }
+}
