@@ -1,5 +1,6 @@
 //! One client's stream: its requests, and the choice of its next response. It runs only while it is polled.
 
+use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
@@ -31,6 +32,8 @@ pub(super) const WATCHERS_MAX: usize = if cfg!(test) { 300 } else { 1 << 18 };
 const WATCHER_BYTES: usize = 640;
 /// Of all watchers of a stream.
 const WATCHERS_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+/// A stream remembers this many watchers that the store has canceled. Many clients never cancel those themselves.
+const ENDED_MAX: usize = 1024;
 /// As in etcd, each revision has a response of its own until a stream is this many responses behind.
 const BEHIND_MAX: i64 = 128;
 /// The stream lets other tasks run after this many steps without a response.
@@ -46,7 +49,11 @@ pub(super) struct Stream {
     memory: Arc<dyn StreamMemory>,
     requests: Fuse<BoxStream<'static, Result<WatchRequest>>>,
     next_watch_id: i64,
+    /// The revision of its last `created` response. A group without watchers does not know the revision.
+    created_revision: i64,
     watchers_bytes: usize,
+    /// The ids of watchers that the store has canceled. As in etcd, the client's own cancel request gets a response too.
+    ended: VecDeque<i64>,
     /// Comes before all other work.
     due: Option<Box<Work>>,
     unfinished: Option<Unfinished>,
@@ -91,7 +98,9 @@ impl Stream {
             id,
             requests: requests.fuse(),
             next_watch_id: 0,
+            created_revision: 0,
             watchers_bytes: 0,
+            ended: VecDeque::new(),
             due: None,
             memory,
             unfinished: None,
@@ -315,6 +324,7 @@ impl Stream {
         };
         if let Some(response) = cancellation {
             self.remove(group, id);
+            self.note_ended(id);
             return Ok(Work::Respond(response.into()));
         }
 
@@ -367,6 +377,7 @@ impl Stream {
         Ok(match request {
             Some(RequestUnion::CreateRequest(request)) => {
                 let state = self.recent_state().await?;
+                self.created_revision = state.revision;
                 let created = self.create(&mut lock(&group), &request, &state);
                 // The group's task ignores notices while there are no watchers.
                 self.watches.notify(self.tenant);
@@ -379,10 +390,14 @@ impl Stream {
             }
             Some(RequestUnion::CancelRequest(request)) => {
                 let mut group = lock(&group);
-                let response = response(&group, request.watch_id, group.revision());
-                match self.remove(&mut group, request.watch_id) {
-                    true => Work::Respond(WatchResponse { canceled: true, ..response }.into()),
-                    false => Work::Nothing,
+                let revision = group.revision().max(self.created_revision);
+                let response = response(&group, request.watch_id, revision);
+                let had_ended = self.ended.contains(&request.watch_id);
+                self.ended.retain(|id| *id != request.watch_id);
+                if self.remove(&mut group, request.watch_id) || had_ended {
+                    Work::Respond(WatchResponse { canceled: true, ..response }.into())
+                } else {
+                    Work::Nothing
                 }
             }
             Some(RequestUnion::ProgressRequest(_)) if self.watchers_bytes > 0 => {
@@ -447,6 +462,7 @@ impl Stream {
         }
         if wanted.start.revision < state.compacted {
             self.due = Some(Box::new(Work::Respond(compacted(group, id, state.compacted).into())));
+            self.note_ended(id);
             return Ok(id);
         }
         if wanted.progress && self.timer.is_none() {
@@ -456,6 +472,13 @@ impl Stream {
         self.watchers_bytes = bytes;
         group.add((self.id, id), wanted, state.revision, self.watches.host.runtime.random());
         Ok(id)
+    }
+
+    fn note_ended(&mut self, id: i64) {
+        if self.ended.len() == ENDED_MAX {
+            self.ended.pop_front();
+        }
+        self.ended.push_back(id);
     }
 
     /// Returns whether there was such a watcher.

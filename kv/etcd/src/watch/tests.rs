@@ -266,6 +266,7 @@ fn compaction_cancels_new_watchers_at_once_and_others_only_when_their_events_are
     assert_eq!(slow.read()[..3], ["0@13 12 events", "0@25 12 events", "0@26 k24=vvvv"]);
     fixture.wait(5 * SECOND);
     assert_eq!(slower.read(), ["0@0 canceled compacted=31"]);
+    assert_eq!(slower.cancel(0).cancel(0).read(), ["0@31 canceled"]);
     assert_eq!(quiet.progress().read(), ["-1@31"]);
 
     // A snapshot brings a log that no longer begins where the watchers are.
@@ -281,6 +282,15 @@ fn compaction_cancels_new_watchers_at_once_and_others_only_when_their_events_are
     let mut responses = quiet.read();
     responses.sort();
     assert_eq!(responses, ["0@0 canceled compacted=34", "1@34 k2="]);
+}
+
+#[test]
+fn canceling_a_watcher_that_was_compacted_at_its_creation_reports_the_revision() {
+    let (fixture, watches) = Fixture::watched();
+    fixture.set_many(3, 0);
+    fixture.compact(4, false);
+    let responses = fixture.client(&watches).create(all_from(2)).cancel(0).read();
+    assert_eq!(responses, ["0@4 created", "0@0 canceled compacted=4", "0@4 canceled"]);
 }
 
 #[test]

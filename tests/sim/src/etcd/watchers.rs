@@ -31,6 +31,8 @@ pub(super) struct Watcher {
     /// The events of a response that is not complete.
     fragments: Vec<Event>,
     is_canceled: bool,
+    /// Compaction has overtaken its cancel request, whose response is all that it still gets.
+    is_compacted: bool,
 }
 
 impl Watcher {
@@ -80,7 +82,11 @@ impl Watcher {
             });
             return (response.created && !response.canceled).then_some("etcd: watch created");
         };
-        if response.compact_revision > 0 {
+        if self.is_compacted {
+            let is_cancel = response.canceled && response.compact_revision == 0;
+            return is_cancel.then_some("etcd: watch canceled");
+        } else if response.compact_revision > 0 {
+            self.is_compacted = true;
             return (next + 1..=compacted)
                 .contains(&response.compact_revision)
                 .then_some("etcd: watch compacted");
@@ -118,7 +124,7 @@ impl History {
         let is_known = revisions.is_some() && (id == -1 || self.watchers.contains_key(&(node, id)));
         hold(is_known, WATCH_IS_WHOLE, || format!("no such watcher or revision: {response:?}"))?;
         for ((_, own), watcher) in self.watchers.range_mut((node, 0)..(node + 1, 0)) {
-            if *own == id || id == -1 && watcher.next.is_some() {
+            if *own == id || id == -1 && watcher.next.is_some() && !watcher.is_compacted {
                 let revisions = revisions.unwrap_or_default();
                 let event = watcher.receive(response, revisions, compacted);
                 hold(event.is_some(), WATCH_IS_WHOLE, || {
@@ -130,7 +136,9 @@ impl History {
                 self.counts.extend(event);
             }
         }
-        if response.canceled {
+        let awaits_cancel =
+            |watcher: &Watcher| watcher.is_canceled && response.compact_revision > 0;
+        if response.canceled && !self.watchers.get(&(node, id)).is_some_and(awaits_cancel) {
             self.watchers.remove(&(node, id));
         }
         Ok(())
