@@ -24,6 +24,7 @@
 //! | `types` | newtypes for ids, terms, indexes and timestamps |
 //! | `codec` | the order-preserving encoding of keys |
 //! | `region` | queries on a region's key range, epoch and peers |
+//! | `boundary` | the keys at which regions may be split |
 //! | `etcd` | the regions of etcd's tenants |
 //! | `shape` | the memory that a request will take, before it is decoded |
 //! | `grpc` | the codec and helpers of the generated clients and servers |
@@ -34,6 +35,7 @@
 //! **Invariant.** Bytes agree with the public definition of these services: a test compares every name, number and type
 //! with the table in `tests/kvproto.tsv`. Checked by `our_messages_agree_with_the_public_definition`.
 
+pub mod boundary;
 pub mod codec;
 pub mod error;
 pub mod etcd;
@@ -46,6 +48,9 @@ pub mod split_limits;
 mod sum;
 pub mod tenant;
 pub mod types;
+
+/// The label in which a store names its API version.
+pub const VERSION_LABEL: &str = "skerry.api-version";
 
 /// The error of every write to a cluster whose standby was promoted, in all protocols.
 pub const REPLACED_REFUSAL: &str = "this cluster was replaced by its promoted standby and refuses writes; \

@@ -92,6 +92,8 @@ field pdpb.StoreHeartbeatResponse 100 format uint32
 field pdpb.StoreStats 102 format uint32
 field pdpb.StoreStats 103 split_size uint64
 field pdpb.StoreStats 104 split_keys uint64
+field pdpb.StoreStats 120 region_size_max uint64
+field pdpb.StoreStats 121 raw_boundaries nodepb.RawBoundaries
 field pdpb.StoreStats 105 key_size_max uint64
 field pdpb.StoreStats 106 entry_size_max uint64
 field pdpb.StoreStats 107 report nodepb.StoreReport
