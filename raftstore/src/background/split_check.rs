@@ -12,13 +12,14 @@
 //! 4. Each key becomes a boundary in the form that clients expect: a complete encoded key without a timestamp, so that
 //!    all versions of a key stay together.
 //! 5. With API version 1, no encoded key lies between raw keys that share their first eight bytes. If they make a
-//!    region too large, it is first split on both sides of them, and only then at raw keys.
+//!    region too large, it is split on both sides of them. Only then, and only if `raw-boundaries` allows it, is it
+//!    split at raw keys.
 //!
 //! **Invariant.** No check gives a region with transactional keys a boundary that their clients cannot decode.
 //! Checked by `raw_keys_with_one_prefix_are_split_apart_from_transactional_keys`.
 
 use bytes::Bytes;
-use skerry_proto::{codec, etcd, metapb};
+use skerry_proto::{boundary, codec, etcd, metapb};
 
 use self::outline::Outline;
 use crate::Result;
@@ -163,6 +164,8 @@ impl SplitCheck<'_> {
     ) -> Result<Vec<Bytes>> {
         let Boundaries { step, count_max, may_be_raw } = boundaries;
         let (mut keys, mut wanted): (Vec<Bytes>, u64) = (Vec::new(), step);
+        let policy = self.config.raw_boundaries.into();
+        let may_be_raw = may_be_raw && map.family == ColumnFamily::Raw;
         let mut cursor = view.cursor_once(map.family, &map.range)?;
         for mark in outline.marks() {
             let weight = weigh(mark.before);
@@ -174,8 +177,12 @@ impl SplitCheck<'_> {
                 continue;
             }
             let last = keys.last().unwrap_or(&self.region.start_key);
-            let is_inside = |it: &Vec<u8>| **it > **last && self.region.contains_key(it);
-            if let Some(boundary) = boundaries_of(cursor.key(), may_be_raw).find(is_inside) {
+            let is_usable = |key: &Vec<u8>| {
+                **key > **last
+                    && self.region.contains_key(key)
+                    && boundary::check(key, self.region.bounds(), policy).is_ok()
+            };
+            if let Some(boundary) = boundaries_of(cursor.key(), may_be_raw).find(is_usable) {
                 keys.push(boundary.into());
                 wanted = (wanted + step).max(weight + step / 2);
             }
@@ -253,6 +260,9 @@ fn boundaries_of(data_key: &[u8], may_be_raw: bool) -> impl Iterator<Item = Vec<
     let mut boundaries = vec![codec::boundary_near(key)];
     if may_be_raw && !codec::is_decodable(key) {
         boundaries.extend(codec::boundary_below(key).into_iter().chain([key.to_vec()]));
+    } else if may_be_raw && boundary::Form::of(key) == boundary::Form::Misleading {
+        // Raw keys that look like versions of one key cannot be divided either, so they too get their own region.
+        boundaries.extend(boundary::after_versions(key));
     }
     boundaries.into_iter().filter(|it| !etcd::is_reserved(it))
 }
@@ -261,7 +271,8 @@ fn boundaries_of(data_key: &[u8], may_be_raw: bool) -> impl Iterator<Item = Vec<
 fn no_boundary_is_the_encoded_empty_key() {
     let version = [&codec::encode_bytes(b"")[..], &[7; 8]].concat();
     for key in [&[][..], &version] {
-        let boundaries = Vec::from_iter(boundaries_of(&keys::data_key(key), true));
+        let mut boundaries = Vec::from_iter(boundaries_of(&keys::data_key(key), true));
+        boundaries.dedup();
         assert_eq!(boundaries, [codec::encode_bytes(&[0])]);
     }
 }

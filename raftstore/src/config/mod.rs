@@ -16,7 +16,7 @@ mod small_disks;
 mod tests;
 
 pub use raft_engine::RaftEngineConfig;
-pub use raftstore::RaftConfig;
+pub use raftstore::{RaftConfig, RawBoundaries};
 pub use rocks::{Compression, LEVELS, RocksConfig};
 
 /// Joins any problems into one error.

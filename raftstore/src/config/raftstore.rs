@@ -1,8 +1,32 @@
 //! `[raftstore]`: replication. Times are in ticks, so that the simulator can control them.
 
+use serde::{Deserialize, Serialize};
 use skerry_base::config::{ByteSize, Check};
+use skerry_proto::nodepb;
 
 use crate::Result;
+
+/// Whether regions are split at keys that TiKV's transactional clients cannot decode. See [`skerry_proto::boundary`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum RawBoundaries {
+    /// Wherever needed or requested.
+    Allow,
+    /// Only among raw keys that already have such a boundary.
+    Keep,
+    /// Never, and the scheduler merges regions across all such boundaries.
+    Remove,
+}
+
+impl From<RawBoundaries> for nodepb::RawBoundaries {
+    fn from(setting: RawBoundaries) -> Self {
+        match setting {
+            RawBoundaries::Allow => Self::Allow,
+            RawBoundaries::Keep => Self::Keep,
+            RawBoundaries::Remove => Self::Remove,
+        }
+    }
+}
 
 skerry_base::section! {
     /// Replication: raft groups, their logs, splits and snapshots.
@@ -68,6 +92,10 @@ skerry_base::section! {
         /// Number of transaction commit records above which a region is split. Raw keys do not count: they are split
         /// by size alone. At least `split-keys`.
         region_keys_max: u64 = 1_440_000,
+        /// Whether regions of API version 1 are split between raw keys that share their first eight bytes, which breaks
+        /// TiKV's transactional clients there. `allow`: yes. `keep`: only under a prefix that is already split.
+        /// `remove`: no, and such regions are merged, whatever their size. Should be the same on every store.
+        raw_boundaries: RawBoundaries = RawBoundaries::Keep,
         /// Whether the right part of a split keeps the region's id; otherwise the left part does.
         right_derive: bool = true,
         /// Ticks a read may wait for the other replicas.
@@ -134,7 +162,7 @@ macro_rules! online {
 online! {
     log_waiting_size_max apply_waiting_size_max catch_up_size_max entry_cache_size entry_caches_size_max
     log_gc_ticks log_purge_ticks log_gc_threshold log_gc_count_max log_gc_size_max
-    split_check_size measure_bytes_per_second split_size region_size_max split_keys region_keys_max
+    split_check_size measure_bytes_per_second split_size region_size_max split_keys region_keys_max raw_boundaries
     read_wait_ticks unknown_after_ticks stale_peer_ticks report_ticks hibernate_after_ticks
     snapshot_generating_max snapshot_sending_max snapshot_receiving_max snapshot_applying_max
     snapshot_bytes_per_second snapshot_collect_ticks snapshot_keep_ticks

@@ -80,5 +80,10 @@ impl Peer {
         let written = std::cmp::min_by_key(written, self.unchecked, |it| it.bytes);
         self.size = Estimate::measured(size + written);
         self.report(effects);
+
+        // A split beside a long raw prefix leaves nearly all data in one part, which only this measurement reveals.
+        if self.tenant().is_none() {
+            self.check_split_if_large(effects);
+        }
     }
 }

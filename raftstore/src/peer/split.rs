@@ -7,13 +7,16 @@
 //! **Invariant.** A child campaigns at once only if its parent replica was leader in the term in which it applied the
 //! split. Every other child waits a full election timeout, so that the parent leader's lease over its range expires.
 //! Checked by `a_leader_that_lags_behind_a_cut_shows_nothing_of_what_was_cut_off` and `raft_seeds_hold`.
+//!
+//! **Invariant.** Unless `raw-boundaries` allows it, no split makes keys unreadable for TiKV's transactional clients.
+//! Checked by `a_leader_refuses_boundaries_that_clients_cannot_decode`.
 
 use std::sync::Arc;
 
 use skerry_proto::etcd::{TenantId, is_reserved};
-use skerry_proto::metapb;
 use skerry_proto::raft_cmdpb::{BatchSplitRequest, admin_request};
 use skerry_proto::types::RegionId;
+use skerry_proto::{boundary, metapb};
 use slog::info;
 
 use super::{Peer, epoch_not_match};
@@ -57,6 +60,13 @@ impl Peer {
             |key: &[u8]| is_reserved(key) && key != TenantId::first_from(key).start_key();
         if request.requests.iter().any(|split| is_inside(&split.split_key)) {
             return Err(Refusal::Admin("the range of an etcd tenant is never split".to_string()));
+        }
+
+        // Every split passes here. The apply worker must not repeat this check, because settings differ among stores.
+        let policy = self.environment.config.raw_boundaries.into();
+        for split in &request.requests {
+            boundary::check(&split.split_key, region.bounds(), policy)
+                .map_err(|error| Refusal::Admin(error.to_string()))?;
         }
         crate::region::check_split(region, request).map_err(Refusal::Admin)
     }

@@ -12,7 +12,7 @@ use skerry_proto::types::{PeerId, RegionId, Term};
 use super::inbox::Urgency;
 use super::router::{Router, bytes_waiting};
 use super::{Offer, offered, raft_worker};
-use crate::config::RaftConfig;
+use crate::config::{RaftConfig, RawBoundaries};
 use crate::message::outside::ReadGuard;
 use crate::message::reply::Refusal;
 use crate::message::{BackgroundTask, Command, CommandKind, RegionView, WorkerMessage};
@@ -144,9 +144,15 @@ impl StoreHandle {
         let config = Arc::new(environment.config.with_online(new));
         environment.snapshots.set_limits(super::snapshot_limits(&config));
         environment.snapshot_rates.set(config.snapshot_bytes_per_second.bytes());
+        *self.router.raw_boundaries.lock().expect("no holder panics") = config.raw_boundaries;
         // First, so that it has the new sizes when replicas ask for split checks.
         background.push([BackgroundTask::Reconfigure(config.clone())]);
         workers.iter().for_each(|worker| worker.push([WorkerMessage::Reconfigure(config.clone())]));
+    }
+
+    /// Returns the current value of the setting, which can change while the store runs.
+    pub fn raw_boundaries(&self) -> RawBoundaries {
+        *self.router.raw_boundaries.lock().expect("no holder panics")
     }
 
     pub fn snapshots(&self) -> Arc<snapshot::SnapManager> {

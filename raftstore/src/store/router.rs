@@ -9,8 +9,8 @@
 //! `messages_come_in_order_in_bounded_batches` and
 //! `a_tick_that_waits_swallows_the_next_one_and_one_that_was_taken_does_not`.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::Receiver;
 use skerry_proto::raft_serverpb::RaftMessage;
@@ -18,6 +18,7 @@ use skerry_proto::types::RegionId;
 
 use super::inbox::{Capacity, Hold, Inbox, Urgency};
 use super::raft_worker;
+use crate::config::RawBoundaries;
 use crate::message::effects::Effects;
 use crate::message::outside::{ReportSink, Transport};
 use crate::message::{
@@ -32,6 +33,8 @@ pub(super) const MESSAGES_WAITING_MAX: usize = 40_960;
 
 pub(super) struct Router {
     pub(super) environment: Environment,
+    /// The current setting. `environment` has the one with which the store was opened.
+    pub(super) raw_boundaries: Mutex<RawBoundaries>,
     pub(super) workers: Vec<Inbox<WorkerMessage>>,
     /// Whether a tick waits in the queue of each raft worker.
     pub(super) ticks_waiting: Vec<AtomicBool>,
@@ -63,6 +66,7 @@ impl Router {
             bytes: config.messages_waiting_size_max.length(),
         };
         Router {
+            raw_boundaries: Mutex::new(config.raw_boundaries),
             workers: (0..config.workers).map(|_| Inbox::new(from_outside)).collect(),
             ticks_waiting: (0..config.workers).map(|_| AtomicBool::new(false)).collect(),
             ticks: AtomicU64::new(0),

@@ -14,6 +14,7 @@ use skerry_proto::raft_cmdpb::{
 use skerry_proto::types::{PeerId, RegionId};
 
 use super::*;
+use crate::config::RawBoundaries;
 use crate::engine::keys::data_key;
 use crate::engine::log::memory::MemoryLog;
 use crate::engine::memory::MemoryEngine;
@@ -99,6 +100,8 @@ fn config() -> RaftConfig {
         snapshot_applying_max: 1,
         snapshot_collect_ticks: 20,
         snapshot_keep_ticks: 60,
+        // Regions are split at plain letters here.
+        raw_boundaries: RawBoundaries::Allow,
         ..RaftConfig::default()
     }
 }

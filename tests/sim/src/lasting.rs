@@ -15,7 +15,7 @@ use std::sync::atomic::Ordering;
 use skerry_base::config::ByteSize;
 use skerry_base::random::Rng;
 use skerry_proto::metapb::{DiskUsage, Peer};
-use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::config::{RaftConfig, RawBoundaries};
 
 use super::Settings;
 use super::clients::{Request, Way};
@@ -163,6 +163,8 @@ pub(super) fn config(seed: u64) -> RaftConfig {
         snapshot_keep_ticks: 100,
         // One in twenty reports gets lost.
         report_ticks: 50,
+        // Regions are split at plain letters here.
+        raw_boundaries: RawBoundaries::Allow,
         ..RaftConfig::default()
     };
     if seed.is_multiple_of(FULL_SIZE_SEEDS) {

@@ -12,7 +12,7 @@ use skerry_base::config::ByteSize;
 use skerry_base::random::Rng;
 use skerry_proto::metapb::Region;
 use skerry_proto::types::StoreId;
-use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::config::{RaftConfig, RawBoundaries};
 use skerry_raftstore::message::effects::{RegionReport, SplitAsk};
 use skerry_raftstore::store::bootstrap;
 
@@ -489,6 +489,8 @@ fn config(seed: u64) -> RaftConfig {
         hibernate_after_ticks: rng.between(1, 4),
         snapshot_collect_ticks: rng.between(5, 30),
         snapshot_keep_ticks: rng.between(10, 60),
+        // Regions are split at plain letters here.
+        raw_boundaries: RawBoundaries::Allow,
         ..usual
     };
     // Scale the split sizes to the clients' tiny pairs.

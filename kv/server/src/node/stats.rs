@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::codec::{KeyMode, decode_bytes, keyspace_prefix};
+use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::types::{KeyspaceId, Ts};
 use skerry_proto::{metapb, pdpb};
 use skerry_raftstore::engine::directory::DataDirectory;
@@ -251,6 +252,8 @@ impl StoreStatsSource {
             format: self.format(),
             split_size: raft.split_size.bytes(),
             split_keys: raft.split_keys,
+            region_size_max: raft.region_size_max.bytes(),
+            raw_boundaries: RawBoundaries::from(raft.raw_boundaries).into(),
             key_size_max: self.txn.keys().key_bytes_max as u64,
             entry_size_max: self.entry_size_max,
             ..Default::default()

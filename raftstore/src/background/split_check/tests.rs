@@ -9,7 +9,7 @@ use skerry_base::time::splitmix64;
 use tempfile::TempDir;
 
 use super::*;
-use crate::config::RocksConfig;
+use crate::config::{RawBoundaries, RocksConfig};
 use crate::engine::keys::data_key;
 use crate::engine::memory::MemoryEngine;
 use crate::engine::rocks::RocksEngine;
@@ -287,7 +287,7 @@ fn half_of_a_large_region_is_found_without_reading_it() {
 fn with_sessions(count: u64, start: &[u8], end: &[u8]) -> Case {
     let mut case = Case::on(Box::new(MemoryEngine::new()), None);
     let pair = |number| (data_key(format!("session/{number:04}").as_bytes()), noise(number, 1000));
-    write(&*case.engine, FAMILY, (0..count).map(pair));
+    write(&*case.engine, ColumnFamily::Raw, (0..count).map(pair));
     (case.config.split_size, case.config.region_size_max) = (ByteSize(100_000), ByteSize(150_000));
     (case.region.start_key, case.region.end_key) = (start.to_vec().into(), end.to_vec().into());
     case
@@ -299,10 +299,36 @@ fn raw_keys_with_one_prefix_are_split_apart_from_transactional_keys() {
     let below = codec::encode_bytes(&[&b"session."[..], &[0xff; 16]].concat());
     assert_eq!(with_sessions(200, b"", b"").run().0, [&above[..]]);
     assert_eq!(with_sessions(200, b"", &above).run().0, [&below[..]]);
-    let case = with_sessions(400, &below, &above);
+
+    let mut case = with_sessions(400, &below, &above);
+    assert_eq!(case.run().0, [""; 0]);
+    assert!(boundary::is_indivisible(case.region.bounds(), RawBoundaries::Keep.into()));
+
+    case.config.raw_boundaries = RawBoundaries::Allow;
     let (keys, _) = case.run();
     assert!(keys.len() == 3 && keys.iter().all(|it| it.starts_with(b"session/0")), "{keys:?}");
-    assert_equal_parts(&case, &keys, |part| part.bytes, "between raw keys");
+    for part in case.parts(ColumnFamily::Raw, &keys) {
+        assert_within(part.bytes, 100_000, 25, "between raw keys");
+    }
+}
+
+#[test]
+fn a_prefix_that_is_already_split_goes_on_splitting_until_its_boundaries_are_to_be_removed() {
+    let mut case = with_sessions(400, b"session/0000", b"session/9");
+    assert_eq!(case.run().0.len(), 3);
+
+    case.config.raw_boundaries = RawBoundaries::Remove;
+    assert_eq!(case.run().0, [""; 0]);
+}
+
+#[test]
+fn raw_keys_that_look_like_versions_of_one_key_get_one_region() {
+    let start = codec::encode_bytes(b"k");
+    let case = with_sessions(0, &start, b"");
+    let pairs = (0..400).map(|number| (version(b"k", number), noise(number, 1000)));
+    write(&*case.engine, ColumnFamily::Raw, pairs);
+
+    assert_eq!(case.run().0, [codec::encode_bytes(b"k\0")]);
 }
 
 #[test]

@@ -16,7 +16,7 @@ const ROUNDS: usize = 20;
 
 impl Cluster {
     /// Restarts the only store with a modified [`config`].
-    fn alone_with(changed: impl FnOnce(RaftConfig) -> RaftConfig) -> Cluster {
+    pub(super) fn alone_with(changed: impl FnOnce(RaftConfig) -> RaftConfig) -> Cluster {
         let mut cluster = Cluster::new(1, 1);
         cluster.reopen(1, changed(config()));
         cluster.run(2);

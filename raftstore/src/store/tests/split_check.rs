@@ -147,3 +147,23 @@ fn parts_that_are_still_too_large_are_cut_without_another_write() {
         assert!(held <= 10, "{held} in {}", replica.region);
     }
 }
+
+#[test]
+fn a_leader_refuses_boundaries_that_clients_cannot_decode() {
+    let version = Bytes::from([&encode("m")[..], &[7; 8]].concat());
+    for (raw_boundaries, split_key, is_accepted) in [
+        (RawBoundaries::Keep, encode("session/5"), true),
+        (RawBoundaries::Keep, "session/5".into(), false),
+        (RawBoundaries::Remove, "m".into(), false),
+        (RawBoundaries::Allow, "session/5".into(), true),
+        (RawBoundaries::Allow, version, false),
+        (RawBoundaries::Allow, encode(""), false),
+    ] {
+        let mut cluster = Cluster::alone_with(|config| RaftConfig { raw_boundaries, ..config });
+        let split = SplitRequest { split_key, new_region_id: 2, new_peer_ids: vec![21] };
+        let request = BatchSplitRequest { requests: vec![split.clone()], right_derive: true };
+
+        let outcome = cluster.admin(1, admin_request::Command::Splits(request));
+        assert_eq!(matches!(outcome, Outcome::Done(_)), is_accepted, "{split:?}: {outcome:?}");
+    }
+}

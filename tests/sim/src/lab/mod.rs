@@ -25,7 +25,7 @@ use std::cell::{Ref, RefCell};
 use std::rc::Rc;
 
 use skerry_proto::types::StoreId;
-use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::config::{RaftConfig, RawBoundaries};
 use skerry_raftstore::planted::Planted;
 
 use crate::number_from_environment;
@@ -68,6 +68,8 @@ impl Setup {
             // Files of snapshots must be gone by the end.
             snapshot_collect_ticks: 10,
             snapshot_keep_ticks: 40,
+            // Regions are split at plain letters here.
+            raw_boundaries: RawBoundaries::Allow,
             ..RaftConfig::default()
         };
         Setup { stores, shared_clients: 0, has_client: false, config, planted: None }

@@ -33,6 +33,7 @@ async fn the_empty_key_is_backed_up_restored_exported_and_imported() {
 async fn scans_find_the_empty_key_beside_the_lowest_boundary() {
     let ground = Ground::new();
     let (_process, at) = cluster(&ground, "data");
+    run(at, "config set raw-boundaries allow");
     let scheduler = SchedulerClient::connect(&[at.to_string()]).await.expect("a scheduler");
     let split = async || scheduler.split_regions(vec!["\0".into(), EMPTY_KEY.into()]).await;
     until_async("it is split", async || split().await.ok()?.then_some(())).await;

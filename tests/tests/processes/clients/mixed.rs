@@ -1,4 +1,4 @@
-//! With API version 1, raw keys with a long prefix are split, beside the keys of a transactional client.
+//! Where `raw-boundaries` allows it, raw keys with a long prefix are split, beside the keys of a transactional client.
 
 use futures_util::TryStreamExt as _;
 use skerry_client::grpc::SchedulerClient;
@@ -12,8 +12,13 @@ const PAIRS: usize = 2_000;
 /// On both sides of the raw keys, and with their prefix.
 const NEIGHBOURS: [&str; 5] = ["a", "session.", "session/", "session/7", "t"];
 const CONFIGURATION: &str = r#"
-raftstore = { split-size = "200KiB", region-size-max = "300KiB", split-check-size = "16KiB", report-ticks = 10 }
 scheduler = { replicas-max = 1, split-merge-interval-ms = 0, gc-life-time-ms = 2000, gc-interval-ms = 500 }
+[raftstore]
+raw-boundaries = "allow"
+split-size = "200KiB"
+region-size-max = "300KiB"
+split-check-size = "16KiB"
+report-ticks = 10
 "#;
 
 /// Waits until the number of boundaries at raw keys is as wanted.

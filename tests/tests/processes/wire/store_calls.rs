@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use skerry_proto::codec::encode_bytes;
 use skerry_proto::health::HealthCheckRequest;
 use skerry_proto::health::health_check_response::ServingStatus;
 use skerry_proto::health::health_client::HealthClient;
@@ -87,14 +88,14 @@ async fn a_region_is_cut_where_a_client_wants_it() {
     let answer = answer.into_inner();
     assert!(answer.region_error.is_none() && answer.errors.is_empty(), "{answer:?}");
     let starts: Vec<_> = answer.regions.iter().map(|region| region.start_key.clone()).collect();
-    assert_eq!(starts, ["", "f", "m"]);
+    assert_eq!(starts, [Vec::new(), encode_bytes(b"f"), encode_bytes(b"m")]);
     let known = until_async("the scheduler knows the parts", async || {
         let mut scheduler = client::scheduler(cluster.process.addresses().scheduler);
         let question = GetRegionRequest { header: cluster.header().await, region_key: "g".into() };
         let found = scheduler.get_region(question).await.expect("an answer").into_inner();
-        found.region.filter(|region| region.start_key == "f")
+        found.region.filter(|region| region.start_key == starts[1])
     });
-    assert_eq!(known.await.end_key, "m");
+    assert_eq!(known.await.end_key, starts[2]);
 
     // The client's epoch is stale now, and the error carries the new regions.
     let again = cluster.client.store().split_region(split).await.expect("an answer").into_inner();
@@ -124,6 +125,10 @@ async fn a_region_is_cut_where_a_client_wants_it() {
         answer.region_error.is_none().then(|| assert_eq!(answer.regions.len(), 1))
     })
     .await;
+    let refusal = until_async("the leader of the part refuses a long raw key", async || {
+        split_at("guests/1234").await?.errors.pop()
+    });
+    assert!(refusal.await.abort.contains("raw-boundaries"));
     until_async("the leader of the part refuses a key of another region", async || {
         split_at("z").await?.region_error?.key_not_in_region
     })

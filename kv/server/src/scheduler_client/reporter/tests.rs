@@ -3,7 +3,7 @@
 use skerry_base::time::ManualClock;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::pdpb::{CheckPolicy, RegionHeartbeatResponse};
-use skerry_raftstore::config::RaftConfig;
+use skerry_raftstore::config::{RaftConfig, RawBoundaries};
 use skerry_raftstore::message::outside::ReportSink;
 use skerry_raftstore::region::size::Estimate;
 use skerry_raftstore::store::bootstrap::bootstrap;
@@ -154,7 +154,12 @@ async fn leading(home: &TempDir, reporter: &Arc<Reporter>) -> RunningStore {
         peers: vec![LEADER],
         ..Default::default()
     };
-    let config = RaftConfig { tick_ms: 10, report_ticks: 1_000_000, ..RaftConfig::default() };
+    let config = RaftConfig {
+        tick_ms: 10,
+        report_ticks: 1_000_000,
+        raw_boundaries: RawBoundaries::Allow,
+        ..RaftConfig::default()
+    };
     let parts = StoreParts { config, clock: Arc::new(SystemClock), ..store_parts(home.path()) };
     bootstrap(&*parts.engine, &*parts.log, &region).expect("memory does not fail");
     let store = Store::open(parts).expect("it was begun");

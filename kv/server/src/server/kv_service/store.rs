@@ -16,7 +16,8 @@ use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
-use skerry_proto::{errorpb, metapb, split_limits};
+use skerry_proto::{boundary, errorpb, metapb, split_limits};
+use skerry_raftstore::config::RawBoundaries;
 use skerry_raftstore::engine::keys::data_key;
 use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use skerry_storage::error::{Error, Refusal, Result};
@@ -264,19 +265,13 @@ impl StoreCalls {
     async fn split(
         &self,
         context: &RequestContext,
-        mut keys: Vec<Bytes>,
+        keys: Vec<Bytes>,
     ) -> Result<Vec<metapb::Region>> {
         self.txn.keys().version.check(context.api_version)?;
         let context = RequestContext { replica_read: false, ..*context };
         // Taking a view checks that the client's region is current and that this store leads it.
         let region = self.storage.async_snapshot(&context).await?.region;
-        keys.sort();
-        keys.dedup();
-        keys.retain(|key| *key != region.start_key);
-        let is_outside = |key: &&Bytes| !region.contains_key(key);
-        if let Some(outside) = keys.iter().find(is_outside) {
-            return Err(Error::Refused(Refusal::KeyNotInRegion { key: outside.clone(), region }));
-        }
+        let keys = self.new_boundaries(&region, keys)?;
         if keys.is_empty() {
             return Ok(vec![metapb::Region::clone(&region)]);
         }
@@ -297,6 +292,32 @@ impl StoreCalls {
             return Err(Error::Late("the split has not finished: its outcome is unknown"));
         };
         Ok(parts?.into_iter().map(|part| metapb::Region::clone(&part)).collect())
+    }
+
+    /// Returns the boundaries that a split of `region` at `keys` adds, in order.
+    fn new_boundaries(&self, region: &Arc<metapb::Region>, keys: Vec<Bytes>) -> Result<Vec<Bytes>> {
+        let store = self.reporter.as_ref().and_then(|reporter| reporter.store());
+        let policy = store.map_or(RawBoundaries::Keep, |store| store.raw_boundaries());
+
+        let mut boundaries = Vec::new();
+        for key in keys {
+            let boundary = boundary::for_request(&key, region.bounds(), policy.into())
+                .map_err(|error| Refusal::Admin(error.to_string()))?;
+            // If only the key is inside, it was moved to an end of the region, and there is nothing to do.
+            if region.contains_key(&boundary) {
+                boundaries.push(boundary);
+            } else if !region.contains_key(&key) {
+                return Err(Error::Refused(Refusal::KeyNotInRegion {
+                    key,
+                    region: region.clone(),
+                }));
+            }
+        }
+
+        boundaries.sort();
+        boundaries.dedup();
+        boundaries.retain(|boundary| *boundary != region.start_key);
+        Ok(boundaries)
     }
 
     pub(super) async fn read_index(
