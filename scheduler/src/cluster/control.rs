@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
+use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::etcd::is_reserved;
 use skerry_proto::metapb::Peer;
+use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::CheckPolicy;
-use skerry_proto::redaction::Redacted;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::etcd_tenants::NOT_SPLIT;
@@ -119,7 +120,7 @@ impl Cluster {
         let goal = Goal::unchanged(record);
         let goal = match wish {
             AdminRequest::TransferLeader(to) => return self.transfer(record, *to, now),
-            AdminRequest::Split { policy, keys } => return split(record, *policy, keys),
+            AdminRequest::Split { policy, keys } => return self.split(record, *policy, keys, now),
             AdminRequest::Merge(target) => {
                 let target = self.regions.get(*target).ok_or(Error::UnknownRegion(target.get()))?;
                 let task = merge::task(&self.view(now), record, target);
@@ -360,25 +361,52 @@ impl Cluster {
         self.settings()?;
         self.schedule.set_for(change, time, now)
     }
-}
 
-fn split(record: &RegionRecord, policy: CheckPolicy, keys: &[Bytes]) -> Result<Task> {
-    if record.is_etcd_tenant() || keys.iter().any(|key| is_reserved(key)) {
-        return Err(invalid(NOT_SPLIT));
+    /// Returns the stores' setting `raftstore.raw-boundaries`.
+    pub(crate) fn raw_boundaries(&self, now: Moment) -> RawBoundaries {
+        self.view(now).raw_boundaries()
     }
-    let outside =
-        |key: &&Bytes| **key <= record.region.start_key || !record.region.contains_key(key);
-    if policy == CheckPolicy::Usekey {
-        if keys.is_empty() {
+
+    fn split(
+        &self,
+        record: &RegionRecord,
+        policy: CheckPolicy,
+        keys: &[Bytes],
+        now: Moment,
+    ) -> Result<Task> {
+        if record.is_etcd_tenant() || keys.iter().any(|key| is_reserved(key)) {
+            return Err(invalid(NOT_SPLIT));
+        }
+        let view = self.view(now);
+        if policy == CheckPolicy::Usekey && keys.is_empty() {
             return Err(invalid("no keys to split at"));
         }
-        if let Some(key) = keys.iter().find(outside) {
-            let (key, bounds) = (Redacted(key), record.region.bounds());
-            return Err(invalid(format!("key {key} does not split {} with {bounds}", record.id())));
+        if policy != CheckPolicy::Usekey && view.is_indivisible(record) {
+            return Err(invalid(format!(
+                "{} has no split key that TiKV's transactional clients can decode; see raftstore.raw-boundaries",
+                record.id()
+            )));
         }
+
+        let raw_boundaries = view.raw_boundaries();
+        let mut keys = keys
+            .iter()
+            .map(|key| self.boundary_for(key, raw_boundaries))
+            .collect::<Result<Vec<_>>>()?;
+        let range = record.region.bounds();
+        if let Some(key) = keys.iter().find(|key| **key == range.start || !range.contains(key)) {
+            let formatter = KeyFormatter::redacted(self.has_keyspaces());
+            let [key, start, end] =
+                [&key[..], range.start, range.end].map(|key| formatter.boundary(key));
+            let end = if end.is_empty() { "∞" } else { &end };
+            return Err(invalid(format!(
+                "key {key} does not split {} with [{start}, {end})",
+                record.id()
+            )));
+        }
+
+        keys.sort();
+        keys.dedup();
+        Ok(Task::Do(Step::Split { policy, keys }))
     }
-    let mut keys = keys.to_vec();
-    keys.sort();
-    keys.dedup();
-    Ok(Task::Do(Step::Split { policy, keys }))
 }

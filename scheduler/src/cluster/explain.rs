@@ -43,7 +43,8 @@ impl Cluster {
         }
         let stuck = self.missing_majority(record, now);
         let silences = if stuck.is_none() { self.silences(record, now) } else { Vec::new() };
-        let has_problem = stuck.is_some() || !silences.is_empty();
+        let bad_boundary = crate::schedule::checkers::boundary::explain(&self.view(now), record);
+        let has_problem = stuck.is_some() || !silences.is_empty() || bad_boundary.is_some();
         lines.extend(stuck.iter().cloned().chain(silences));
         match self.operators.get(region) {
             Some(operator) => {
@@ -54,6 +55,7 @@ impl Cluster {
             None => lines.extend(self.wish_for(record, has_problem, now)),
         }
         lines.extend(overdue_learners(record, now));
+        lines.extend(bad_boundary);
         lines.extend(crate::schedule::checkers::merge::explain(&self.view(now), record));
         for standing in self.balancers.statuses(now) {
             let name = format!("{region} ");

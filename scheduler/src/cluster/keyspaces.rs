@@ -28,7 +28,7 @@ impl Cluster {
     }
 
     /// Whether keys belong to keyspaces: all stores have API version 2.
-    pub(super) fn has_keyspaces(&self) -> bool {
+    pub(crate) fn has_keyspaces(&self) -> bool {
         self.stores.iter().filter(|store| !store.is_tombstone()).all(|store| {
             let mut labels = store.store.labels.iter();
             labels.any(|label| label.key == VERSION_LABEL && label.value == "2")

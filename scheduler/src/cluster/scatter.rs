@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use skerry_proto::codec::EMPTY_KEY;
 use skerry_proto::etcd::is_reserved;
+use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::CheckPolicy;
-use skerry_proto::split_limits;
+use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{RegionId, StoreId};
+use skerry_proto::{boundary, split_limits};
 
 use super::etcd_tenants::NOT_SPLIT;
 use super::{Cluster, Decision};
@@ -226,23 +227,34 @@ impl Cluster {
         split_limits::check_replicas(&new, present.unwrap_or(0) + coming).map_err(super::invalid)
     }
 
+    /// Returns the boundary that a request to split at `key` gets, or the error with which a leader would refuse it.
+    /// The result is a copy: a slice would keep its whole request for as long as the operator is remembered.
+    pub(super) fn boundary_for(&self, key: &[u8], policy: RawBoundaries) -> Result<Bytes> {
+        let region =
+            self.regions.by_key(key).map_or(KeyBounds::ALL, |record| record.region.bounds());
+        if is_reserved(key) && key != region.start {
+            return Err(super::invalid(NOT_SPLIT));
+        }
+        boundary::for_request(key, region, policy)
+            .map_err(|error| super::invalid(error.to_string()))
+    }
+
     /// Splits regions at `keys`. A key that is already a boundary counts as done.
     pub fn split_at(&mut self, keys: &[Bytes], now: Moment) -> Result<Decision<BatchOutcome>> {
         self.settings()?;
         let mut several = BatchOutcome::default();
+        let policy = self.view(now).raw_boundaries();
         // A region has only one operator, so all its keys go into one step.
         let mut cuts: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
-            let key = if key == EMPTY_KEY { &Bytes::new() } else { key };
+            let key = &self.boundary_for(key, policy)?;
             let Some(record) = self.regions.by_key(key) else {
                 several.failed.insert(RegionId::new(0), "no region is known for a key".to_string());
                 continue;
             };
             match *key == record.region.start_key {
                 true => several.well.push(record.id()),
-                false if is_reserved(key) => return Err(super::invalid(NOT_SPLIT)),
-                // A slice would keep its whole request for as long as the operator is remembered.
-                false => cuts.entry(record.id()).or_default().push(Bytes::copy_from_slice(key)),
+                false => cuts.entry(record.id()).or_default().push(key.clone()),
             }
         }
         let mut changes = Vec::new();

@@ -34,7 +34,7 @@ pub const CERTIFICATE_DAYS_MIN: u64 = 30;
 type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
 
 /// The most urgent first.
-pub(super) const CHECKS: [Check; 14] = [
+pub(super) const CHECKS: [Check; 15] = [
     ("alarms", alarms),
     ("regions", |facts| {
         [holes(facts), leaderless(facts), without_space(facts), unreported(facts)]
@@ -58,6 +58,7 @@ pub(super) const CHECKS: [Check; 14] = [
     ("locks", |facts| Vec::from_iter(old_lock(facts))),
     ("watches", watches),
     ("quotas", quotas),
+    ("boundaries", super::boundaries::findings),
     ("scheduling", scheduling),
 ];
 
@@ -79,7 +80,7 @@ impl Finding {
         }
     }
 
-    fn with(self, command: Command) -> Finding {
+    pub(super) fn with(self, command: Command) -> Finding {
         Finding { command: Some(command), ..self }
     }
 
@@ -87,7 +88,7 @@ impl Finding {
         Finding { subject: Some(subject.to_string()), ..self }
     }
 
-    fn about(self, subject: &str, regions: impl Iterator<Item = u64>) -> Finding {
+    pub(super) fn about(self, subject: &str, regions: impl Iterator<Item = u64>) -> Finding {
         let regions: Vec<u64> = regions.take(EXAMPLES_MAX).collect();
         let explain = |id| command("Explain the first", format!("operator explain {id}"));
         Finding { command: regions.first().map(explain), regions, ..self.of(subject) }
@@ -486,7 +487,7 @@ fn unreported(facts: &Facts) -> Option<Finding> {
 }
 
 /// Returns a title such as "2 regions have no leader", unless the count is 0.
-fn counted(count: usize, one: &str, several: &str) -> Option<String> {
+pub(super) fn counted(count: usize, one: &str, several: &str) -> Option<String> {
     match count {
         0 => None,
         1 => Some(format!("1 {one}")),

@@ -13,6 +13,7 @@
 //! What it does not do: it probes nothing, and so does not know whether a client can reach the stores.
 
 pub mod backups;
+mod boundaries;
 mod findings;
 mod survey;
 #[cfg(test)]
@@ -21,7 +22,7 @@ mod tests;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
-use skerry_proto::nodepb::{NodeReport, OldLock};
+use skerry_proto::nodepb::{NodeReport, OldLock, RawBoundaries};
 
 pub use self::findings::CERTIFICATE_DAYS_MIN;
 pub use self::survey::{Condition, Survey};
@@ -105,6 +106,7 @@ pub struct Facts {
     patience: StoreTimeouts,
     replicas_wanted: usize,
     is_halted: bool,
+    raw_boundaries: RawBoundaries,
     timestamp_limit_ms: u64,
     stuck: StuckRepairs,
     corruptions: Vec<Corruption>,
@@ -149,6 +151,7 @@ impl Facts {
             patience: cluster.patience(),
             replicas_wanted: cluster.settings().map_or(0, |it| it.max_peer_count as usize),
             is_halted: cluster.schedule().current().halt_scheduling,
+            raw_boundaries: cluster.raw_boundaries(now),
             timestamp_limit_ms: cluster.timestamp_limit_ms(),
             stuck: cluster.stuck_repairs(now),
             corruptions: cluster.corruptions(now).collect(),

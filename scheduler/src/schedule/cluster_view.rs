@@ -7,7 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use skerry_proto::boundary;
 use skerry_proto::metapb::Peer;
+use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::StoreStats;
 use skerry_proto::types::{RegionId, StoreId};
 
@@ -19,6 +21,7 @@ use crate::schedule::operator::{Operator, Operators, Step, catch_up_timeout};
 use crate::schedule::rules::{Fit, Replica, Rules};
 use crate::schedule::waiting::{NOT_URGENT, Need, RepairQueue};
 use crate::state::etcd_tenants::EtcdTenants;
+use crate::state::keyspace::VERSION_LABEL;
 use crate::state::moment::Moment;
 use crate::state::region_tree::{RegionRecord, RegionTree};
 use crate::state::stores::{Liveness, SLOW, StoreRecord, StoreTimeouts, Stores};
@@ -75,6 +78,28 @@ pub struct ClusterView<'a> {
 }
 
 impl<'a> ClusterView<'a> {
+    /// Returns the most permissive `raftstore.raw-boundaries` among the stores that are up, so that the scheduler never
+    /// removes a boundary that a store would make again.
+    pub fn raw_boundaries(&self) -> RawBoundaries {
+        let setting = |store: &StoreRecord| {
+            let reported = store.heartbeat.as_ref()?.stats.raw_boundaries();
+            // With API version 2, every key is encoded and every client decodes boundaries.
+            let has_keyspaces = store.label(VERSION_LABEL) == Some("2");
+            Some(if has_keyspaces && reported == RawBoundaries::Allow {
+                RawBoundaries::Keep
+            } else {
+                reported
+            })
+        };
+        let stores = self.stores.iter().filter(|store| self.is_up(store.id()));
+        stores.filter_map(setting).min().unwrap_or_default()
+    }
+
+    /// Whether the region's leader would find no key to split it at.
+    pub fn is_indivisible(&self, record: &RegionRecord) -> bool {
+        boundary::is_indivisible(record.region.bounds(), self.raw_boundaries())
+    }
+
     /// Whether this learner was added manually.
     pub fn is_kept(&self, record: &RegionRecord, learner: &Peer) -> bool {
         let kept = self.kept_learners.get(&record.id());

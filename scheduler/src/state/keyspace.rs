@@ -9,7 +9,7 @@ use skerry_proto::types::KeyspaceId;
 use crate::{Error, Result};
 
 /// The store label that carries the cluster's API version.
-pub const VERSION_LABEL: &str = "skerry.api-version";
+pub const VERSION_LABEL: &str = skerry_proto::VERSION_LABEL;
 
 /// Name of the keyspace that exists from bootstrap on.
 pub const DEFAULT_NAME: &str = "DEFAULT";

@@ -25,10 +25,12 @@ mod regions;
 pub mod shapes;
 
 use axum::Router;
+use skerry_proto::boundary::KeyFormatter;
 
 use super::handler::Api;
 use super::paths;
 use crate::api::routing::get;
+use crate::cluster::Cluster;
 
 pub(super) fn router() -> Router<Api> {
     Router::new()
@@ -37,4 +39,11 @@ pub(super) fn router() -> Router<Api> {
         .route("/page/history", get(overview::history))
         .route("/page/regions", get(regions::all))
         .route("/page/region/{id}", get(regions::one))
+}
+
+fn key_formatter(cluster: &Cluster) -> KeyFormatter {
+    KeyFormatter {
+        has_keyspaces: cluster.has_keyspaces(),
+        escape: |key| key.escape_ascii().to_string(),
+    }
 }

@@ -214,7 +214,8 @@ pub(super) async fn history(State(api): State<Api>, uri: Uri) -> Result<Response
 
 pub(super) async fn activity(State(api): State<Api>, uri: Uri) -> axum::Json<Value> {
     let shows_keys = Parameters::of(&uri).key("keys") == b"show";
-    let key = |key: &[u8]| shows_keys.then(|| key.escape_ascii().to_string());
+    let formatter = super::key_formatter(&api.leader_state.cluster());
+    let key = |key: &[u8]| shows_keys.then(|| formatter.key(key));
     let (samples, slow, hot_keys) = {
         let mut history = api.leader_state.activity();
         history.advance(api.leader_state.now());

@@ -73,6 +73,7 @@ pub(super) async fn one(
         let record = cluster.region_by_id(id)?.ok_or(Error::UnknownRegion(id.get()))?;
         let (survey, explanation) = (Survey::new(&cluster, now)?, cluster.explain(id, now)?);
         let etcd_tenant = cluster.etcd_tenant_in(&record.region).map(|it| it.name.clone());
+        let formatter = super::key_formatter(&cluster);
         drop(cluster);
         let replica = |peer: &Peer| {
             let role = match (record.is_led_from(peer.store()), peer.is_learner()) {
@@ -86,7 +87,7 @@ pub(super) async fn one(
             };
             json!({ "id": peer.id, "store": peer.store_id, "role": role, "trouble": trouble })
         };
-        let key = |key: &[u8]| shows_keys.then(|| key.escape_ascii().to_string());
+        let key = |key: &[u8]| shows_keys.then(|| formatter.boundary(key));
         let (region, rates) = (&record.region, record.rates());
         Ok(json!({
             "id": region.id,

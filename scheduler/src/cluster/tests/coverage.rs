@@ -5,7 +5,8 @@ use crate::schedule::filter::Reason;
 use crate::schedule::operator::limits::Way;
 
 /// The operator names of checkers.
-const CHECKS: [&str; 20] = [
+const CHECKS: [&str; 21] = [
+    "remove-boundary",
     "merge-region",
     "remove-corrupted-replica",
     "split-by-rule",

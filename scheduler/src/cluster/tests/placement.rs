@@ -211,6 +211,8 @@ pub(super) enum Command {
     },
     /// Upgrades these stores, and tries to finish the upgrade.
     Upgrade(Vec<u64>),
+    /// All stores report this value of `raftstore.raw-boundaries`.
+    RawBoundaries(String),
     /// A store asks to be released from one corrupted replica, or from all.
     Corrupted {
         store: u64,
@@ -270,6 +272,7 @@ impl goldenscript::Runner for World {
                 self.cluster = restore(&self.engine, self.now());
                 Ok(String::new())
             }
+            Command::RawBoundaries(value) => Ok(self.set_raw_boundaries(value)),
             Command::Upgrade(stores) => self.upgrade(stores),
             Command::Corrupted { store, region } => self.release(*store, *region),
             wish => self.want(wish),

@@ -1,10 +1,23 @@
 //! Splits for the placement scripts. The parts share size and traffic equally. The last part keeps the id, and all
 //! single-key traffic.
 
+use skerry_proto::nodepb::RawBoundaries;
+
 use super::world::{Traffic, World};
 use super::*;
 
 impl World {
+    pub(super) fn set_raw_boundaries(&mut self, value: &str) -> String {
+        for stats in self.stats.values_mut() {
+            stats.set_raw_boundaries(
+                RawBoundaries::from_str_name(value).expect("a value of the setting"),
+            );
+            stats.region_size_max = 144 << 20;
+        }
+        self.stores_speak();
+        String::new()
+    }
+
     /// Splits a region at these keys, or in the middle if there are none. All parts report.
     pub(super) fn split(&mut self, id: RegionId, mut keys: Vec<Bytes>) {
         let mut truth = self.regions[&id].clone();

@@ -224,6 +224,10 @@ fn split(
     if record.size_mib < SPLIT_MIB_MIN || !helps || !is_steady(view, record) {
         return None;
     }
+    if view.is_indivisible(record) {
+        report.note(|| format!("{id} has no split key that transactional clients can decode"));
+        return None;
+    }
     if splits.get(&id).is_some_and(|(size_mib, _)| record.size_mib >= *size_mib) {
         report.note(|| format!("{id} was to be split, and has not become smaller"));
         return None;

@@ -35,7 +35,7 @@ use crate::state::keyspace::VERSION_LABEL;
 use crate::state::region_tree::RegionRecord;
 
 /// Why a merge does not start.
-type Obstacle = String;
+pub(super) type Obstacle = String;
 
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     // A merge that has to wait is no problem, so it never counts as stuck.
@@ -118,7 +118,7 @@ fn keep_raw_boundaries_apart(source: &Region, target: &Region) -> Result<(), Obs
 }
 
 /// Checks that neither the stores nor the scheduler would split the merged region.
-fn fit_together(
+pub(super) fn fit_together(
     view: &ClusterView<'_>,
     source: &RegionRecord,
     target: &RegionRecord,
@@ -136,7 +136,11 @@ fn fit_together(
 }
 
 /// Whether the limits on moves allow the replicas that the source needs on the target's stores.
-fn may_move_now(view: &ClusterView<'_>, source: &RegionRecord, target: &RegionRecord) -> bool {
+pub(super) fn may_move_now(
+    view: &ClusterView<'_>,
+    source: &RegionRecord,
+    target: &RegionRecord,
+) -> bool {
     let sends = |leader: Peer| snapshot_sender(view, source, leader.store()).is_ok();
     let mut missing =
         target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none());
@@ -221,7 +225,7 @@ fn check_health(view: &ClusterView<'_>, record: &RegionRecord) -> Result<(), Obs
     }
 }
 
-fn stats_of<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
+pub(super) fn stats_of<'a>(view: &ClusterView<'a>, peer: &Peer) -> Option<&'a StoreStats> {
     Some(&view.stores.get(peer.store())?.heartbeat.as_ref()?.stats)
 }
 

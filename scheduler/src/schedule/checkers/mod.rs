@@ -8,7 +8,8 @@
 //!    removes surplus learners. Where placement rules apply, [`rule`] runs instead.
 //! 4. [`etcd`]: splits off the regions of new etcd tenants.
 //! 5. [`split`]: splits a region that exceeds the configured size.
-//! 6. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
+//! 6. [`boundary`]: merges regions across a boundary that transactional clients cannot decode.
+//! 7. [`merge`]: merges a small region into a neighbour, if nothing else is wrong with it.
 //!
 //! **Invariant.** The first two depend only on the region and always run. The others compare stores, so they wait for
 //! [`ClusterView::is_prepared`]; otherwise they would take the first store that reports for the only one.
@@ -22,6 +23,7 @@ use crate::schedule::operator::{Kind, Plan};
 use crate::schedule::waiting::Slot;
 use crate::state::region_tree::RegionRecord;
 
+pub(crate) mod boundary;
 pub(crate) mod etcd;
 pub(crate) mod joint;
 pub(crate) mod learner;
@@ -137,10 +139,10 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let when_prepared = [placement, etcd::check, split::check];
     let later = when_prepared.iter().filter(|_| view.is_prepared);
     match first_to_do(at_any_time.iter().chain(later).map(|checker| checker(view, record))) {
-        Verdict::Well if view.is_prepared => merge::check(view, record),
+        Verdict::Well if view.is_prepared => check_merges(view, record),
         // A cluster with fewer stores than `max-replicas` may stay so for good, and still needs merges.
         stuck @ Verdict::Stuck(_) if view.is_prepared && lacks_only_stores(view, record) => {
-            first_to_do([stuck, merge::check(view, record)].into_iter())
+            first_to_do([stuck, check_merges(view, record)].into_iter())
         }
         verdict => verdict,
     }
@@ -151,6 +153,10 @@ fn lacks_only_stores(view: &ClusterView<'_>, record: &RegionRecord) -> bool {
     let mut stores = view.stores.iter().filter(|store| !store.is_tombstone());
     record.region.peers.len() < view.replicas_max
         && stores.all(|store| record.region.peer_on_store(store.id()).is_some())
+}
+
+fn check_merges(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
+    first_to_do([boundary::check, merge::check].iter().map(|checker| checker(view, record)))
 }
 
 /// The first verdict with a plan, or else the first that is stuck.

@@ -10,7 +10,11 @@ use crate::state::region_tree::RegionRecord;
 
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let limit = view.settings.split_size_mib;
-    if limit == 0 || record.size_mib < limit || record.is_etcd_tenant() {
+    if limit == 0
+        || record.size_mib < limit
+        || record.is_etcd_tenant()
+        || view.is_indivisible(record)
+    {
         return Verdict::Well;
     }
     Verdict::Do(Plan {

@@ -6,10 +6,10 @@
 use std::fmt;
 
 use bytes::Bytes;
+use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{Peer, PeerRole, Region};
 use skerry_proto::pdpb::{ChangePeer, CheckPolicy};
-use skerry_proto::redaction::Redacted;
 
 use crate::state::region_tree::RegionRecord;
 
@@ -197,7 +197,8 @@ impl fmt::Display for Order {
             }
             Order::Transfer(heir) => write!(formatter, "transfer leader to {}", heir.store()),
             Order::Split { policy: CheckPolicy::Usekey, keys } => {
-                let keys: Vec<String> = keys.iter().map(|it| Redacted(it).to_string()).collect();
+                let keys: Vec<String> =
+                    keys.iter().map(|key| KeyFormatter::redacted(false).boundary(key)).collect();
                 write!(formatter, "split at {}", keys.join(" "))
             }
             Order::Merge(target) => write!(formatter, "merge into {}", target.region_id()),

@@ -82,7 +82,7 @@ async fn keys_are_sent_only_on_request() {
         let text = get(&served, path).await.to_string();
         assert!(!text.contains("secret") && !text.contains("736563726574"), "{path}: {text}");
     }
-    assert_eq!(get(&served, "/page/region/4?keys=show").await["start_key"], r"secret\n");
+    assert_eq!(get(&served, "/page/region/4?keys=show").await["start_key"], r"secret\n (raw)");
 }
 
 #[tokio::test]

@@ -313,6 +313,7 @@ async fn a_region_is_cut_on_request_and_its_operator_is_shown() {
     let error = none.header.expect("always").error.expect("there is none");
     assert_eq!(error.r#type(), ErrorType::RegionNotFound);
 
+    let boundary = bytes::Bytes::from(skerry_proto::codec::encode_bytes(b"m"));
     let split = SplitRegionsRequest {
         header: served.header(),
         split_keys: vec!["m".into()],
@@ -321,7 +322,7 @@ async fn a_region_is_cut_on_request_and_its_operator_is_shown() {
     let mut client = served.client().await;
     let asked = tokio::spawn(async move { client.split_regions(split).await });
     let order = told(&mut answers).await.split_region.expect("the leader is to cut its region");
-    assert_eq!((order.policy(), order.keys), (CheckPolicy::Usekey, vec!["m".into()]));
+    assert_eq!((order.policy(), order.keys), (CheckPolicy::Usekey, vec![boundary.clone()]));
     let running = served.client().await.get_operator(request.clone()).await.expect("ask");
     let running = running.into_inner();
     assert_eq!(
@@ -329,8 +330,10 @@ async fn a_region_is_cut_on_request_and_its_operator_is_shown() {
         (OperatorStatus::Running, &b"split-at-keys"[..])
     );
 
-    beats.send(served.report(region(2, 2, "", "m"))).await.expect("open");
-    beats.send(served.report(region(8, 2, "m", ""))).await.expect("open");
+    let left = skerry_proto::metapb::Region { end_key: boundary.clone(), ..region(2, 2, "", "") };
+    let right = skerry_proto::metapb::Region { start_key: boundary, ..region(8, 2, "", "") };
+    beats.send(served.report(left)).await.expect("open");
+    beats.send(served.report(right)).await.expect("open");
     let answer =
         within_patience(asked).await.expect("no panic").expect("SplitRegions").into_inner();
     assert_eq!((answer.finished_percentage, answer.regions_id), (100, vec![8]));
