@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
+use skerry_proto::VERSION_LABEL;
 use skerry_proto::codec::{KeyMode, keyspace_bounds};
 use skerry_proto::gcpb::CheckTimelineResponse;
 use skerry_proto::grpc::FORWARDED_HOST_HEADER;
@@ -76,12 +77,15 @@ impl Client {
         scheduler: Arc<SchedulerClient>,
         options: GrpcOptions,
     ) -> Result<Client> {
-        // Only with API V2 does a region start exactly where that keyspace does.
+        // With API V2 a region starts exactly where that keyspace does. With V1 a split may happen to be there, so
+        // the label of the stores overrules it. TiKV's stores have no such label.
         let (start, _) = keyspace_bounds(KeyMode::Raw, KeyspaceId::DEFAULT);
         let (found, stores) = tokio::try_join!(scheduler.region(&start), scheduler.stores())?;
         let region =
             found.region.ok_or_else(|| Error::Busy("the cluster is not ready yet".to_string()))?;
-        let keyspace = (region.start_key == start).then_some(KeyspaceId::DEFAULT);
+        let mut labels = stores.iter().flat_map(|store| &store.labels);
+        let is_version_1 = labels.any(|label| label.key == VERSION_LABEL && label.value == "1");
+        let keyspace = (region.start_key == start && !is_version_1).then_some(KeyspaceId::DEFAULT);
         let transport = Grpc::new(scheduler, options);
         for store in stores {
             // An unusable address is reported when a request needs that store.
