@@ -11,6 +11,9 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
+use skerry_base::hex::hexadecimal;
+use skerry_proto::boundary::KeyFormatter;
+use skerry_proto::codec::encode_bytes;
 use skerry_proto::pdpb;
 use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
@@ -22,7 +25,7 @@ use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, schedulers};
 use crate::http::{Http, http_client};
 use crate::process::say;
 use crate::security::{self, CERTS_VARIABLE, dialer};
-use crate::text::{escape, escape_briefly, table};
+use crate::text::{escape, table, unescape};
 
 mod answer;
 mod answering;
@@ -47,6 +50,7 @@ mod quota;
 mod raw;
 mod ready;
 mod recover;
+mod region_keys;
 mod selection;
 mod settings;
 mod store;
@@ -151,13 +155,24 @@ struct Regions {
     /// The region; default: all
     id: Option<u64>,
     #[command(subcommand)]
-    list: Option<List>,
+    command: Option<RegionCommand>,
 }
 
 #[derive(Debug, Subcommand)]
-enum List {
+enum RegionCommand {
     /// List all regions; --json shows long keys in full
     List,
+    /// Show the region that holds a key, and the key as placement rules and pd-ctl need it
+    Key {
+        /// The key, as an application writes it
+        key: String,
+        /// It is a raw key; default: a key of transactions
+        #[arg(long)]
+        raw: bool,
+        /// Its keyspace, with API version 2; default: DEFAULT
+        #[arg(long, value_name = "NAME")]
+        keyspace: Option<String>,
+    },
 }
 
 pub(super) fn run(arguments: Arguments) -> Result<()> {
@@ -173,7 +188,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Store(Stores { command }) => {
                 store::run(command.unwrap_or(store::Command::List), &http, is_json).await
             }
-            Command::Operator(command) => operator::run(command, &http).await,
+            Command::Operator(command) => operator::run(command, &http, &addresses).await,
             Command::Scheduler(command) => balancer::run(command, &http).await,
             Command::Config(arguments) => settings::run(arguments, &http).await,
             Command::Gc(command) => gc::run(command, &http).await,
@@ -212,12 +227,28 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             }
             Command::Watch(arguments) => watch::run(arguments, scheduler.await?, is_json).await,
             Command::Watches(named) => watch::named(named, &http, &scheduler.await?).await,
-            Command::Region(Regions { id, .. }) => regions(&scheduler.await?, &http, id).await,
+            Command::Region(arguments) => region(arguments, &scheduler.await?, &http).await,
             Command::Tso => timestamp(&scheduler.await?).await,
         }
     })?;
     say(&if arguments.json { format!("{}\n", answer.json) } else { answer.text });
     verdict
+}
+
+async fn region(arguments: Regions, scheduler: &SchedulerClient, http: &Http) -> Result<Answer> {
+    let Some(RegionCommand::Key { key, raw, keyspace }) = arguments.command else {
+        return regions(scheduler, http, arguments.id).await;
+    };
+
+    let form = region_keys::form_in_keyspace(scheduler, keyspace.as_deref(), raw).await?;
+    let found = scheduler.region(&region_keys::boundary(form, &key)).await?.region;
+    let region = found.ok_or_else(|| Error("no region is known for this key".to_string()))?;
+
+    let mut answer = regions(scheduler, http, Some(region.id)).await?;
+    let encoded = hexadecimal(&encode_bytes(&form.wire(&unescape(&key))));
+    answer.text += &format!("Encoded for placement rules and pd-ctl: {encoded}\n");
+    answer.json[0]["encoded_key"] = encoded.into();
+    Ok(answer)
 }
 
 async fn regions(scheduler: &SchedulerClient, http: &Http, wanted: Option<u64>) -> Result<Answer> {
@@ -230,6 +261,8 @@ async fn regions(scheduler: &SchedulerClient, http: &Http, wanted: Option<u64>) 
         }
     }
     let tenants = etcd::names_by_region(&regions, http).await;
+    let brief = region_keys::formatter(scheduler).await?;
+    let full = KeyFormatter { escape, ..brief };
     let heading = ["id", "start", "end", "epoch", "leader", "stores"].map(String::from).to_vec();
     let mut rows = vec![heading];
     let mut list = Vec::new();
@@ -240,7 +273,7 @@ async fn regions(scheduler: &SchedulerClient, http: &Http, wanted: Option<u64>) 
         let stores: Vec<u64> = region.peers.iter().map(|peer| peer.store_id).collect();
         let bound = |key: &[u8], open: &str| match key {
             [] => open.to_string(),
-            key => escape_briefly(key),
+            key => brief.boundary(key),
         };
         rows.push(vec![
             region.id.to_string(),
@@ -252,8 +285,10 @@ async fn regions(scheduler: &SchedulerClient, http: &Http, wanted: Option<u64>) 
         ]);
         list.push(json!({
             "id": region.id,
-            "start_key": escape(&region.start_key),
-            "end_key": escape(&region.end_key),
+            "start_key": full.boundary(&region.start_key),
+            "end_key": full.boundary(&region.end_key),
+            "start_key_hex": hexadecimal(&region.start_key),
+            "end_key_hex": hexadecimal(&region.end_key),
             "conf_ver": epoch.conf_ver,
             "version": epoch.version,
             "leader_store": leader,

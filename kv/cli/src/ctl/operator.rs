@@ -5,12 +5,15 @@ use skerry_base::hex::hexadecimal;
 use skerry_scheduler::api::paths;
 use skerry_scheduler::api::requests::OperatorRequest;
 use skerry_scheduler::api::shapes::{Explanation, OperatorShape};
+use skerry_server::scheduler_client::SchedulerClient;
 
 use super::answer::{Answer, passed_through, titled};
 use super::named::StoreName;
+use super::region_keys;
 use crate::error::Result;
 use crate::http::{Http, WithJson};
-use crate::text::{table, unescape};
+use crate::security::dialer;
+use crate::text::table;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
@@ -85,9 +88,12 @@ pub(super) enum NewOperator {
         /// How to find the split key; default: usekey with --key, otherwise approximate
         #[arg(long, value_enum)]
         policy: Option<Policy>,
-        /// A key to split at; may be repeated
+        /// A key to split at, as an application writes it; may be repeated
         #[arg(long, value_name = "KEY")]
         key: Vec<String>,
+        /// The keys are raw keys. With API version 1, those over eight bytes need raftstore.raw-boundaries = allow
+        #[arg(long, requires = "key")]
+        raw: bool,
     },
     /// Merge a region into a neighbour, whatever their sizes
     MergeRegion {
@@ -114,7 +120,7 @@ pub(super) enum Policy {
 }
 
 impl NewOperator {
-    async fn request(self, http: &Http) -> Result<OperatorRequest> {
+    async fn request(self, http: &Http, schedulers: &[String]) -> Result<OperatorRequest> {
         let id = async |store: StoreName| store.id(http).await.map(Some);
         let named = |name: &str| OperatorRequest { name: name.into(), ..Default::default() };
         let of = |name, region| OperatorRequest { region_id: Some(region), ..named(name) };
@@ -143,14 +149,14 @@ impl NewOperator {
                 }
                 request
             }
-            NewOperator::SplitRegion { region, policy, key } => {
+            NewOperator::SplitRegion { region, policy, key, raw } => {
                 let usual = if key.is_empty() { Policy::Approximate } else { Policy::Usekey };
                 let policy = match policy.unwrap_or(usual) {
                     Policy::Scan => "scan",
                     Policy::Approximate => "approximate",
                     Policy::Usekey => "usekey",
                 };
-                let keys = key.iter().map(|key| hexadecimal(&unescape(key))).collect();
+                let keys = split_keys(schedulers, region, &key, raw).await?;
                 OperatorRequest { policy: Some(policy.into()), keys, ..of("split-region", region) }
             }
             NewOperator::MergeRegion { source, target } => OperatorRequest {
@@ -163,11 +169,27 @@ impl NewOperator {
     }
 }
 
-pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
+/// Converts keys from the command line to boundaries in hexadecimal, as PD's API takes them.
+async fn split_keys(
+    schedulers: &[String],
+    region: u64,
+    keys: &[String],
+    is_raw: bool,
+) -> Result<Vec<String>> {
+    if keys.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let scheduler = SchedulerClient::connect_with(schedulers, dialer()).await?;
+    let form = region_keys::form_in_region(&scheduler, region, is_raw).await?;
+    Ok(keys.iter().map(|key| hexadecimal(&region_keys::boundary(form, key))).collect())
+}
+
+pub(super) async fn run(command: Command, http: &Http, schedulers: &[String]) -> Result<Answer> {
     match command {
         Command::List => list(http).await,
         Command::Add(operator) => {
-            let body = operator.request(http).await?;
+            let body = operator.request(http, schedulers).await?;
             Ok(passed_through(http.post(paths::OPERATORS, &body).await?))
         }
         Command::Cancel { region } => {

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value, json};
 use skerry_client::grpc::{describe, endpoint};
+use skerry_proto::boundary::KeyFormatter;
 use skerry_proto::metapb::Region;
 use skerry_proto::repairpb::repair_client::RepairClient;
 use skerry_proto::repairpb::{Inventory, Order, RebuildRequest, Receiver};
@@ -18,9 +19,10 @@ use skerry_scheduler::recovery::majority::{Plan, Survey, Survivor};
 use skerry_server::scheduler_client::SchedulerClient;
 
 use super::answer::{Answer, titled};
+use super::region_keys;
 use crate::error::{Error, Result};
 use crate::http::Http;
-use crate::text::{escape_briefly, table};
+use crate::text::table;
 
 /// Between two surveys: long enough for a leader without a majority to notice, and for the others to elect one.
 const SURVEY_PAUSE: Duration = Duration::from_secs(2);
@@ -64,7 +66,7 @@ pub(super) async fn run(
     let known = scheduler.regions(b"", i32::MAX).await?;
     let known: Vec<Region> = known.into_iter().filter_map(|found| found.region).collect();
     let plan = Survey::new(&stores.settled().await?).plan();
-    let mut answer = described(&plan, &known, empty);
+    let mut answer = described(&plan, &known, empty, region_keys::formatter(scheduler).await?);
     if !yes {
         answer.text += "Nothing was changed. With --yes this is done, and the lost stores are refused for ever.\n";
         return Ok(answer);
@@ -180,9 +182,9 @@ impl Stores<'_> {
 }
 
 /// Says for each range what happens to it, and what may be lost. `known` are the scheduler's regions.
-fn described(plan: &Plan, known: &[Region], fills_holes: bool) -> Answer {
+fn described(plan: &Plan, known: &[Region], fills_holes: bool, formatter: KeyFormatter) -> Answer {
     let key = |key: &[u8], open: &str| {
-        if key.is_empty() { open.to_string() } else { escape_briefly(key) }
+        if key.is_empty() { open.to_string() } else { formatter.boundary(key) }
     };
     let row = |range: &KeyRange, (region, source, loss): (String, String, String)| {
         vec![region, key(&range.start, "(first)"), key(&range.end, "(last)"), source, loss]
