@@ -7,6 +7,7 @@ mod age;
 mod backup;
 mod bad_input;
 mod bench_command;
+mod boundaries;
 mod building;
 mod catching_up;
 mod clients;

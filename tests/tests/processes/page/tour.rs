@@ -137,6 +137,7 @@ fn each_step_of_the_tour_shows_on_the_page() {
     balance(&mut reader, &mut page);
     kill(&mut reader, &mut page);
     transactions(&mut reader, &mut page);
+    crate::boundaries::assert_clients_scan(&ground, reader.scheduler);
 
     assert!(reader.types("ctl top").contains("store  address"));
     reader.types("kill");

@@ -1,0 +1,171 @@
+//! Region boundaries never break TiKV's transactional clients, and people type and read them as user keys.
+
+use std::net::SocketAddr;
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::{Value, json};
+use skerry_base::hex::{from_hexadecimal, hexadecimal};
+use skerry_proto::codec::{decode_bytes, encode_bytes};
+use skerry_tests::process::{Ground, Process, ctl};
+use skerry_tests::wait::until;
+use skerry_tests::{client, go, java, not_tested};
+
+/// Transactional keys on both sides of the raw prefix `session/`, and with it.
+const KEYS: [&str; 6] = ["a", "m", "session.", "session/", "session/7", "t"];
+/// Of 1 kB each: ten times the size of a region.
+const SESSIONS: usize = 3_000;
+const SMALL_REGIONS: &str = r#"
+raftstore = { split-size = "200KiB", region-size-max = "300KiB", split-check-size = "16KiB", report-ticks = 10 }
+scheduler = { replicas-max = 1 }
+"#;
+
+fn start_with_sessions(ground: &Ground) -> Process {
+    let process =
+        ground.playground().with("--config", ground.file("small.toml", SMALL_REGIONS)).start();
+    let lines = (0..SESSIONS).map(|number| format!("session/{number}\t{number:01000}\n"));
+    let pairs = ground.file("pairs", &String::from_iter(lines));
+    ctl(process.addresses().scheduler, &format!("raw load {}", pairs.display())).assert_clean();
+    process
+}
+
+fn regions(scheduler: SocketAddr, words: &str) -> Vec<Value> {
+    let output = ctl(scheduler, &format!("--json region {words}"));
+    serde_json::from_str(&output.stdout).unwrap_or_default()
+}
+
+fn count_unreadable_boundaries(scheduler: SocketAddr) -> usize {
+    let is_unreadable = |region: &&Value| {
+        let end = from_hexadecimal(region["end_key_hex"].as_str().expect("a key in hexadecimal"))
+            .expect("a key in hexadecimal");
+        !end.is_empty() && !matches!(decode_bytes(&end), Ok((_, [])))
+    };
+    let all = regions(scheduler, "list");
+    assert!(!all.is_empty());
+    all.iter().filter(is_unreadable).count()
+}
+
+fn until_health_says(scheduler: SocketAddr, words: &str) {
+    until(words, || ctl(scheduler, "health").stdout.contains(words).then_some(()));
+}
+
+/// Splits at `key`, which may be followed by flags, and waits until a region starts at `shown`.
+fn split(scheduler: SocketAddr, key: &str, shown: &str) {
+    until("the region is split", || {
+        let region = regions(scheduler, &format!("key {key}")).pop()?;
+        ctl(scheduler, &format!("operator add split-region {} --key {key}", region["id"]));
+        regions(scheduler, "list").iter().any(|region| region["start_key"] == shown).then_some(())
+    });
+}
+
+/// Checks all boundaries, writes transactional keys, and scans them with the Go and the Java client.
+pub(crate) fn assert_clients_scan(ground: &Ground, scheduler: SocketAddr) {
+    assert_eq!(count_unreadable_boundaries(scheduler), 0);
+    let put = format!("txn put {} marked", KEYS.join(" marked "));
+    until("the keys are written", || ctl(scheduler, &put).status.success().then_some(()));
+
+    let assert_scans = |mut command: Command| {
+        let output = command.arg(scheduler.to_string()).output().expect("the client runs");
+        let found = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(
+            Vec::from_iter(found.lines()),
+            KEYS,
+            "{}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    };
+    match go::with_client() {
+        Ok(_) => {
+            go::build(Path::new("./scan"), &ground.path("scan")).expect("the Go program builds");
+            assert_scans(Command::new(ground.path("scan")));
+        }
+        Err(reason) => not_tested("the Go client", &reason),
+    }
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/java/Scan.java");
+    match java::with_client() {
+        Ok(java) => assert_scans(java.command(&source)),
+        Err(reason) => not_tested("the Java client", &reason),
+    }
+}
+
+#[test]
+fn go_and_java_scan_keys_that_are_written_after_a_large_raw_prefix() {
+    let ground = Ground::new();
+    let process = start_with_sessions(&ground);
+    let scheduler = process.addresses().scheduler;
+
+    // This warning appears only after the last split that the prefix causes.
+    until_health_says(scheduler, "1 region is too large and cannot be split");
+    let region = regions(scheduler, "key session/5 --raw").remove(0);
+    assert_eq!(region["end_key"], "session/");
+    for flags in ["--policy scan", "--raw --key session/5"] {
+        let words = format!("operator add split-region {} {flags}", region["id"]);
+        ctl(scheduler, &words).assert_failed(&["raw-boundaries"]);
+    }
+
+    assert_clients_scan(&ground, scheduler);
+    assert_eq!(count_unreadable_boundaries(scheduler), 0);
+}
+
+#[test]
+fn raw_boundaries_are_made_on_request_and_later_reported_and_removed() {
+    let ground = Ground::new();
+    let process = start_with_sessions(&ground);
+    let scheduler = process.addresses().scheduler;
+
+    // These are the boundaries that release 0.1.0 made.
+    ctl(scheduler, "config set raw-boundaries allow").assert_clean();
+    until("the prefix is split", || (count_unreadable_boundaries(scheduler) >= 5).then_some(()));
+    split(scheduler, "messages/5 --raw", "messages/5 (raw)");
+    assert!(!ctl(scheduler, "health").stdout.contains("cannot"));
+
+    ctl(scheduler, "config unset raw-boundaries").assert_clean();
+    until("the single boundary is gone", || {
+        (!ctl(scheduler, "region list").stdout.contains("messages/5")).then_some(())
+    });
+    until_health_says(scheduler, "clients cannot decode");
+
+    ctl(scheduler, "config set raw-boundaries remove").assert_clean();
+    until("all are gone", || (count_unreadable_boundaries(scheduler) == 0).then_some(()));
+    assert_clients_scan(&ground, scheduler);
+    assert_eq!(
+        ctl(scheduler, "--json raw scan --limit 0").stdout.matches("session/").count(),
+        SESSIONS
+    );
+}
+
+#[test]
+fn manual_splits_take_user_keys_and_make_only_encoded_boundaries() {
+    let ground = Ground::new();
+    let process = ground.playground().start();
+    let scheduler = process.addresses().scheduler;
+    split(scheduler, "account/alice", "account/alice");
+    split(scheduler, "m --raw", "m");
+
+    let post = |key: &[u8]| {
+        let body = json!({ "split_keys": [hexadecimal(key)], "retry_limit": 100 }).to_string();
+        client::http_with_body(scheduler, "POST", "/pd/api/v1/regions/split", &body).1
+    };
+    assert!(post(b"session/5").contains("would break"));
+    until("the timestamp is dropped", || {
+        post(&[&encode_bytes(b"p")[..], &[7; 8]].concat());
+        (regions(scheduler, "key p").pop()?["start_key"] == "p").then_some(())
+    });
+    assert_eq!(count_unreadable_boundaries(scheduler), 0);
+
+    // Regression: Skerry's client took this boundary for proof of API version 2.
+    split(scheduler, r"r\x00\x00\x00", r"r\x00\x00\x00");
+    ctl(scheduler, "raw put a 1").assert_clean();
+}
+
+#[test]
+fn manual_splits_in_a_keyspace_take_keys_without_its_prefix() {
+    let ground = Ground::new();
+    let process = ground.playground().with("--api-version", "2").start();
+    let scheduler = process.addresses().scheduler;
+
+    split(scheduler, "session/5 --raw", "session/5 (keyspace 0, raw)");
+    split(scheduler, "alice", "alice (keyspace 0, txn)");
+    let region = regions(scheduler, "key bob --keyspace DEFAULT").remove(0);
+    assert_eq!(region["encoded_key"], "78000000626F6200FE");
+}
