@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use skerry_proto::etcdserverpb::KeyValue;
 use skerry_proto::gcpb::RangeDeletion;
-use skerry_proto::metapb::{Peer, Region, RegionEpoch, Store};
+use skerry_proto::metapb::{DiskUsage, Peer, Region, RegionEpoch, Store};
 use skerry_proto::nodepb::{NodeReport, OldLock, Share, StoreReport, Usage, Watermark};
 use skerry_proto::pdpb::{RegionHeartbeatRequest, StoreStats};
 use skerry_proto::region::KeyBounds;
@@ -106,6 +106,18 @@ fn a_hole_and_a_lost_leader_are_faults_once_a_report_is_overdue() {
             ["", "", title]
         );
     }
+}
+
+#[test]
+fn a_region_without_a_majority_that_has_space_is_named() {
+    let mut cluster = cluster("");
+    let disk_usage = DiskUsage::Full.into();
+    let stats =
+        StoreStats { store_id: 1, report: Some(leading()), disk_usage, ..Default::default() };
+    cluster.store_heartbeat(stats, at(1)).unwrap();
+
+    let titles = titles(&facts(&cluster, 1));
+    assert!(titles.starts_with("Fault: 1 region refuses new data; "), "{titles}");
 }
 
 #[test]

@@ -88,10 +88,7 @@ fn fill_until_reported(cluster: &Cluster, ledger: &Ledger) {
     fill(cluster, ledger);
     wait::until_ok("a full disk is reported", || {
         let health = cluster.ctl("health");
-        if health.stdout.contains("new data")
-            && health.stdout.contains("refuse")
-            && !health.status.success()
-        {
+        if health.stdout.contains("refuse") && !health.status.success() {
             return Ok(());
         }
         fill(cluster, ledger);

@@ -292,3 +292,37 @@ async fn a_sender_that_falls_silent_loses_its_place() {
     drop(chunks);
     receiver.stop();
 }
+
+#[tokio::test]
+async fn a_snapshot_is_refused_if_it_does_not_fit_and_aborted_if_space_runs_out() {
+    let from = home();
+    let to = home();
+    let data = build(from.path());
+    let receiver = empty_store(to.path(), 0);
+    let space = receiver.handle().disk_space().clone();
+    let (listener, address) = port().await;
+    let service = Server::builder().add_service(TikvServer::new(Service(receiver.handle())));
+    tokio::spawn(service.serve_with_incoming(TcpIncoming::from(listener)));
+    let mut client = TikvClient::connect(format!("http://{address}")).await.expect("it listens");
+    let first = SnapshotChunk { message: Some(offered(&data)), data: Bytes::new() };
+
+    space.set_snapshot_bytes_max(data.file_size - 1);
+    let refused = client.snapshot(tokio_stream::once(first.clone())).await;
+    assert_eq!(refused.expect_err("it does not fit").code(), Code::ResourceExhausted);
+
+    space.set_snapshot_bytes_max(data.file_size);
+    let (chunks, stream) = mpsc::channel(CHUNKS_WAITING_MAX);
+    chunks.send(first).await.expect("it is open");
+    let answer = tokio::spawn(async move { client.snapshot(ReceiverStream::new(stream)).await });
+    let manager = receiver.handle().snapshots();
+    until("it has begun", || manager.counts().receiving == 1).await;
+
+    space.set_snapshot_bytes_max(0);
+    let piece = SnapshotChunk { message: None, data: pieces(from.path()).remove(0) };
+    chunks.send(piece).await.expect("it is open");
+    drop(chunks);
+    let aborted = answer.await.expect("no panic").expect_err("the space is gone");
+    assert_eq!(aborted.code(), Code::ResourceExhausted);
+    until("its files are gone", || names(to.path()).is_empty()).await;
+    receiver.stop();
+}
