@@ -22,7 +22,8 @@ use skerry_raftstore::message::RegionView;
 
 use crate::compaction;
 use crate::error::{Error, Result, require};
-use crate::host::{Allowance, Host, lock};
+use crate::host::{Host, lock};
+use crate::large::{Outcome, ResponseMemory};
 use crate::lease::Deadlines;
 use crate::reader::Reader;
 use crate::rows::{CONTINUE, Kind, OVERHEAD_BYTES, State, Step};
@@ -53,7 +54,7 @@ pub(crate) struct Input {
     /// How many leases it may grant.
     pub(crate) lease_room: usize,
     pub(crate) expired: Vec<i64>,
-    pub(crate) requests: Vec<(Arc<Request>, Allowance)>,
+    pub(crate) requests: Vec<(Arc<Request>, ResponseMemory)>,
 }
 
 #[derive(Default)]
@@ -67,7 +68,7 @@ pub(crate) struct Output {
     /// How many grants of leases it has tried.
     grants: usize,
     /// For the first requests, with the revisions for their headers. If steps are pending, the last must wait for them.
-    pub(crate) responses: Vec<(Result<Response>, i64)>,
+    pub(crate) responses: Vec<(Result<Outcome>, i64)>,
     /// In order: the leases that it grants or renews, with their TTLs, and those that it revokes.
     pub(crate) leases: Vec<(i64, Option<u64>)>,
 }
@@ -81,7 +82,7 @@ impl Input {
         writer.reader.state.clock_ms = self.clock_ms;
         if before.is_deleted || self.record.is_deleted {
             writer.reader.state = State { is_deleted: true, ..State::default() };
-            output.responses.resize(self.requests.len(), (Err(Error::TENANT_DELETED), 0));
+            output.responses.resize_with(self.requests.len(), || (Err(Error::TENANT_DELETED), 0));
         } else {
             match before.has_pending {
                 true => writer.resume()?,
@@ -123,12 +124,12 @@ impl Input {
             writer.write([Step::Revoke(*lease)].into())?;
             output.expired += 1;
         }
-        for (request, allowance) in &self.requests {
+        for (request, memory) in &self.requests {
             if writer.is_full() || writer.reader.rows.read_count.get() > READ_ROWS_MAX {
                 break;
             }
             writer.reader.rows.deadline = Some(self.host.read_deadline());
-            let evaluated = self.evaluate(&mut writer.reader, request, allowance, output);
+            let evaluated = self.evaluate(&mut writer.reader, request, memory, output);
             writer.reader.rows.deadline = None;
             // An error of the evaluation fails one request. One while writing fails the whole batch.
             let response = match evaluated {
@@ -148,17 +149,18 @@ impl Input {
         &self,
         reader: &mut Reader,
         request: &Request,
-        allowance: &Allowance,
+        memory: &ResponseMemory,
         output: &mut Output,
-    ) -> Result<(Response, Vec<Step>)> {
+    ) -> Result<(Outcome, Vec<Step>)> {
         if !matches!(request, Request::Load(_)) {
             reader.check_open(Some(&self.record))?;
         }
         if let Request::Alarm(request) = request {
-            return Ok((Response::Alarm(alarm(&mut reader.state, request)?), Vec::new()));
+            let response = Response::Alarm(alarm(&mut reader.state, request)?);
+            return Ok((Outcome::Built(response), Vec::new()));
         }
         require(!reader.state.has_alarm(AlarmType::Corrupt), Error::CORRUPT)?;
-        let mut evaluation = Evaluation::new(reader, allowance);
+        let mut evaluation = Evaluation::new(&self.host, reader, memory);
         let response = match request {
             Request::Put(request) => Response::Put(evaluation.put(request)?),
             Request::DeleteRange(request) => {
@@ -169,7 +171,7 @@ impl Input {
                 require(request.revision > reader.state.compacted, Error::COMPACTED)?;
                 require(request.revision <= reader.state.revision, Error::FUTURE_REVISION)?;
                 reader.state.compact(request.revision);
-                return Ok((Response::Compact(Default::default()), Vec::new()));
+                return Ok((Outcome::Built(Response::Compact(Default::default())), Vec::new()));
             }
             Request::LeaseGrant(request) => {
                 let granted = self.grant(&mut evaluation, request)?;
@@ -201,6 +203,7 @@ impl Input {
             }
             _ => unreachable!("a read does not go to the sequencer"),
         };
+        let outcome = evaluation.outcome(response)?;
         let Evaluation { steps, quota_bytes, .. } = evaluation;
         if quota_bytes > 0 {
             self.check_space(&mut reader.state, quota_bytes)?;
@@ -210,7 +213,7 @@ impl Input {
             Step::Revoke(id) => Some((*id, None)),
             _ => None,
         }));
-        Ok((response, steps))
+        Ok((outcome, steps))
     }
 
     /// As in etcd, the first write over the quota raises an alarm, which stops smaller ones too.

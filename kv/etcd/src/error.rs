@@ -1,7 +1,8 @@
 //! The errors of etcd's API. Its clients recognise them by their texts, so an error is a gRPC code and a text. It
 //! passes between stores in that form, and compares equal to its constant afterwards.
 //!
-//! [`Error::TIMEOUT`] alone leaves the outcome unknown. Every other error means *certainly not done*.
+//! [`Error::TIMEOUT`] alone leaves the outcome unknown. A write that fails with [`Error::RESPONSE_LOST`] is done.
+//! Every other error means *certainly not done*.
 
 use std::borrow::Cow;
 
@@ -69,6 +70,20 @@ impl Error {
         RESOURCE_EXHAUSTED,
         "skerry: the response is too large: set a limit, or use RangeStream",
     );
+    /// The response exceeds [`crate::host::Config::response_bytes_max`].
+    pub const MESSAGE_TOO_LARGE: Error = Error::new(
+        RESOURCE_EXHAUSTED,
+        "skerry: the response is larger than the 2 GiB that gRPC allows: set a limit, or use RangeStream",
+    );
+    /// As in etcd, the size of a write's response is known only after the write.
+    pub const RESPONSE_LOST: Error = Error::new(
+        RESOURCE_EXHAUSTED,
+        "skerry: the write is done, but its response is larger than the 2 GiB that gRPC allows",
+    );
+    /// The response is too large or takes too long for a forwarded command. The caller of
+    /// [`crate::Etcd::execute_streaming`] must pass the whole call to the leader.
+    pub const NEEDS_RELAY: Error =
+        Error::new(UNAVAILABLE, "skerry: only the tenant's leader can send this response");
     /// Defragment waits for this to end.
     pub const COMPACTING: Error =
         Error::new(UNAVAILABLE, "skerry: a compaction is still removing rows");
@@ -88,6 +103,11 @@ impl Error {
     pub const TENANT_DELETED: Error = Error::new(NOT_FOUND, "skerry: this etcd tenant was deleted");
     pub const TENANT_LOADING: Error =
         Error::new(UNAVAILABLE, "skerry: this etcd tenant is still being restored or imported");
+
+    /// Converts an error in reading the response of a committed write, which must not mean *certainly not done*.
+    pub fn after_write(self) -> Error {
+        if self == Error::MESSAGE_TOO_LARGE { Error::RESPONSE_LOST } else { Error::TIMEOUT }
+    }
 
     pub const fn new(code: i32, message: &'static str) -> Error {
         Error { code, message: Cow::Borrowed(message) }

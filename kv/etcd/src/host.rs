@@ -58,10 +58,19 @@ pub struct Config {
     pub watch_cache_bytes: usize,
     /// For the values that were read last, of all tenants together.
     pub value_cache_bytes: usize,
+    /// The largest encoded response.
+    pub response_bytes_max: usize,
+    /// For the pairs of one large response that are being sorted. More pairs take several passes over their range.
+    pub sort_bytes: usize,
+    /// The rows that a long read visits before it gives up its thread.
+    pub slice_rows: usize,
 }
 
 /// The longest time after which the tenant's clock is saved while something waits for it.
 pub(crate) const CLOCK_INTERVAL_MAX: Duration = Duration::from_secs(300);
+
+/// The longest time for reading, and again for sending a response. Its view keeps the engine from freeing disk space.
+pub const READ_TIME_MAX: Duration = Duration::from_secs(3_600);
 
 /// A batch that is nearly full takes one more key, which is in up to four rows.
 pub fn request_bytes_within(entry_bytes_max: usize) -> usize {
@@ -84,7 +93,25 @@ impl Config {
             leases_bytes: 8 * entry_bytes_max,
             watch_cache_bytes: 8 * entry_bytes_max,
             value_cache_bytes: 8 * entry_bytes_max,
+            response_bytes_max: i32::MAX as usize,
+            sort_bytes: 2 * entry_bytes_max,
+            slice_rows: 4_096,
         }
+    }
+
+    /// The most memory of a Range that is built although it could be streamed, and of a forwarded response.
+    pub(crate) fn built_range_bytes(&self) -> usize {
+        2 * self.batch_bytes
+    }
+
+    /// The same for a transaction or a write. It is lower, because their built pairs stay while the rest is streamed.
+    pub(crate) fn built_txn_bytes(&self) -> usize {
+        self.batch_bytes / 4
+    }
+
+    /// The size of a piece of a streamed response, unless one pair is larger. A client that does not read holds one.
+    pub(crate) fn piece_bytes(&self) -> usize {
+        self.batch_bytes / 3
     }
 
     pub(crate) fn is_long_lease(&self, ttl_s: u64) -> bool {
@@ -219,6 +246,23 @@ impl Host {
         };
         self.runtime.spawn_blocking(tenant, lane, Box::new(work));
         receiver.await.unwrap_or(Err(Error::REFUSED))
+    }
+
+    /// Repeats `slice` in [`Lane::Scans`] until it returns a result. Other reads get their turn in between.
+    pub(crate) async fn read_in_slices<S: Send + 'static, T: Send + 'static>(
+        &self,
+        tenant: TenantId,
+        mut state: S,
+        mut slice: impl FnMut(&mut S) -> Result<Option<T>> + Send + 'static,
+    ) -> Result<(S, T)> {
+        loop {
+            let run = move || Ok((slice(&mut state)?, state, slice));
+            let result;
+            (result, state, slice) = self.read_blocking(tenant, Lane::Scans, run).await?;
+            if let Some(result) = result {
+                return Ok((state, result));
+            }
+        }
     }
 
     /// Returns `None` if `deadline` comes first. A future that is ready at once costs no timer.

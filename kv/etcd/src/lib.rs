@@ -17,6 +17,9 @@
 //! | `reader` | keys at a revision, and events |
 //! | `changes` | the log, for a continuous backup |
 //! | `validate`, `lease` | checks that need no data; the deadlines of leases |
+//! | `scan` | a scan of keys that can pause |
+//! | `compare`, `listing` | the compares of a transaction; the pairs that an operation returns |
+//! | `large` | encodes a large response in pieces |
 //! | `txn`, `writer` | from a request to its response and steps; from steps to rows |
 //! | `reads`, `compaction` | requests that change nothing; removes old versions |
 //! | `batch` | computes one raft entry |
@@ -31,15 +34,19 @@
 mod batch;
 mod changes;
 mod compaction;
+mod compare;
 pub mod concurrency;
 mod error;
 pub mod host;
+pub mod large;
 mod lease;
+mod listing;
 pub mod planted;
 mod read_index;
 pub mod reader;
 mod reads;
 pub mod rows;
+mod scan;
 mod sequencer;
 mod store;
 #[cfg(test)]
@@ -56,5 +63,5 @@ pub use skerry_proto::etcdpb::reply::Response;
 
 pub use self::error::{Error, Result};
 pub use self::host::Host;
-pub use self::reads::VERSION;
+pub use self::reads::{VERSION, is_write};
 pub use self::store::Etcd;

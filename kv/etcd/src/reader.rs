@@ -73,6 +73,16 @@ impl Reader {
         Ok(Reader { state, rows, last_head: RefCell::default(), cache: None })
     }
 
+    /// Returns a reader of the same moment, which later writes of this one's batch do not change.
+    pub(crate) fn fork(&self) -> Reader {
+        Reader {
+            state: self.state.clone(),
+            rows: self.rows.fork(),
+            last_head: RefCell::default(),
+            cache: self.cache.clone(),
+        }
+    }
+
     /// Fails if the tenant is deleted, or not yet loaded.
     pub fn check_open(&self, record: Option<&Tenant>) -> Result<()> {
         if self.state.is_deleted || record.is_some_and(|record| record.is_deleted) {
@@ -169,9 +179,18 @@ impl Reader {
         mut visit: impl FnMut(&[u8], Entry) -> Visit,
     ) -> Result<()> {
         planted!(StateRowIgnored if revision == self.state.revision, let revision = revision + 1);
-        let mut visit = |key: &[u8], head| {
+        self.heads(range, revision, |key, head| {
             self.entry_at(head, revision)?.map_or(CONTINUE, |entry| visit(key, entry))
-        };
+        })
+    }
+
+    /// Visits the heads in `range`. It may leave out those of keys that were deleted by `revision`.
+    pub(crate) fn heads(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        mut visit: impl FnMut(&[u8], Version) -> Visit,
+    ) -> Result<()> {
         if range.end.strip_suffix(&[0]) == Some(&range.start) {
             return self
                 .head(&range.start)?
@@ -182,18 +201,35 @@ impl Reader {
     }
 
     /// Follows a key's chain back to `revision`.
-    fn entry_at(&self, mut version: Version, revision: i64) -> Result<Option<Entry>> {
+    pub(crate) fn entry_at(&self, mut version: Version, revision: i64) -> Result<Option<Entry>> {
         let mut value = None;
-        while version.position.revision > revision {
-            let skip = version.skip.filter(|skip| skip.revision > revision);
-            // A delete comes before the key's creation, and compaction may have removed it.
-            let previous =
-                version.previous.filter(|it| version.number != 1 || it.revision > revision);
-            let Some(position) = skip.or(previous) else { return Ok(None) };
-            let row = self.log_row(position)?;
-            (version, value) = (row.version, Some(row.value));
+        // This also stops before the delete that precedes the key's creation, which compaction may have removed.
+        while version.existed_at(revision) != Some(false) {
+            if version.position.revision <= revision {
+                return Ok(Some(Entry { version, value }));
+            }
+            let Some(row) = self.row_before(&version, revision)? else { break };
+            version = row.version;
+            value = Some(row.value);
         }
-        Ok(version.is_put().then_some(Entry { version, value }))
+        Ok(None)
+    }
+
+    /// Whether [`Reader::entry_at`] would find an entry. For most keys the head alone shows that.
+    pub(crate) fn exists_at(&self, mut version: Version, revision: i64) -> Result<bool> {
+        loop {
+            if let Some(existed) = version.existed_at(revision) {
+                return Ok(existed);
+            }
+            let Some(row) = self.row_before(&version, revision)? else { return Ok(false) };
+            version = row.version;
+        }
+    }
+
+    /// Takes the longest step back in a key's chain that does not pass its version at `revision`.
+    fn row_before(&self, version: &Version, revision: i64) -> Result<Option<LogRow>> {
+        let skip = version.skip.filter(|skip| skip.revision > revision);
+        skip.or(version.previous).map(|position| self.log_row(position)).transpose()
     }
 
     pub(crate) fn head(&self, key: &Bytes) -> Result<Option<Version>> {

@@ -1,7 +1,8 @@
 //! The requests that change nothing. They skip the sequencer: one view gives both the data and the header's revision.
+//!
+//! A [`Read`] runs in slices (see `scan`), so it may visit any number of keys.
 
-use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use prost::Message as _;
 use skerry_proto::etcd::TenantId;
@@ -9,23 +10,25 @@ use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::{
-    AlarmType, HashKvResponse, RangeRequest, RangeResponse, StatusResponse, TxnRequest,
+    AlarmType, HashKvResponse, RangeRequest, StatusResponse, TxnRequest,
 };
+use skerry_proto::types::Term;
 use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::message::RegionView;
 
+use crate::compare::Comparison;
 use crate::error::{Error, Result, require};
-use crate::host::{Allowance, Consistency, Host, lock};
-use crate::reader::{Reader, key_after};
+use crate::host::{Consistency, Host};
+use crate::large::{Outcome, ResponseMemory};
+use crate::listing::{Counts, Listing, Progress};
+use crate::reader::Reader;
 use crate::rows::{CONTINUE, OVERHEAD_BYTES, State};
-use crate::txn::{Evaluation, has_filters, needs_sorting};
+use crate::scan::{OwnWrites, Scan};
+use crate::txn::Evaluation;
 use crate::values::ValueCache;
 
 /// The release of etcd whose API this is. Kubernetes turns features on by it.
 pub const VERSION: &str = "3.7.0";
-/// The listings whose counts a store remembers, and the most bytes of their two keys.
-const COUNTS_MAX: usize = 1_024;
-const COUNT_KEY_BYTES_MAX: usize = 2 << 10;
 
 /// Returns the view that `request` needs. [`Consistency::Leader`] stands for the sequencer.
 pub(crate) fn consistency(request: &Request) -> Consistency {
@@ -51,7 +54,7 @@ pub(crate) fn consistency(request: &Request) -> Consistency {
 }
 
 /// Whether `request` may change keys, leases or the history. A new kind of request does, until it is listed here.
-pub(crate) fn is_write(request: &Request) -> bool {
+pub fn is_write(request: &Request) -> bool {
     match request {
         Request::Range(_)
         | Request::LeaseTimeToLive(_)
@@ -73,81 +76,146 @@ fn has_write(txn: &TxnRequest) -> bool {
     })
 }
 
-/// The number of keys after the last page of recent listings. Each page tells that count, so without this memory a
-/// listing would take quadratic time.
-#[derive(Default)]
-pub(crate) struct Counts(Mutex<VecDeque<(Listing, i64)>>);
-
-/// A tenant, a revision, and the `key` and `range_end` of the next page.
-type Listing = (TenantId, i64, Vec<u8>, Vec<u8>);
-
-impl Counts {
-    fn range(
-        &self,
-        tenant: TenantId,
-        evaluation: &Evaluation,
-        request: &RangeRequest,
-    ) -> Result<RangeResponse> {
-        if request.limit <= 0
-            || request.range_end.is_empty()
-            || needs_sorting(request)
-            || has_filters(request)
-        {
-            return evaluation.range(request, None);
-        }
-        let revision = evaluation.reader.resolve(request.revision)?;
-        let mut listing = (tenant, revision, request.key.to_vec(), request.range_end.to_vec());
-        let known = lock(&self.0).iter().find(|it| it.0 == listing).map(|(_, count)| *count);
-        let response = evaluation.range(request, known)?;
-        if let Some(last) = response.kvs.last()
-            && response.more
-            && last.key.len() + request.range_end.len() <= COUNT_KEY_BYTES_MAX
-        {
-            let mut counts = lock(&self.0);
-            counts.retain(|it| it.0 != listing);
-            counts.truncate(COUNTS_MAX - 1);
-            listing.2 = key_after(&last.key).into();
-            counts.push_front((listing, response.count - request.limit));
-        }
-        Ok(response)
-    }
+/// One request, between two of its slices.
+pub(crate) struct Read {
+    host: Arc<Host>,
+    counts: Arc<Counts>,
+    reader: Reader,
+    term: Term,
+    request: Arc<Request>,
+    memory: ResponseMemory,
+    /// How far a Range, a Txn or a HashKV has come.
+    listing: Option<Listing>,
+    comparison: Comparison,
+    hashing: Option<(Scan, u32)>,
 }
 
-pub(crate) fn serve(
-    host: &Host,
-    counts: &Counts,
-    values: &Arc<ValueCache>,
-    tenant: TenantId,
-    view: &RegionView,
-    request: &Request,
-    allowance: &Allowance,
-) -> Result<Response> {
-    let (mut reader, record) =
-        (Reader::new(view.view.clone(), tenant)?, host.cluster.tenant(tenant));
-    reader.check_open(record.as_deref())?;
-    reader.rows.deadline = Some(host.read_deadline());
-    // A hash is to show what is on the disk.
-    if !matches!(request, Request::HashKv(_)) {
-        let peer_id = view.region.peer_on_store(host.store_id).map_or(0, |peer| peer.id);
-        reader.cache = Some((values.clone(), (tenant, peer_id, view.term.get())));
-    }
-    let (state, mut evaluation) = (&reader.state, Evaluation::new(&reader, allowance));
-    let mut response = match request {
-        Request::Range(range) => Response::Range(counts.range(tenant, &evaluation, range)?),
-        Request::Txn(txn) => Response::Txn(evaluation.txn(txn)?),
-        Request::Status(_) => Response::Status(StatusResponse {
-            db_size_quota: record.map_or(0, |record| record.quota_bytes as i64),
-            ..status(host, tenant, state)
-        }),
-        Request::HashKv(request) => Response::HashKv(hash(&reader, request.revision)?),
-        Request::Defragment(_) => {
-            require(state.removed >= state.compacted, Error::COMPACTING)?;
-            Response::Defragment(Default::default())
+impl Read {
+    pub(crate) fn new(
+        host: &Arc<Host>,
+        counts: &Arc<Counts>,
+        values: &Arc<ValueCache>,
+        tenant: TenantId,
+        view: &RegionView,
+        request: &Arc<Request>,
+        memory: &ResponseMemory,
+    ) -> Result<Read> {
+        let mut reader = Reader::new(view.view.clone(), tenant)?;
+        reader.check_open(host.cluster.tenant(tenant).as_deref())?;
+        // A hash is to show what is on the disk.
+        if !matches!(**request, Request::HashKv(_)) {
+            let peer_id = view.region.peer_on_store(host.store_id).map_or(0, |peer| peer.id);
+            reader.cache = Some((values.clone(), (tenant, peer_id, view.term.get())));
         }
-        _ => unreachable!("it goes to the sequencer"),
-    };
-    *response.header_mut() = Some(host.header(tenant, state.revision, view.term));
-    Ok(response)
+        // A transaction that cannot defer its listings reads them all in one slice.
+        if matches!(**request, Request::Txn(_)) && memory.kept.is_none() {
+            reader.rows.deadline = Some(host.read_deadline());
+        }
+
+        Ok(Read {
+            host: host.clone(),
+            counts: counts.clone(),
+            reader,
+            term: view.term,
+            request: request.clone(),
+            memory: memory.clone(),
+            listing: None,
+            comparison: Comparison::default(),
+            hashing: None,
+        })
+    }
+
+    /// Runs the next slice. Returns `None` if another must follow.
+    pub(crate) fn advance(&mut self) -> Result<Option<Outcome>> {
+        let tenant = self.reader.rows.tenant;
+        self.reader.rows.begin_slice(self.host.config.slice_rows);
+
+        let mut outcome = match &*self.request.clone() {
+            Request::Range(range) => self.range(range)?,
+            Request::Txn(txn) => self.txn(txn)?,
+            Request::HashKv(request) => {
+                self.hash(request.revision)?.map(|hash| Outcome::Built(Response::HashKv(hash)))
+            }
+            Request::Status(_) => {
+                let status = status(&self.host, tenant, &self.reader.state);
+                Some(Outcome::Built(Response::Status(status)))
+            }
+            Request::Defragment(_) => {
+                let state = &self.reader.state;
+                require(state.removed >= state.compacted, Error::COMPACTING)?;
+                Some(Outcome::Built(Response::Defragment(Default::default())))
+            }
+            _ => unreachable!("it goes to the sequencer"),
+        };
+
+        if let Some(outcome) = &mut outcome {
+            *outcome.header_mut() =
+                Some(self.host.header(tenant, self.reader.state.revision, self.term));
+        }
+        Ok(outcome)
+    }
+
+    fn range(&mut self, request: &RangeRequest) -> Result<Option<Outcome>> {
+        let Read { host, reader, memory, .. } = self;
+        let mut listing = match self.listing.take() {
+            Some(listing) => listing,
+            None => {
+                let mut listing = Listing::new(reader, request.clone(), &OwnWrites::default())?;
+                listing.share_count(&self.counts, reader.rows.tenant);
+                listing
+            }
+        };
+
+        let bytes_max =
+            if memory.kept.is_some() { host.config.built_range_bytes() } else { usize::MAX };
+        match listing.build(reader, &|bytes| bytes <= bytes_max && (memory.built)(bytes))? {
+            Progress::Built(response, _) => Ok(Some(Outcome::Built(Response::Range(response)))),
+            Progress::Paused => {
+                self.listing = Some(listing);
+                Ok(None)
+            }
+            Progress::TooLarge => {
+                let mut evaluation = Evaluation::new(host, reader, memory);
+                evaluation.defer(listing)?;
+                evaluation.outcome(Response::Range(Default::default())).map(Some)
+            }
+        }
+    }
+
+    fn txn(&mut self, request: &TxnRequest) -> Result<Option<Outcome>> {
+        let Some(succeeded) = self.comparison.advance(&self.reader, &request.compare)? else {
+            return Ok(None);
+        };
+
+        let mut evaluation = Evaluation::new(&self.host, &self.reader, &self.memory);
+        let response = evaluation.branch(request, succeeded)?;
+        evaluation.outcome(Response::Txn(response)).map(Some)
+    }
+
+    /// Covers the keys at one revision. So it is the same on all replicas, but is not etcd's number.
+    fn hash(&mut self, revision: i64) -> Result<Option<HashKvResponse>> {
+        let reader = &self.reader;
+        let hash_revision = reader.resolve(revision)?;
+        let (scan, hash) = self.hashing.get_or_insert_with(|| {
+            let scan = Scan::new(KeyRange::default(), hash_revision);
+            (scan, crc32c::crc32c(&hash_revision.to_be_bytes()))
+        });
+
+        scan.advance(reader, &OwnWrites::default(), |key, candidate| {
+            if let Some(entry) = candidate.entry()? {
+                let encoded = reader.key_value(key, &entry)?.encode_length_delimited_to_vec();
+                *hash = crc32c::crc32c_append(*hash, &encoded);
+            }
+            CONTINUE
+        })?;
+
+        // For the revision of a compaction, etcd repeats the response that it would have given just before.
+        let State { compacted, compacted_before, .. } = reader.state;
+        let compact_revision = if revision == compacted { compacted_before } else { compacted };
+        let response =
+            HashKvResponse { header: None, hash: *hash, compact_revision, hash_revision };
+        Ok(scan.is_done().then_some(response))
+    }
 }
 
 fn status(host: &Host, tenant: TenantId, state: &State) -> StatusResponse {
@@ -162,6 +230,7 @@ fn status(host: &Host, tenant: TenantId, state: &State) -> StatusResponse {
         storage_version: VERSION.into(),
         db_size: bytes,
         db_size_in_use: bytes,
+        db_size_quota: host.cluster.tenant(tenant).map_or(0, |record| record.quota_bytes as i64),
         leader: raft.leader.map_or(0, |leader| leader.get()),
         raft_term: raft.term.get(),
         raft_index: raft.applied_index,
@@ -176,18 +245,4 @@ fn status(host: &Host, tenant: TenantId, state: &State) -> StatusResponse {
         downgrade_info: Some(Default::default()),
         ..StatusResponse::default()
     }
-}
-
-/// Covers the keys at one revision. So it is the same on all replicas, but is not etcd's number.
-fn hash(reader: &Reader, revision: i64) -> Result<HashKvResponse> {
-    let hash_revision = reader.resolve(revision)?;
-    let mut hash = crc32c::crc32c(&hash_revision.to_be_bytes());
-    reader.keys(&KeyRange::default(), hash_revision, |kv| {
-        hash = crc32c::crc32c_append(hash, &kv.encode_length_delimited_to_vec());
-        CONTINUE
-    })?;
-    // For the revision of a compaction, etcd repeats the response that it would have given just before.
-    let State { compacted, compacted_before, .. } = reader.state;
-    let compact_revision = if revision == compacted { compacted_before } else { compacted };
-    Ok(HashKvResponse { header: None, hash, compact_revision, hash_revision })
 }

@@ -42,7 +42,7 @@ pub(crate) const OVERHEAD_BYTES: u64 = 100;
 /// The most that a row's framing adds to a raft entry.
 const FRAMING_BYTES: usize = 24;
 /// The rows that a request may read on a network thread, and between two looks at its deadline.
-const SLICE_ROWS: usize = 512;
+const CHECK_ROWS: usize = 512;
 /// A value of this size costs as much as a further row.
 const BYTES_PER_ROW: usize = 4 << 10;
 
@@ -233,6 +233,23 @@ impl Version {
         self.number > 0
     }
 
+    /// Returns whether the key existed at `revision`, or `None` if only an earlier version shows that. The key must
+    /// have no later version up to `revision`.
+    pub(crate) fn existed_at(&self, revision: i64) -> Option<bool> {
+        if self.position.revision <= revision {
+            return Some(self.is_put());
+        }
+        if self.is_put() && self.create_revision <= revision {
+            return Some(true);
+        }
+
+        // A delete follows a put. A put that gets here with such a predecessor has created the key.
+        match self.previous {
+            Some(previous) => (previous.revision <= revision).then_some(!self.is_put()),
+            None => Some(false),
+        }
+    }
+
     /// Deletes are free, so that deleting and compacting always brings a tenant below its quota.
     pub(crate) fn quota_bytes(&self, key: &[u8]) -> u64 {
         if self.is_put() { OVERHEAD_BYTES + key.len() as u64 + self.value_bytes } else { 0 }
@@ -351,21 +368,24 @@ impl Row for () {
 /// What the visitor of a scan returns.
 pub(crate) type Visit = Result<ControlFlow<()>>;
 pub(crate) const CONTINUE: Visit = Ok(ControlFlow::Continue(()));
+pub(crate) const STOP: Visit = Ok(ControlFlow::Break(()));
 
 pub(crate) fn stop_if(is_done: bool) -> Visit {
-    if is_done { Ok(ControlFlow::Break(())) } else { CONTINUE }
+    if is_done { STOP } else { CONTINUE }
 }
 
 /// A tenant's rows in a view, and on top of them those of the batch that is being built.
 pub(crate) struct Rows {
     view: Arc<dyn View>,
-    tenant: TenantId,
+    pub(crate) tenant: TenantId,
     /// `None` for a deleted row.
     written: BTreeMap<Bytes, Option<Bytes>>,
     /// At least the size of their raft entry.
     pub(crate) written_bytes: usize,
     is_cleared: bool,
     pub(crate) read_count: Cell<usize>,
+    /// The value of `read_count` at which a [`crate::scan::Scan`] pauses.
+    slice_end: Cell<usize>,
     /// After this time reads fail, so that no request keeps a thread for long.
     pub(crate) deadline: Option<(Arc<dyn Runtime>, Duration)>,
 }
@@ -380,8 +400,23 @@ impl Rows {
             written_bytes: 0,
             is_cleared: false,
             read_count,
+            slice_end: Cell::new(usize::MAX),
             deadline: None,
         }
+    }
+
+    /// Returns the same rows, which later writes to these do not change.
+    pub(crate) fn fork(&self) -> Rows {
+        Rows { written: self.written.clone(), ..Rows::new(self.view.clone(), self.tenant) }
+    }
+
+    /// Lets scans read this many further rows before they pause.
+    pub(crate) fn begin_slice(&self, rows: usize) {
+        self.slice_end.set(self.read_count.get().saturating_add(rows));
+    }
+
+    pub(crate) fn is_slice_used_up(&self) -> bool {
+        self.read_count.get() >= self.slice_end.get()
     }
 
     pub(crate) fn get<T: Message + Default>(&self, kind: Kind, key: &[u8]) -> Result<Option<T>> {
@@ -484,12 +519,12 @@ impl Rows {
         #[cfg(test)]
         crate::tests::fixture::ROWS_READ.with(|count| count.update(|count| count + 1));
         let before = self.read_count.replace(self.read_count.get() + 1 + bytes / BYTES_PER_ROW);
-        if self.read_count.get() >= SLICE_ROWS && cache_only::is_on() {
+        if self.read_count.get() >= CHECK_ROWS && cache_only::is_on() {
             return Err(cache_only::miss().into());
         }
-        let is_new_slice = before / SLICE_ROWS != self.read_count.get() / SLICE_ROWS;
+        let is_check_due = before / CHECK_ROWS != self.read_count.get() / CHECK_ROWS;
         match &self.deadline {
-            Some((runtime, deadline)) if is_new_slice && runtime.now() > *deadline => {
+            Some((runtime, deadline)) if is_check_due && runtime.now() > *deadline => {
                 Err(Error::TOO_MANY_KEYS)
             }
             _ => Ok(()),

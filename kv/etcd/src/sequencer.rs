@@ -26,7 +26,6 @@ use futures_util::{FutureExt as _, StreamExt as _};
 use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::Tenant;
 use skerry_proto::etcdpb::command::Request;
-use skerry_proto::etcdpb::reply::Response;
 use skerry_proto::types::Term;
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::message::RegionView;
@@ -34,7 +33,8 @@ use skerry_raftstore::message::RegionView;
 use crate::batch::{Input, Output};
 use crate::compaction::retention_due_ms;
 use crate::error::{Error, Result, require};
-use crate::host::{Allowance, CLOCK_INTERVAL_MAX, Consistency, Host, Lane, lock};
+use crate::host::{CLOCK_INTERVAL_MAX, Consistency, Host, Lane, lock};
+use crate::large::{Outcome, ResponseMemory};
 use crate::lease::{Deadlines, Share};
 use crate::planted::planted;
 use crate::reader::Reader;
@@ -54,11 +54,11 @@ const WRITE_RETRIES: usize = 20;
 const WRITE_PAUSE: Duration = Duration::from_millis(5);
 const FAILURE_PAUSE: Duration = Duration::from_millis(100);
 
-type Reply = oneshot::Sender<Result<Response>>;
+type Reply = oneshot::Sender<Result<Outcome>>;
 
 struct Job {
     request: Arc<Request>,
-    allowance: Allowance,
+    memory: ResponseMemory,
     reply: Reply,
 }
 
@@ -78,10 +78,10 @@ impl Sequencers {
         host: &Arc<Host>,
         tenant: TenantId,
         request: Arc<Request>,
-        allowance: Allowance,
-    ) -> Result<Response> {
+        memory: ResponseMemory,
+    ) -> Result<Outcome> {
         let (reply, response) = oneshot::channel();
-        self.send(host, tenant, Some(Job { request, allowance, reply }))?;
+        self.send(host, tenant, Some(Job { request, memory, reply }))?;
         response.await.unwrap_or(Err(Error::TIMEOUT))
     }
 
@@ -147,7 +147,7 @@ struct Leadership {
     removal: Option<(Duration, i64)>,
     resume_key: Bytes,
     /// The request whose steps are pending.
-    unfinished: Option<(Reply, Result<Response>)>,
+    unfinished: Option<(Reply, Result<Outcome>)>,
 }
 
 impl Sequencer {
@@ -294,7 +294,7 @@ impl Sequencer {
             requests: self
                 .jobs
                 .iter()
-                .map(|job| (job.request.clone(), job.allowance.clone()))
+                .map(|job| (job.request.clone(), job.memory.clone()))
                 .collect(),
         }
     }
@@ -333,7 +333,7 @@ impl Sequencer {
             }
         }
         let header = self.host.header(self.tenant, 0, leadership.term);
-        let respond = |reply: Reply, mut response: Result<Response>, revision| {
+        let respond = |reply: Reply, mut response: Result<Outcome>, revision| {
             if let Ok(response) = &mut response {
                 response.header_mut().insert(header).revision = revision;
             }

@@ -15,17 +15,20 @@ use skerry_proto::etcd::TenantId;
 use skerry_proto::etcdpb::command::Request;
 use skerry_proto::etcdpb::reply::Response;
 use skerry_proto::etcdserverpb::range_request::SortOrder;
-use skerry_proto::etcdserverpb::{LeaseKeepAliveResponse, RangeRequest, RangeResponse};
+use skerry_proto::etcdserverpb::{
+    LeaseKeepAliveResponse, RangeRequest, RangeResponse, ResponseHeader,
+};
 use skerry_raftstore::message::RegionView;
 
 use crate::error::{Error, Result, require};
-use crate::host::{Allowance, Consistency, Host, Lane, lock};
+use crate::host::{Allowance, Consistency, Host, Lane, READ_TIME_MAX, lock};
+use crate::large::{Outcome, ResponseMemory};
+use crate::listing::{Counts, has_filters, needs_sorting};
 use crate::planted::planted;
 use crate::read_index::ReadIndexes;
 use crate::reader::{Reader, key_after};
-use crate::reads::{self, Counts};
+use crate::reads::{self, Read};
 use crate::sequencer::Sequencers;
-use crate::txn::{has_filters, needs_sorting};
 use crate::validate::{self, validate};
 use crate::values::ValueCache;
 
@@ -45,6 +48,13 @@ pub struct Etcd {
     values: Arc<ValueCache>,
 }
 
+/// The result of an attempt that has succeeded.
+enum Served {
+    Done(Outcome),
+    /// A read has its view, and needs further slices. The timeout of requests does not apply to those.
+    Reading(Box<Read>),
+}
+
 impl Etcd {
     pub fn new(host: Arc<Host>) -> Arc<Etcd> {
         let (sequencers, read_indexes, counts) = Default::default();
@@ -61,7 +71,9 @@ impl Etcd {
     ) -> Result<Response> {
         self.admit(&request)?;
         let request = Arc::new(request);
-        let response = self.retry(tenant, &request, &allowance).await?;
+        let memory = ResponseMemory { built: allowance.clone(), kept: None };
+        let served = self.retry(tenant, &request, &memory).await?;
+        let response = self.finish(tenant, served, None).await?.into_built();
         if matches!(&*request, Request::Compact(compact) if compact.physical) {
             let removed =
                 Box::pin(self.execute(tenant, Request::Defragment(Default::default()), allowance))
@@ -70,6 +82,22 @@ impl Etcd {
             removed.map_err(|_| Error::TIMEOUT)?;
         }
         Ok(response)
+    }
+
+    /// Like [`Etcd::execute`] for any request but a compaction, but a large response is left to be read in pieces.
+    /// `kept` covers the memory that it takes until then. Fails with [`Error::NEEDS_RELAY`] if only another store has
+    /// the view for it.
+    pub async fn execute_streaming(
+        &self,
+        tenant: TenantId,
+        request: Request,
+        allowance: Allowance,
+        kept: Allowance,
+    ) -> Result<Outcome> {
+        self.admit(&request)?;
+        let memory = ResponseMemory { built: allowance, kept: Some(kept) };
+        let served = self.retry(tenant, &Arc::new(request), &memory).await?;
+        self.finish(tenant, served, None).await
     }
 
     /// Makes one attempt on this store, for a forwarded request.
@@ -81,10 +109,32 @@ impl Etcd {
     ) -> Result<Response> {
         self.admit(&request)?;
         let deadline = self.host.runtime.now() + self.host.config.request_timeout;
-        self.host
-            .until(deadline, self.serve(tenant, Arc::new(request), allowance))
-            .await
-            .ok_or(Error::TIMEOUT)?
+        // The sender must learn before its timeout that a read is long, so that it can relay the call instead.
+        let (_, read_deadline) = self.host.read_deadline();
+
+        let memory = ResponseMemory { built: allowance, kept: None };
+        let serving = self.serve(tenant, Arc::new(request), memory);
+        let served = self.host.until(deadline, serving).await.ok_or(Error::TIMEOUT)??;
+        Ok(self.finish(tenant, served, Some(read_deadline)).await?.into_built())
+    }
+
+    /// Runs the remaining slices of a read, until `deadline` or for [`READ_TIME_MAX`].
+    async fn finish(
+        &self,
+        tenant: TenantId,
+        served: Served,
+        deadline: Option<Duration>,
+    ) -> Result<Outcome> {
+        let read = match served {
+            Served::Done(outcome) => return Ok(outcome),
+            Served::Reading(read) => read,
+        };
+
+        let deadline = deadline.unwrap_or_else(|| self.host.runtime.now() + READ_TIME_MAX);
+        let reading = self.host.read_in_slices(tenant, read, |read| read.advance());
+        let (_, outcome) =
+            self.host.until(deadline, reading).await.ok_or(Error::TOO_MANY_KEYS)??;
+        Ok(outcome)
     }
 
     /// Call it after [`crate::host::Replicas::status`] has begun or ceased to name this store as leader, has a new
@@ -107,8 +157,8 @@ impl Etcd {
         &self,
         tenant: TenantId,
         request: &Arc<Request>,
-        allowance: &Allowance,
-    ) -> Result<Response> {
+        memory: &ResponseMemory,
+    ) -> Result<Served> {
         let (host, mut pause) = (&self.host, PAUSE_MIN);
         let is_read = reads::consistency(request) != Consistency::Leader;
         let may_repeat = is_read
@@ -123,13 +173,14 @@ impl Etcd {
                 let status = host.replicas.status(tenant);
                 let leads = status.is_some_and(|status| status.leader == Some(host.store_id));
                 if leads || (is_read && status.is_some()) {
-                    match self.serve(tenant, request.clone(), allowance.clone()).await {
+                    match self.serve(tenant, request.clone(), memory.clone()).await {
                         // This follower may be installing a snapshot for minutes.
                         Err(error) if error == Error::REFUSED && !leads => {}
                         result => return result,
                     }
                 }
-                self.forward(tenant, request, allowance.clone()).await
+                let response = self.forward(tenant, request, memory).await?;
+                Ok(Served::Done(Outcome::Built(response)))
             });
             match host.until(deadline, attempt).await.ok_or(Error::TIMEOUT)? {
                 Err(error)
@@ -150,32 +201,61 @@ impl Etcd {
         &self,
         tenant: TenantId,
         request: &Request,
-        allowance: Allowance,
+        memory: &ResponseMemory,
     ) -> Result<Response> {
-        let mut response = self.host.cluster.forward(tenant, request.clone(), allowance).await?;
-        let header = response.header_mut().get_or_insert_default();
+        let mut response = if memory.kept.is_some() {
+            self.forward_if_small(tenant, request, &memory.built).await?
+        } else {
+            self.host.cluster.forward(tenant, request.clone(), memory.built.clone()).await?
+        };
+        self.acknowledge(tenant, request, response.header_mut().get_or_insert_default());
+        Ok(response)
+    }
+
+    /// Both stores hold all of a forwarded response in memory, so a large one is relayed instead.
+    async fn forward_if_small(
+        &self,
+        tenant: TenantId,
+        request: &Request,
+        allowance: &Allowance,
+    ) -> Result<Response> {
+        let config = &self.host.config;
+        let bytes_max = config.built_range_bytes();
+        let unbounded = allowance.clone();
+        let bounded = Arc::new(move |bytes| bytes <= bytes_max && unbounded(bytes));
+
+        self.host.cluster.forward(tenant, request.clone(), bounded).await.map_err(|error| {
+            // If there is no memory even for a small response, the caller waits for some.
+            let is_large =
+                error == Error::RESPONSE_TOO_LARGE && allowance(config.built_txn_bytes());
+            if is_large || error == Error::TOO_MANY_KEYS { Error::NEEDS_RELAY } else { error }
+        })
+    }
+
+    /// Makes the header of another store's response this member's, and notes its revision for [`Host::recent_view`].
+    pub fn acknowledge(&self, tenant: TenantId, request: &Request, header: &mut ResponseHeader) {
         header.member_id = self.host.store_id.get();
         let compacted = if let Request::Compact(compact) = request { compact.revision } else { -1 };
         let mut acknowledged = lock(&self.host.acknowledged);
         let known = acknowledged.entry(tenant).or_insert((0, -1));
         *known = (known.0.max(header.revision), known.1.max(compacted));
-        Ok(response)
     }
 
     async fn serve(
         &self,
         tenant: TenantId,
         request: Arc<Request>,
-        allowance: Allowance,
-    ) -> Result<Response> {
+        memory: ResponseMemory,
+    ) -> Result<Served> {
         if let Request::LeaseKeepAlive(request) = &*request
             && let Some(response) = self.keep_alive(tenant, request.id).await?
         {
-            return Ok(Response::LeaseKeepAlive(response));
+            return Ok(Served::Done(Outcome::Built(Response::LeaseKeepAlive(response))));
         }
         let view = match reads::consistency(&request) {
             Consistency::Leader => {
-                return self.sequencers.submit(&self.host, tenant, request, allowance).await;
+                let outcome = self.sequencers.submit(&self.host, tenant, request, memory).await?;
+                return Ok(Served::Done(outcome));
             }
             Consistency::Linearizable if !self.host.leads(tenant) => {
                 self.read_indexes.view(&self.host, tenant).await?
@@ -189,7 +269,9 @@ impl Etcd {
         let (host, counts, values) = (self.host.clone(), self.counts.clone(), self.values.clone());
         self.host
             .read_in(tenant, Lane::Scans, move || {
-                reads::serve(&host, &counts, &values, tenant, &view, &request, &allowance)
+                let mut read =
+                    Read::new(&host, &counts, &values, tenant, &view, &request, &memory)?;
+                Ok(read.advance()?.map_or_else(|| Served::Reading(Box::new(read)), Served::Done))
             })
             .await
     }

@@ -2,58 +2,80 @@
 //!
 //! All compares, nested ones too, see the tenant as it was before the request. Its operations see its earlier writes.
 //! A deleted range is noted as a range, so memory grows only with the request and its response.
+//! A listing that is too large or too long is *deferred*: `large` reads it later, from the same view.
 //!
 //! **Invariant.** Evaluation changes nothing, so a request that fails halfway has no effect. Checked by
 //! `scripts_give_what_they_gave`.
 
 use std::cell::Cell;
-use std::cmp::Ordering;
-use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use bytes::Bytes;
-use skerry_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use skerry_proto::etcdpb::reply::Response;
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::response_op::Response as OpResponse;
 use skerry_proto::etcdserverpb::{
-    Compare, DeleteRangeRequest, DeleteRangeResponse, KeyValue, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
+    ResponseHeader, ResponseOp, TxnRequest, TxnResponse,
 };
-use skerry_raftstore::engine::KeyRange;
 
+use crate::compare::Comparison;
 use crate::error::{Error, Result, require};
-use crate::host::Allowance;
+use crate::host::Host;
+use crate::large::{LargeResponse, Outcome, ResponseMemory};
+use crate::listing::{Listing, PAIR_BYTES, Progress};
 use crate::reader::{Entry, Reader, key_range};
-use crate::rows::{CONTINUE, Position, Step, Version, Visit, stop_if};
-use crate::validate::RangeSet;
-
-/// The memory of a pair in a response, besides its key and its value.
-const PAIR_BYTES: usize = 256;
+use crate::rows::{Position, Step, Version};
+use crate::scan::OwnWrites;
 
 /// One request during its evaluation.
 pub(crate) struct Evaluation<'a> {
+    host: &'a Arc<Host>,
     pub(crate) reader: &'a Reader,
-    allowance: &'a Allowance,
+    memory: &'a ResponseMemory,
     response_bytes: Cell<usize>,
-    /// Its own writes so far. A put is newer than any deleted range around it.
-    puts: BTreeMap<Bytes, Entry>,
-    deleted: RangeSet,
+    own: OwnWrites,
+    /// The rows that listings may still read before they are deferred.
+    rows_left: usize,
+    /// The number of Ranges, Puts and DeleteRanges that are evaluated.
+    operations: usize,
+    /// The deferred listings with the numbers of their operations, and their memory.
+    deferred: Vec<(usize, Listing)>,
+    deferred_bytes: usize,
     pub(crate) steps: Vec<Step>,
     /// What the steps add to the tenant's size.
     pub(crate) quota_bytes: u64,
 }
 
 impl<'a> Evaluation<'a> {
-    pub(crate) fn new(reader: &'a Reader, allowance: &'a Allowance) -> Evaluation<'a> {
-        let (response_bytes, puts, deleted, steps) = Default::default();
-        Evaluation { reader, allowance, response_bytes, puts, deleted, steps, quota_bytes: 0 }
+    pub(crate) fn new(
+        host: &'a Arc<Host>,
+        reader: &'a Reader,
+        memory: &'a ResponseMemory,
+    ) -> Evaluation<'a> {
+        Evaluation {
+            host,
+            reader,
+            memory,
+            response_bytes: Cell::new(0),
+            own: OwnWrites::default(),
+            rows_left: if memory.kept.is_some() { host.config.slice_rows } else { usize::MAX },
+            operations: 0,
+            deferred: Vec::new(),
+            deferred_bytes: 0,
+            steps: Vec::new(),
+            quota_bytes: 0,
+        }
     }
 
     pub(crate) fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse> {
-        let mut succeeded = true;
-        for compare in &request.compare {
-            succeeded = succeeded && self.compare(compare)?;
-        }
+        // Compares decide what is written, so they cannot be deferred.
+        self.reader.rows.begin_slice(usize::MAX);
+        let succeeded = Comparison::default().advance(self.reader, &request.compare)?;
+        self.branch(request, succeeded.expect("the slice has no end"))
+    }
+
+    /// Evaluates the operations that the result of the compares selects.
+    pub(crate) fn branch(&mut self, request: &TxnRequest, succeeded: bool) -> Result<TxnResponse> {
         let branch = if succeeded { &request.success } else { &request.failure };
         let mut responses = Vec::with_capacity(branch.len());
         for op in branch.iter().flat_map(|op| &op.request) {
@@ -64,7 +86,8 @@ impl<'a> Evaluation<'a> {
                         range.revision == 0 || range.revision >= self.reader.state.compacted,
                         Error::COMPACTED,
                     )?;
-                    OpResponse::ResponseRange(self.range(range, None)?)
+                    let listed = self.list(range.clone())?.unwrap_or_default();
+                    OpResponse::ResponseRange(RangeResponse { header: self.header(), ..listed })
                 }
                 Op::RequestPut(put) => OpResponse::ResponsePut(self.put(put)?),
                 Op::RequestDeleteRange(delete) => {
@@ -72,48 +95,10 @@ impl<'a> Evaluation<'a> {
                 }
                 Op::RequestTxn(txn) => OpResponse::ResponseTxn(self.txn(txn)?),
             };
+            self.operations += usize::from(!matches!(op, Op::RequestTxn(_)));
             responses.push(ResponseOp { response: Some(response) });
         }
         Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })
-    }
-
-    /// A compare must hold for every key in its range. Without any, it sees zeros, but no value.
-    fn compare(&self, compare: &Compare) -> Result<bool> {
-        let (range, mut holds) = (key_range(&compare.key, &compare.range_end), None);
-        self.reader.entries(&range, self.reader.state.revision, |_, entry| {
-            stop_if(!*holds.insert(self.compare_one(compare, &entry)?))
-        })?;
-        match holds {
-            Some(holds) => Ok(holds),
-            None if compare.target() == CompareTarget::Value => Ok(false),
-            None => self.compare_one(compare, &Entry::default()),
-        }
-    }
-
-    fn compare_one(&self, compare: &Compare, entry: &Entry) -> Result<bool> {
-        // An operand of another kind than the target counts as zero.
-        let (mut given, version) = (KeyValue::default(), &entry.version);
-        match compare.target_union.clone() {
-            Some(TargetUnion::Version(version)) => given.version = version,
-            Some(TargetUnion::CreateRevision(revision)) => given.create_revision = revision,
-            Some(TargetUnion::ModRevision(revision)) => given.mod_revision = revision,
-            Some(TargetUnion::Value(value)) => given.value = value,
-            Some(TargetUnion::Lease(lease)) => given.lease = lease,
-            None => {}
-        }
-        let order = match compare.target() {
-            CompareTarget::Version => version.number.cmp(&given.version),
-            CompareTarget::Create => version.create_revision.cmp(&given.create_revision),
-            CompareTarget::Mod => version.position.revision.cmp(&given.mod_revision),
-            CompareTarget::Value => self.reader.value(entry)?.cmp(&given.value),
-            CompareTarget::Lease => version.lease.cmp(&given.lease),
-        };
-        Ok(match compare.result() {
-            CompareResult::Equal => order.is_eq(),
-            CompareResult::NotEqual => order.is_ne(),
-            CompareResult::Greater => order.is_gt(),
-            CompareResult::Less => order.is_lt(),
-        })
     }
 
     pub(crate) fn put(&mut self, request: &PutRequest) -> Result<PutResponse> {
@@ -121,156 +106,129 @@ impl<'a> Evaluation<'a> {
         require(*lease == 0 || self.reader.lease(*lease)?.is_some(), Error::LEASE_NOT_FOUND)?;
         // Validation allows no earlier put of the key.
         let head =
-            self.reader.head(key)?.filter(|head| head.is_put() && !self.deleted.contains(key));
+            self.reader.head(key)?.filter(|head| head.is_put() && !self.own.deleted.contains(key));
         require(head.is_some() || !(*ignore_value || *ignore_lease), Error::KEY_NOT_FOUND)?;
-        let needed = head.filter(|_| request.prev_kv || *ignore_value);
-        let old = needed
-            .map(|version| self.key_value(key, &Entry { version, value: None }))
-            .transpose()?;
-        let value = old.as_ref().filter(|_| *ignore_value).map_or(&request.value, |old| &old.value);
+
+        let mut prev_kv = None;
+        if request.prev_kv {
+            let listed = self.list(RangeRequest { key: key.clone(), ..Default::default() })?;
+            prev_kv = listed.and_then(|mut listed| listed.kvs.pop());
+        }
+        let value = match head.filter(|_| *ignore_value) {
+            Some(version) => {
+                self.reserve(PAIR_BYTES + key.len() + version.value_bytes as usize)?;
+                self.reader.value(&Entry { version, value: None })?
+            }
+            None => request.value.clone(),
+        };
 
         let version =
             Version::put(head, Position::first_of(self.reader.state.revision + 1), request);
         self.quota_bytes += version.quota_bytes(key);
-        self.puts.insert(key.clone(), Entry { version, value: Some(value.clone()) });
+        self.own.puts.insert(key.clone(), Entry { version, value: Some(value) });
         self.steps.push(Step::Put(request.clone()));
-        Ok(PutResponse { header: self.header(), prev_kv: old.filter(|_| request.prev_kv) })
+        Ok(PutResponse { header: self.header(), prev_kv })
     }
 
     pub(crate) fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
     ) -> Result<DeleteRangeResponse> {
-        let range = key_range(&request.key, &request.range_end);
-        let (mut deleted, mut prev_kvs) = (0, Vec::new());
-        self.entries(&range, 0, |key, entry| {
-            deleted += 1;
-            if request.prev_kv {
-                prev_kvs.push(self.key_value(key, &entry)?);
-            }
-            CONTINUE
+        let listed = self.list(RangeRequest {
+            key: request.key.clone(),
+            range_end: request.range_end.clone(),
+            count_only: !request.prev_kv,
+            ..Default::default()
         })?;
-        // Deleting nothing takes no revision.
-        if deleted > 0 {
-            for key in Vec::from_iter(self.puts_in(&range).map(|(key, _)| key.clone())) {
-                self.puts.remove(&key);
+
+        // Deleting nothing takes no revision. So even a deferred listing is read up to its first key.
+        let has_keys = match &listed {
+            Some(listed) => listed.count > 0,
+            None => {
+                let (_, listing) = self.deferred.last_mut().expect("it was just deferred");
+                let mut is_counted = false;
+                while !is_counted && listing.summary().count == 0 {
+                    self.reader.rows.begin_slice(self.host.config.slice_rows);
+                    is_counted = listing.count(self.reader)?;
+                }
+                listing.summary().count > 0
             }
-            self.deleted.insert(range);
+        };
+        if has_keys {
+            self.own.delete(key_range(&request.key, &request.range_end));
             self.steps.push(Step::Delete(request.clone()));
         }
-        Ok(DeleteRangeResponse { header: self.header(), deleted, prev_kvs })
+
+        let RangeResponse { count, kvs, .. } = listed.unwrap_or_default();
+        Ok(DeleteRangeResponse { header: self.header(), deleted: count, prev_kvs: kvs })
     }
 
-    /// The count is that of the whole range, whatever the limit. With a `known_count`, the scan ends at the limit.
-    pub(crate) fn range(
-        &self,
-        request: &RangeRequest,
-        known_count: Option<i64>,
-    ) -> Result<RangeResponse> {
-        let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
-        let (is_sorted, by_value) =
-            (needs_sorting(request), request.sort_target() == SortTarget::Value);
-        let (mut found, mut count, mut matching) = (Vec::new(), 0, 0);
-        self.entries(
-            &key_range(&request.key, &request.range_end),
-            request.revision,
-            |key, entry| {
-                count += 1;
-                if request.count_only || !passes_filters(request, &entry.version) {
-                    return CONTINUE;
-                }
-                matching += 1;
-                if matching > limit && !is_sorted {
-                    return stop_if(known_count.is_some());
-                }
-                // Otherwise values are read last, for the pairs that remain.
-                let value = by_value.then(|| self.reader.value(&entry)).transpose()?;
-                let pair = (Bytes::copy_from_slice(key), Entry { value, ..entry });
-                self.reserve(memory_of(&pair))?;
-                found.push(pair);
-                if found.len() / 2 > limit {
-                    self.keep_first(request, &mut found, limit);
-                }
-                CONTINUE
-            },
-        )?;
-        if is_sorted {
-            self.keep_first(request, &mut found, limit);
-        }
-        if !request.keys_only && !by_value {
-            self.reserve(found.iter().map(|(_, entry)| entry.version.value_bytes as usize).sum())?;
-        }
-        let mut kvs = Vec::with_capacity(found.len());
-        for (key, entry) in found {
-            let is_own = entry.version.position.revision > self.reader.state.revision;
-            let value = match request.keys_only {
-                true => Bytes::new(),
-                false => {
-                    self.reader.value(self.puts.get(&key).filter(|_| is_own).unwrap_or(&entry))?
-                }
-            };
-            // etcd serves these from its index, which has no leases.
-            let lease = if request.keys_only && !by_value { 0 } else { entry.version.lease };
-            kvs.push(KeyValue { lease, ..entry.version.key_value(key, value) });
-        }
-        Ok(RangeResponse {
-            header: self.header(),
-            kvs,
-            more: matching > limit,
-            count: known_count.unwrap_or(count),
-        })
-    }
+    /// Returns the response to `request` without a header, or `None` if its listing is deferred.
+    fn list(&mut self, request: RangeRequest) -> Result<Option<RangeResponse>> {
+        let rows = &self.reader.rows;
+        let mut listing = Listing::new(self.reader, request, &self.own)?;
 
-    /// Sorts `found`, and drops all beyond `limit`. Pairs that tie stay in the order of their keys.
-    fn keep_first(&self, request: &RangeRequest, found: &mut Vec<Pair>, limit: usize) {
-        found.sort_by(|one, other| match request.sort_order() {
-            SortOrder::Descend => order_by(request.sort_target(), other, one),
-            SortOrder::None | SortOrder::Ascend => order_by(request.sort_target(), one, other),
-        });
-        let freed: usize = found.drain(limit.min(found.len())..).map(|pair| memory_of(&pair)).sum();
-        self.response_bytes.set(self.response_bytes.get() - freed);
-    }
-
-    /// Visits the keys of `range` at a request's `revision`. Without one, that includes this request's writes.
-    fn entries(
-        &self,
-        range: &KeyRange,
-        revision: i64,
-        mut visit: impl FnMut(&[u8], Entry) -> Visit,
-    ) -> Result<()> {
-        if revision > 0 || self.steps.is_empty() {
-            return self.reader.entries(range, self.reader.resolve(revision)?, visit);
-        }
-        // Only a plain Range stops early, and that has no writes.
-        let mut visit = |key: &[u8], entry| {
-            self.reader.rows.count_read(0).and_then(|()| visit(key, entry).map(drop))
+        // A small response is not deferred for lack of memory: it is cheaper to wait before anything is written.
+        let lacks_memory = Cell::new(false);
+        let fits = |listing_bytes| {
+            let bytes = self.response_bytes.get() + listing_bytes;
+            if self.memory.kept.is_some() && bytes > self.host.config.built_txn_bytes() {
+                return false;
+            }
+            lacks_memory.set(!(self.memory.built)(bytes));
+            !lacks_memory.get()
         };
-        let mut puts = self.puts_in(range).peekable();
-        self.reader.entries(range, self.reader.state.revision, |key, entry| {
-            while let Some((key, entry)) = puts.next_if(|(put, _)| &put[..] <= key) {
-                visit(key, entry.clone())?;
+        let rows_before = rows.read_count.get();
+        rows.begin_slice(self.rows_left);
+        let progress = listing.build(self.reader, &fits)?;
+        self.rows_left = self.rows_left.saturating_sub(rows.read_count.get() - rows_before);
+        require(!lacks_memory.get(), Error::RESPONSE_TOO_LARGE)?;
+
+        match progress {
+            Progress::Built(response, bytes) => {
+                self.response_bytes.set(self.response_bytes.get() + bytes);
+                Ok(Some(response))
             }
-            if !self.puts.contains_key(key) && !self.deleted.contains(key) {
-                visit(key, entry)?;
-            }
-            CONTINUE
-        })?;
-        puts.try_for_each(|(key, entry)| visit(key, entry.clone()))
+            Progress::Paused | Progress::TooLarge => self.defer(listing).map(|()| None),
+        }
     }
 
-    fn puts_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Entry)> {
-        self.puts.range(range.start.clone()..).take_while(|(key, _)| range.contains(key))
+    /// Leaves the listing of the current operation to `large`.
+    pub(crate) fn defer(&mut self, mut listing: Listing) -> Result<()> {
+        self.deferred_bytes += listing.defer();
+        self.deferred.push((self.operations, listing));
+        self.reserve_kept()
     }
 
-    fn key_value(&self, key: &[u8], entry: &Entry) -> Result<KeyValue> {
-        self.reserve(PAIR_BYTES + key.len() + entry.version.value_bytes as usize)?;
-        self.reader.key_value(key, entry)
+    /// Joins `response` and the deferred listings. Call it before the steps are written.
+    pub(crate) fn outcome(&mut self, response: Response) -> Result<Outcome> {
+        if self.deferred.is_empty() {
+            return Ok(Outcome::Built(response));
+        }
+
+        self.reserve_kept()?;
+        Ok(Outcome::Large(Box::new(LargeResponse {
+            host: self.host.clone(),
+            tenant: self.reader.rows.tenant,
+            reader: self.reader.fork(),
+            outline: response,
+            listings: std::mem::take(&mut self.deferred),
+            has_written: !self.steps.is_empty(),
+        })))
+    }
+
+    /// Reserves all that a [`LargeResponse`] would keep. That includes the rows of earlier requests in the batch.
+    fn reserve_kept(&self) -> Result<()> {
+        let kept = self.memory.kept.as_ref().ok_or(Error::RESPONSE_TOO_LARGE)?;
+        let outline_bytes = self.response_bytes.get() + self.operations * size_of::<ResponseOp>();
+        let bytes = outline_bytes + self.deferred_bytes + self.reader.rows.written_bytes;
+        require(kept(bytes), Error::TOO_MANY_REQUESTS)
     }
 
     /// Fails unless the response may grow by `bytes`.
     pub(crate) fn reserve(&self, bytes: usize) -> Result<()> {
         self.response_bytes.set(self.response_bytes.get() + bytes);
-        require((self.allowance)(self.response_bytes.get()), Error::RESPONSE_TOO_LARGE)
+        require((self.memory.built)(self.response_bytes.get()), Error::RESPONSE_TOO_LARGE)
     }
 
     /// Inside a transaction, a header has only the revision: the next one, from the first change on.
@@ -278,39 +236,4 @@ impl<'a> Evaluation<'a> {
         let revision = self.reader.state.revision + i64::from(!self.steps.is_empty());
         Some(ResponseHeader { revision, ..ResponseHeader::default() })
     }
-}
-
-type Pair = (Bytes, Entry);
-
-fn memory_of((key, entry): &Pair) -> usize {
-    PAIR_BYTES + key.len() + entry.value.as_ref().map_or(0, Bytes::len)
-}
-
-fn order_by(target: SortTarget, (key, one): &Pair, (other_key, other): &Pair) -> Ordering {
-    match target {
-        SortTarget::Key => key.cmp(other_key),
-        SortTarget::Version => one.version.number.cmp(&other.version.number),
-        SortTarget::Create => one.version.create_revision.cmp(&other.version.create_revision),
-        SortTarget::Mod => one.version.position.revision.cmp(&other.version.position.revision),
-        SortTarget::Value => one.value.cmp(&other.value),
-    }
-}
-
-pub(crate) fn needs_sorting(request: &RangeRequest) -> bool {
-    request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend
-}
-
-pub(crate) fn has_filters(request: &RangeRequest) -> bool {
-    [
-        request.min_mod_revision,
-        request.max_mod_revision,
-        request.min_create_revision,
-        request.max_create_revision,
-    ] != [0; 4]
-}
-
-fn passes_filters(request: &RangeRequest, version: &Version) -> bool {
-    let within = |revision, min, max| revision >= min && (max == 0 || revision <= max);
-    within(version.position.revision, request.min_mod_revision, request.max_mod_revision)
-        && within(version.create_revision, request.min_create_revision, request.max_create_revision)
 }

@@ -139,6 +139,18 @@ impl RangeSet {
         self.around(key).is_some()
     }
 
+    pub(crate) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the ranges that have a key of `range`.
+    pub(crate) fn overlapping(&self, range: &KeyRange) -> RangeSet {
+        let later = self.0.range(range.start.clone()..).map(|(_, later)| later);
+        let inside = later.take_while(|later| range.contains(&later.start));
+        let all = self.around(&range.start).into_iter().chain(inside);
+        RangeSet(all.map(|found| (found.start.clone(), found.clone())).collect())
+    }
+
     pub(crate) fn insert(&mut self, mut new: KeyRange) {
         if new.is_empty() {
             return;

@@ -1,5 +1,7 @@
 //! The longer bodies of the bugs that are planted in the sequencer.
 
+use skerry_proto::etcdpb::reply::Response;
+
 use super::*;
 
 impl Sequencer {
@@ -9,13 +11,14 @@ impl Sequencer {
 
     pub(super) fn answer_failed_compares(&mut self, output: &Output) {
         for (job, (response, revision)) in self.jobs.iter_mut().zip(&output.responses) {
-            if let Ok(Response::Txn(mut txn)) = response.clone()
+            if let Ok(Outcome::Built(Response::Txn(txn))) = response
                 && !txn.succeeded
                 && txn.responses.is_empty()
             {
+                let mut txn = txn.clone();
                 txn.header.get_or_insert_default().revision = *revision;
                 let reply = std::mem::replace(&mut job.reply, oneshot::channel().0);
-                let _ = reply.send(Ok(Response::Txn(txn)));
+                let _ = reply.send(Ok(Outcome::Built(Response::Txn(txn))));
             }
         }
     }

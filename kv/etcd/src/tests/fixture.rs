@@ -60,6 +60,8 @@ pub(crate) struct World {
     pub(crate) blocking_reads: usize,
     /// Those of them in [`Lane::Scans`].
     pub(crate) blocking_scans: usize,
+    /// How long each blocking read takes.
+    pub(crate) read_delay: Option<Duration>,
     /// The time that passes whenever the clock is read.
     pub(crate) tick: Duration,
     pub(crate) on_apply: Option<Arc<dyn Fn() + Send + Sync>>,
@@ -288,6 +290,8 @@ impl Runtime for Store {
     fn spawn_blocking(&self, _: TenantId, lane: Lane, work: Box<dyn FnOnce() + Send>) {
         lock(&self.world).blocking_reads += 1;
         lock(&self.world).blocking_scans += usize::from(lane == Lane::Scans);
-        self.spawn(async { work() }.boxed());
+        let delay = lock(&self.world).read_delay;
+        let waiting = delay.map_or_else(|| ready(()).boxed(), |delay| self.sleep(delay));
+        self.spawn(waiting.map(|()| work()).boxed());
     }
 }

@@ -18,6 +18,7 @@ use crate::validate::RangeSet;
 use crate::{Error, Request, Response};
 
 pub(crate) mod fixture;
+mod large;
 mod scripts;
 
 fn everything() -> RangeRequest {

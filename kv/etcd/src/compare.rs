@@ -1,0 +1,84 @@
+//! Evaluates the compares of a transaction, for `txn` and `reads`. They see the tenant as it was before the request.
+
+use skerry_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use skerry_proto::etcdserverpb::{Compare, KeyValue};
+
+use crate::error::Result;
+use crate::reader::{Entry, Reader, key_range};
+use crate::rows::{CONTINUE, stop_if};
+use crate::scan::{OwnWrites, Scan};
+
+/// The position in a list of compares, each of which may cover millions of keys.
+#[derive(Default)]
+pub(crate) struct Comparison {
+    /// The number of compares that have held.
+    passed: usize,
+    /// The scan of the next compare, and whether it has found a key.
+    scan: Option<Scan>,
+    has_keys: bool,
+}
+
+impl Comparison {
+    /// Returns whether all `compares` hold, or `None` if the reader's slice is used up before that is known.
+    pub(crate) fn advance(
+        &mut self,
+        reader: &Reader,
+        compares: &[Compare],
+    ) -> Result<Option<bool>> {
+        while let Some(compare) = compares.get(self.passed) {
+            let scan = self.scan.get_or_insert_with(|| {
+                Scan::new(key_range(&compare.key, &compare.range_end), reader.state.revision)
+            });
+
+            // A compare must hold for every key in its range.
+            let mut has_failed = false;
+            scan.advance(reader, &OwnWrites::default(), |_, candidate| {
+                let Some(entry) = candidate.entry()? else { return CONTINUE };
+                self.has_keys = true;
+                has_failed = !holds(reader, compare, &entry)?;
+                stop_if(has_failed)
+            })?;
+            if !has_failed && !scan.is_done() {
+                return Ok(None);
+            }
+
+            // Without any key, it sees zeros, but no value.
+            if !self.has_keys {
+                has_failed = compare.target() == CompareTarget::Value
+                    || !holds(reader, compare, &Entry::default())?;
+            }
+            if has_failed {
+                return Ok(Some(false));
+            }
+            *self = Comparison { passed: self.passed + 1, ..Comparison::default() };
+        }
+        Ok(Some(true))
+    }
+}
+
+fn holds(reader: &Reader, compare: &Compare, entry: &Entry) -> Result<bool> {
+    // An operand of another kind than the target counts as zero.
+    let mut given = KeyValue::default();
+    let version = &entry.version;
+    match compare.target_union.clone() {
+        Some(TargetUnion::Version(version)) => given.version = version,
+        Some(TargetUnion::CreateRevision(revision)) => given.create_revision = revision,
+        Some(TargetUnion::ModRevision(revision)) => given.mod_revision = revision,
+        Some(TargetUnion::Value(value)) => given.value = value,
+        Some(TargetUnion::Lease(lease)) => given.lease = lease,
+        None => {}
+    }
+    let order = match compare.target() {
+        CompareTarget::Version => version.number.cmp(&given.version),
+        CompareTarget::Create => version.create_revision.cmp(&given.create_revision),
+        CompareTarget::Mod => version.position.revision.cmp(&given.mod_revision),
+        CompareTarget::Value => reader.value(entry)?.cmp(&given.value),
+        CompareTarget::Lease => version.lease.cmp(&given.lease),
+    };
+    Ok(match compare.result() {
+        CompareResult::Equal => order.is_eq(),
+        CompareResult::NotEqual => order.is_ne(),
+        CompareResult::Greater => order.is_gt(),
+        CompareResult::Less => order.is_lt(),
+    })
+}

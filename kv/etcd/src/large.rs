@@ -1,0 +1,315 @@
+//! A response that is too large to build in memory. It is encoded in pieces while the client reads it.
+//!
+//! gRPC and protobuf put the length of a message before it. So:
+//!
+//! 1. The evaluation of the request leaves out its large listings, and keeps its view: a [`LargeResponse`].
+//! 2. [`LargeResponse::count`] finishes the first scan of each listing.
+//! 3. [`Counted::measure`] computes the lengths, and encodes all but the pairs of the listings.
+//! 4. [`Pieces::read`] reads and encodes the next pairs.
+//!
+//! All steps read the same view, so later writes, a compaction or the removal of the replica do not disturb them. For
+//! a write, steps 2 to 4 come after its commit, and do not hold up the sequencer.
+//!
+//! **Invariant.** A client gets the announced number of bytes only if they are the whole response. Checked by
+//! `a_value_of_another_size_than_its_head_says_fails_the_response`.
+//!
+//! What it does not do: it reserves no memory, and sets no time limit. Each step tells its caller what the next needs.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use bytes::{Buf as _, Bytes};
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdpb::reply::Response;
+use skerry_proto::etcdserverpb::response_op::Response as OpResponse;
+use skerry_proto::etcdserverpb::{DeleteRangeResponse, ResponseHeader, TxnResponse};
+
+use crate::error::{Error, Result, require};
+use crate::host::{Allowance, Host};
+use crate::listing::{Cursor, Listing};
+use crate::reader::Reader;
+
+/// The numbers of fields in `etcdserverpb.proto`.
+const RANGE_KVS_TAG: u32 = 2;
+const PUT_PREV_KV_TAG: u32 = 2;
+const DELETE_PREV_KVS_TAG: u32 = 3;
+const TXN_RESPONSES_TAG: u32 = 3;
+
+/// The memory that a request's response may take.
+#[derive(Clone)]
+pub(crate) struct ResponseMemory {
+    /// For the pairs that are read during the evaluation.
+    pub(crate) built: Allowance,
+    /// For all that a [`LargeResponse`] keeps until it is sent. `None` if the caller needs a built response.
+    pub(crate) kept: Option<Allowance>,
+}
+
+/// The result of a request that has succeeded.
+pub enum Outcome {
+    Built(Response),
+    Large(Box<LargeResponse>),
+}
+
+impl Outcome {
+    pub(crate) fn header_mut(&mut self) -> &mut Option<ResponseHeader> {
+        match self {
+            Outcome::Built(response) => response.header_mut(),
+            Outcome::Large(large) => large.outline.header_mut(),
+        }
+    }
+
+    /// For a request that had no [`ResponseMemory::kept`].
+    pub(crate) fn into_built(self) -> Response {
+        match self {
+            Outcome::Built(response) => response,
+            Outcome::Large(_) => unreachable!("no listing is deferred without memory to keep it"),
+        }
+    }
+}
+
+/// See the module docs.
+pub struct LargeResponse {
+    pub(crate) host: Arc<Host>,
+    pub(crate) tenant: TenantId,
+    /// The tenant as it was before the request.
+    pub(crate) reader: Reader,
+    /// The response without the pairs and the counts of `listings`.
+    pub(crate) outline: Response,
+    /// Each with the number of its operation: the Ranges, Puts and DeleteRanges that have run before it.
+    pub(crate) listings: Vec<(usize, Listing)>,
+    pub(crate) has_written: bool,
+}
+
+impl LargeResponse {
+    /// Whether the request has changed keys. No error of a later step undoes that.
+    pub fn has_written(&self) -> bool {
+        self.has_written
+    }
+
+    /// Step 2.
+    pub async fn count(self) -> Result<Counted> {
+        let host = self.host.clone();
+        let mut counted = 0;
+        let counting = host.read_in_slices(self.tenant, self, move |large| {
+            large.reader.rows.begin_slice(large.host.config.slice_rows);
+            while !large.reader.rows.is_slice_used_up()
+                && let Some((_, listing)) = large.listings.get_mut(counted)
+            {
+                counted += usize::from(listing.count(&large.reader)?);
+            }
+            Ok((counted == large.listings.len()).then_some(()))
+        });
+        Ok(Counted(counting.await?.0))
+    }
+}
+
+/// A [`LargeResponse`] after step 2.
+pub struct Counted(LargeResponse);
+
+impl Counted {
+    /// Returns the memory that sorting takes, from [`Counted::measure`] to the last piece.
+    pub fn sort_bytes(&self) -> usize {
+        let LargeResponse { host, listings, .. } = &self.0;
+        let each = listings.iter().map(|(_, listing)| listing.sort_bytes(host.config.sort_bytes));
+        each.max().unwrap_or(0)
+    }
+
+    /// Step 3. Fails if the response is larger than gRPC allows.
+    pub async fn measure(self) -> Result<Pieces> {
+        let LargeResponse { host, tenant, mut reader, outline, listings, .. } = self.0;
+        let config = host.config;
+        let mut layout = Layout::default();
+        let mut piece_bytes = config.piece_bytes();
+
+        for (operation, mut listing) in listings {
+            let mut bytes = listing.encoded_bytes().unwrap_or(0);
+            if listing.encoded_bytes().is_none() {
+                let mut cursor = Cursor::new(&listing, config.sort_bytes);
+                let sorting =
+                    host.read_in_slices(tenant, (reader, listing), move |(reader, listing)| {
+                        reader.rows.begin_slice(config.slice_rows);
+                        bytes += cursor.measure(listing, reader)?;
+                        Ok(cursor.is_done().then_some(bytes))
+                    });
+                ((reader, listing), bytes) = sorting.await?;
+            }
+            piece_bytes = piece_bytes.max(listing.pair_bytes_max());
+            layout.listings.insert(operation, (listing, bytes));
+        }
+
+        layout.add_operation(match outline {
+            Response::Range(range) => OpResponse::ResponseRange(range),
+            Response::Put(put) => OpResponse::ResponsePut(put),
+            Response::DeleteRange(delete) => OpResponse::ResponseDeleteRange(delete),
+            Response::Txn(txn) => OpResponse::ResponseTxn(txn),
+            _ => unreachable!("no other response has a listing"),
+        });
+        let Layout { parts, bytes: bytes_left, .. } = layout;
+        require(bytes_left <= config.response_bytes_max, Error::MESSAGE_TOO_LARGE)?;
+        Ok(Pieces { host, tenant, reader, parts, cursor: None, piece_bytes, bytes_left })
+    }
+}
+
+/// A section of the encoded response.
+enum Part {
+    Encoded(Bytes),
+    Pairs { listing: Box<Listing>, tag: u32 },
+}
+
+/// Converts the outline of a response to parts. It keeps the order of fields that prost has.
+#[derive(Default)]
+struct Layout {
+    /// By the number of their operation, each with the size of its encoded pairs.
+    listings: BTreeMap<usize, (Listing, usize)>,
+    next_operation: usize,
+    parts: VecDeque<Part>,
+    /// The size of all parts.
+    bytes: usize,
+}
+
+impl Layout {
+    fn add_operation(&mut self, response: OpResponse) {
+        match response {
+            OpResponse::ResponseRange(range) => {
+                self.add_fields(&range);
+                if let Some((listing, bytes)) = self.next_listing() {
+                    let summary = listing.summary();
+                    self.add_pairs(RANGE_KVS_TAG, listing, bytes);
+                    self.add_fields(&summary);
+                }
+            }
+            OpResponse::ResponsePut(put) => {
+                self.add_fields(&put);
+                if let Some((listing, bytes)) = self.next_listing() {
+                    self.add_pairs(PUT_PREV_KV_TAG, listing, bytes);
+                }
+            }
+            OpResponse::ResponseDeleteRange(delete) => {
+                self.add_fields(&delete);
+                if let Some((listing, bytes)) = self.next_listing() {
+                    let deleted = listing.summary().count;
+                    self.add_fields(&DeleteRangeResponse { deleted, ..Default::default() });
+                    self.add_pairs(DELETE_PREV_KVS_TAG, listing, bytes);
+                }
+            }
+            OpResponse::ResponseTxn(txn) => self.add_txn(txn),
+        }
+    }
+
+    fn add_txn(&mut self, mut txn: TxnResponse) {
+        let operations = std::mem::take(&mut txn.responses);
+        self.add_fields(&txn);
+
+        for response in operations.into_iter().flat_map(|operation| operation.response) {
+            // The fields of `ResponseOp`.
+            let tag = match response {
+                OpResponse::ResponseRange(_) => 1,
+                OpResponse::ResponsePut(_) => 2,
+                OpResponse::ResponseDeleteRange(_) => 3,
+                OpResponse::ResponseTxn(_) => 4,
+            };
+            self.add_nested(TXN_RESPONSES_TAG, |layout| {
+                layout.add_nested(tag, |layout| layout.add_operation(response));
+            });
+        }
+    }
+
+    /// Adds a field that is a message. Its length comes first, but is known only after its content.
+    fn add_nested(&mut self, tag: u32, add_content: impl FnOnce(&mut Layout)) {
+        let prefix_index = self.parts.len();
+        let bytes_before = self.bytes;
+        self.parts.push_back(Part::Encoded(Bytes::new()));
+        add_content(self);
+
+        let mut prefix = Vec::new();
+        encode_key(tag, WireType::LengthDelimited, &mut prefix);
+        encode_varint((self.bytes - bytes_before) as u64, &mut prefix);
+        self.bytes += prefix.len();
+        self.parts[prefix_index] = Part::Encoded(prefix.into());
+    }
+
+    fn add_fields(&mut self, message: &impl Message) {
+        let encoded = message.encode_to_vec();
+        self.bytes += encoded.len();
+        self.parts.push_back(Part::Encoded(encoded.into()));
+    }
+
+    fn add_pairs(&mut self, tag: u32, listing: Listing, bytes: usize) {
+        self.bytes += bytes;
+        self.parts.push_back(Part::Pairs { listing: Box::new(listing), tag });
+    }
+
+    /// Returns the listing of the next operation, if it was deferred.
+    fn next_listing(&mut self) -> Option<(Listing, usize)> {
+        let listing = self.listings.remove(&self.next_operation);
+        self.next_operation += 1;
+        listing
+    }
+}
+
+/// The rest of an encoded response.
+pub struct Pieces {
+    host: Arc<Host>,
+    tenant: TenantId,
+    reader: Reader,
+    parts: VecDeque<Part>,
+    /// The position in the first part, if that has pairs.
+    cursor: Option<Cursor>,
+    piece_bytes: usize,
+    bytes_left: usize,
+}
+
+impl Pieces {
+    /// Before the first piece, this is the length of the message.
+    pub fn bytes_left(&self) -> usize {
+        self.bytes_left
+    }
+
+    /// Returns the memory that the next piece takes.
+    pub fn piece_bytes(&self) -> usize {
+        self.piece_bytes.min(self.bytes_left)
+    }
+
+    /// Step 4, for one slice. The piece is empty if the slice has only sorted or skipped keys.
+    pub async fn read(self) -> Result<(Pieces, Vec<u8>)> {
+        let host = self.host.clone();
+        host.read_in_slices(self.tenant, self, |pieces| pieces.encode().map(Some)).await
+    }
+
+    fn encode(&mut self) -> Result<Vec<u8>> {
+        let config = &self.host.config;
+        let mut piece = Vec::with_capacity(self.piece_bytes());
+        self.reader.rows.begin_slice(config.slice_rows);
+
+        while let Some(part) = self.parts.front_mut() {
+            let is_finished = match part {
+                Part::Encoded(bytes) => {
+                    let length = bytes.len().min(piece.capacity() - piece.len());
+                    piece.extend_from_slice(&bytes[..length]);
+                    bytes.advance(length);
+                    bytes.is_empty()
+                }
+                Part::Pairs { listing, tag } => {
+                    let cursor =
+                        self.cursor.get_or_insert_with(|| Cursor::new(listing, config.sort_bytes));
+                    cursor.encode(listing, &self.reader, *tag, &mut piece)?;
+                    cursor.is_done()
+                }
+            };
+            if !is_finished {
+                break;
+            }
+            self.parts.pop_front();
+            self.cursor = None;
+        }
+
+        // The length came from the heads, and the bytes from the log. They differ only if a row is corrupted.
+        match self.bytes_left.checked_sub(piece.len()) {
+            Some(left) if (left == 0) == self.parts.is_empty() => self.bytes_left = left,
+            _ => return Err(self.reader.rows.corrupted("a value has the wrong size".into())),
+        }
+        Ok(piece)
+    }
+}

@@ -1,0 +1,164 @@
+//! Reads the pairs of a counted [`Listing`] in the order of the response, within bounded memory. For `large`.
+//!
+//! The order of keys needs one scan. Any other order takes *passes*: each scans the range, and selects the next pairs
+//! that fit into a [`Window`].
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::Listing;
+use super::query::Pair;
+use super::window::Window;
+use crate::error::Result;
+use crate::reader::{Entry, Reader};
+use crate::rows::{CONTINUE, STOP, Visit};
+use crate::scan::Scan;
+
+pub(crate) struct Cursor {
+    /// The number of pairs that were not visited yet.
+    left: usize,
+    scan: Scan,
+    window_bytes_max: usize,
+    /// The selection of the pass in progress.
+    window: Option<Window>,
+    /// The pairs of the previous pass that were not visited yet, and its last one.
+    sorted: VecDeque<Pair>,
+    last: Option<Pair>,
+}
+
+impl Cursor {
+    pub(crate) fn new(listing: &Listing, window_bytes_max: usize) -> Cursor {
+        let Listing { query, totals, .. } = listing;
+        Cursor {
+            left: totals.matching.min(query.limit()),
+            scan: Scan::new(query.range(), query.revision),
+            window_bytes_max,
+            window: None,
+            sorted: VecDeque::new(),
+            last: None,
+        }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.left == 0
+    }
+
+    /// Passes the pairs of one slice, and returns their encoded size.
+    pub(crate) fn measure(&mut self, listing: &Listing, reader: &Reader) -> Result<usize> {
+        let mut bytes = 0;
+        self.advance(listing, reader, |key, entry| {
+            bytes += listing.query.encoded_bytes(key, &entry.version);
+            CONTINUE
+        })?;
+        Ok(bytes)
+    }
+
+    /// Appends the pairs of one slice as fields with `tag`, as far as they fit into the capacity of `out`.
+    pub(crate) fn encode(
+        &mut self,
+        listing: &Listing,
+        reader: &Reader,
+        tag: u32,
+        out: &mut Vec<u8>,
+    ) -> Result<()> {
+        let query = &listing.query;
+        self.advance(listing, reader, |key, entry| {
+            let has_room = out.len() + query.encoded_bytes(key, &entry.version) <= out.capacity();
+            if !has_room && !out.is_empty() {
+                return STOP;
+            }
+            let pair = query.key_value(reader, Bytes::copy_from_slice(key), entry)?;
+            prost::encoding::message::encode(tag, &pair, out);
+            CONTINUE
+        })
+    }
+
+    /// If `visit` stops, the next call visits that pair again.
+    fn advance(
+        &mut self,
+        listing: &Listing,
+        reader: &Reader,
+        mut visit: impl FnMut(&[u8], &Entry) -> Visit,
+    ) -> Result<()> {
+        let query = &listing.query;
+        if self.is_done() {
+            return Ok(());
+        }
+
+        if query.is_sorted() {
+            if self.sorted.is_empty() {
+                self.select(listing, reader)?;
+            }
+            while let Some(pair) = self.sorted.front()
+                && visit(&pair.key, &pair.entry)?.is_continue()
+            {
+                self.sorted.pop_front();
+                self.left -= 1;
+            }
+            return Ok(());
+        }
+
+        if self.scan.is_done() {
+            return Err(reader.rows.corrupted("a counted key is missing".into()));
+        }
+        self.scan.advance(reader, &query.own, |key, candidate| {
+            if self.left == 0 {
+                return STOP;
+            }
+            let entry = candidate.entry()?.filter(|entry| query.passes_filters(&entry.version));
+            let Some(entry) = entry else { return CONTINUE };
+            let flow = visit(key, &entry)?;
+            self.left -= usize::from(flow.is_continue());
+            Ok(flow)
+        })
+    }
+
+    /// Runs a slice of a pass. At its end, the selected pairs are in `sorted`.
+    fn select(&mut self, listing: &Listing, reader: &Reader) -> Result<()> {
+        let query = &listing.query;
+        let mut window = self.window.take().unwrap_or_else(|| self.begin_pass(listing));
+
+        self.scan.advance(reader, &query.own, |key, candidate| {
+            let entry = candidate.entry()?.filter(|entry| query.passes_filters(&entry.version));
+            let Some(entry) = entry else { return CONTINUE };
+            let pair = query.pair(reader, key, entry)?;
+            if self.last.as_ref().is_none_or(|last| query.order(&pair, last).is_gt()) {
+                window.push(query, pair);
+            }
+            // Freeing a quarter keeps the number of sorts low.
+            if window.memory_bytes > self.window_bytes_max {
+                window.trim(query, self.window_bytes_max / 4 * 3);
+            }
+            CONTINUE
+        })?;
+        if !self.scan.is_done() {
+            self.window = Some(window);
+            return Ok(());
+        }
+
+        window.trim(query, usize::MAX);
+        let missing = || reader.rows.corrupted("a counted key is missing".into());
+        self.last = Some(window.pairs.last().ok_or_else(missing)?.clone());
+        self.sorted = window.pairs.into();
+        Ok(())
+    }
+
+    fn begin_pass(&mut self, listing: &Listing) -> Window {
+        let mut range = listing.query.range();
+        // By descending key, the next pairs are those between the nearest checkpoint and the last pair.
+        if listing.query.is_by_descending_key() {
+            if let Some(last) = &self.last {
+                range.end = last.key.clone();
+            }
+            if let Some(start) = listing.totals.checkpoints.iter().rfind(|key| range.contains(key))
+            {
+                range.start = start.clone();
+            }
+        }
+
+        self.scan = Scan::new(range, listing.query.revision);
+        self.sorted.shrink_to_fit();
+        Window::new(self.left)
+    }
+}

@@ -1,0 +1,269 @@
+//! A *listing*: the pairs that one operation returns. They are those of a Range, or the previous pairs of a write.
+//!
+//! 1. The first scan counts the keys, and adds up the encoded sizes of the pairs. Heads have the sizes of values, so at
+//!    the current revision it reads none.
+//! 2. The same scan collects the pairs for as long as they fit into memory. If all do, the response is built from them.
+//! 3. Otherwise a [`Cursor`] reads them again from the same view, while the response is sent.
+//!
+//! **Invariant.** Both ways give the same bytes. Checked by `a_streamed_response_equals_the_built_one`.
+
+mod counts;
+mod cursor;
+mod query;
+mod window;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use skerry_proto::etcd::TenantId;
+use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse};
+
+pub(crate) use self::counts::Counts;
+use self::counts::Page;
+pub(crate) use self::cursor::Cursor;
+use self::query::Query;
+pub(crate) use self::query::{PAIR_BYTES, has_filters, needs_sorting};
+use self::window::Window;
+use crate::error::Result;
+use crate::reader::Reader;
+use crate::rows::{CONTINUE, STOP, Version};
+use crate::scan::{OwnWrites, Scan};
+
+/// The distance between two of [`Totals::checkpoints`] in memory of pairs, for each byte that the checkpoint takes.
+const CHECKPOINT_DISTANCE: usize = 32 << 10;
+
+pub(crate) struct Listing {
+    query: Query,
+    scan: Scan,
+    totals: Totals,
+    /// `None` once the pairs have not fitted.
+    collected: Option<Window>,
+    /// Set for a page of a paginated list.
+    page: Option<(Arc<Counts>, Page)>,
+    /// The count that the previous page has left. With it, the scan ends at the limit.
+    known_count: Option<i64>,
+}
+
+/// The results of the first scan. Without a sort the sizes cover the pairs within the limit, and with one all pairs.
+#[derive(Default)]
+struct Totals {
+    /// All keys of the range, whatever the limit and the filters.
+    count: i64,
+    /// The keys that pass the filters. Without a sort, at most one more than the limit.
+    matching: usize,
+    encoded_bytes: usize,
+    pair_encoded_bytes_max: usize,
+    memory_bytes: usize,
+    pair_memory_bytes_max: usize,
+    /// The key with which `matching` has reached the limit.
+    last_key: Bytes,
+    /// For a sort by descending key: some matching keys, in ascending order. They split the range into short scans.
+    checkpoints: Vec<Bytes>,
+    /// The value of `memory_bytes` at the last checkpoint.
+    checkpoint_bytes: usize,
+}
+
+/// The state of a listing after a slice of its first scan.
+pub(crate) enum Progress {
+    /// The slice is used up.
+    Paused,
+    /// The pairs do not fit into memory.
+    TooLarge,
+    /// The response without its header, and its memory.
+    Built(RangeResponse, usize),
+}
+
+impl Listing {
+    /// A request without a revision also sees the writes in `own`.
+    pub(crate) fn new(reader: &Reader, request: RangeRequest, own: &OwnWrites) -> Result<Listing> {
+        let revision = reader.resolve(request.revision)?;
+        let mut query = Query { request, revision, own: OwnWrites::default() };
+        let range = query.range();
+        if query.request.revision <= 0 {
+            query.own = own.within(&range);
+            reader.rows.count_read(query.own.memory_bytes())?;
+        }
+
+        Ok(Listing {
+            scan: Scan::new(range, revision),
+            totals: Totals::default(),
+            collected: Some(Window::new(query.limit())),
+            query,
+            page: None,
+            known_count: None,
+        })
+    }
+
+    /// Lets the pages of a list share one count. The listing must see only committed writes.
+    pub(crate) fn share_count(&mut self, counts: &Arc<Counts>, tenant: TenantId) {
+        let request = &self.query.request;
+        let is_page = request.limit > 0 && !request.range_end.is_empty();
+        if is_page && !needs_sorting(request) && !has_filters(request) {
+            let page = Page {
+                tenant,
+                revision: self.query.revision,
+                key: request.key.to_vec(),
+                range_end: request.range_end.to_vec(),
+            };
+            self.known_count = counts.get(&page);
+            self.page = Some((counts.clone(), page));
+        }
+    }
+
+    /// Runs a slice of the first scan, and builds the response at its end. `fits` returns whether the pairs may take
+    /// this much memory.
+    pub(crate) fn build(
+        &mut self,
+        reader: &Reader,
+        fits: &dyn Fn(usize) -> bool,
+    ) -> Result<Progress> {
+        self.scan_slice(reader, fits)?;
+        if self.collected.is_some() && !self.scan.is_done() {
+            return Ok(Progress::Paused);
+        }
+        let Some(mut window) = self.collected.take() else { return Ok(Progress::TooLarge) };
+
+        let query = &self.query;
+        window.trim(query, usize::MAX);
+        let mut memory_bytes = window.memory_bytes;
+        if !query.holds_values() && !window.pairs.is_empty() {
+            for pair in &window.pairs {
+                memory_bytes += query.returned_value_bytes(&pair.entry.version);
+            }
+            if !fits(memory_bytes) {
+                return Ok(Progress::TooLarge);
+            }
+        }
+
+        let mut kvs = Vec::with_capacity(window.pairs.len());
+        for pair in window.pairs {
+            kvs.push(query.key_value(reader, pair.key, &pair.entry)?);
+        }
+        // Last, because an attempt that fails is repeated, and then needs the count of this page again.
+        self.save_count();
+        Ok(Progress::Built(RangeResponse { kvs, ..self.summary() }, memory_bytes))
+    }
+
+    /// Gives up building the response, and returns the memory that the listing still takes.
+    pub(crate) fn defer(&mut self) -> usize {
+        self.collected = None;
+        size_of::<Listing>() + size_of::<Cursor>() + self.query.own.memory_bytes()
+    }
+
+    /// Runs a slice of the first scan of a deferred listing. Returns whether the scan has ended.
+    pub(crate) fn count(&mut self, reader: &Reader) -> Result<bool> {
+        self.scan_slice(reader, &|_| false)?;
+        if self.scan.is_done() {
+            self.save_count();
+        }
+        Ok(self.scan.is_done())
+    }
+
+    fn scan_slice(&mut self, reader: &Reader, fits: &dyn Fn(usize) -> bool) -> Result<()> {
+        let Listing { query, scan, totals, collected, known_count, .. } = self;
+        let was_collecting = collected.is_some();
+        let mut is_complete = false;
+
+        scan.advance(reader, &query.own, |key, candidate| {
+            // The caller may have no use for the totals of a response that is too large.
+            if was_collecting && collected.is_none() {
+                return STOP;
+            }
+            // Beyond the page only the count matters, which needs no old version of a key.
+            if query.request.count_only || totals.is_beyond_page(query) {
+                is_complete = known_count.is_some();
+                totals.count += i64::from(candidate.exists()?);
+                return if is_complete { STOP } else { CONTINUE };
+            }
+
+            let Some(entry) = candidate.entry()? else { return CONTINUE };
+            if totals.add(query, key, &entry.version)
+                && let Some(window) = collected
+            {
+                window.push(query, query.pair(reader, key, entry)?);
+                if !fits(window.memory_bytes) {
+                    *collected = None;
+                }
+            }
+            CONTINUE
+        })?;
+
+        if is_complete {
+            scan.finish();
+        }
+        Ok(())
+    }
+
+    fn save_count(&self) {
+        let RangeResponse { more, count, .. } = self.summary();
+        if more && let Some((counts, page)) = &self.page {
+            counts.advance(page, &self.totals.last_key, count - self.query.request.limit);
+        }
+    }
+
+    /// Returns `more` and `count`, as far as the first scan has come.
+    pub(crate) fn summary(&self) -> RangeResponse {
+        RangeResponse {
+            more: self.totals.matching > self.query.limit(),
+            count: self.known_count.unwrap_or(self.totals.count),
+            ..RangeResponse::default()
+        }
+    }
+
+    /// Returns the size of the encoded pairs. It is unknown if a sort decides which pairs are within the limit.
+    pub(crate) fn encoded_bytes(&self) -> Option<usize> {
+        let is_unknown = self.query.is_sorted() && self.summary().more;
+        (!is_unknown).then_some(self.totals.encoded_bytes)
+    }
+
+    /// No encoded pair is larger than this.
+    pub(crate) fn pair_bytes_max(&self) -> usize {
+        self.totals.pair_encoded_bytes_max
+    }
+
+    /// Returns the memory of a [`Cursor`] with this limit on its window.
+    pub(crate) fn sort_bytes(&self, window_bytes_max: usize) -> usize {
+        if !self.query.is_sorted() {
+            return 0;
+        }
+        // A window holds up to twice the limit. The newest pair and the window's two bounds come on top.
+        let pair_bytes = self.totals.pair_memory_bytes_max;
+        let limit_bytes = self.query.limit().saturating_add(1).saturating_mul(2 * pair_bytes);
+        (window_bytes_max.min(limit_bytes) + 3 * pair_bytes).min(self.totals.memory_bytes)
+    }
+}
+
+impl Totals {
+    fn is_beyond_page(&self, query: &Query) -> bool {
+        self.matching > query.limit() && !query.is_sorted()
+    }
+
+    /// Counts a key that exists. Returns whether it may be in the response.
+    fn add(&mut self, query: &Query, key: &[u8], version: &Version) -> bool {
+        self.count += 1;
+        if !query.passes_filters(version) {
+            return false;
+        }
+        self.matching += 1;
+        if self.is_beyond_page(query) {
+            return false;
+        }
+
+        let encoded_bytes = query.encoded_bytes(key, version);
+        self.encoded_bytes += encoded_bytes;
+        self.pair_encoded_bytes_max = self.pair_encoded_bytes_max.max(encoded_bytes);
+        let memory_bytes = query.memory_bytes(key, version);
+        self.memory_bytes += memory_bytes;
+        self.pair_memory_bytes_max = self.pair_memory_bytes_max.max(memory_bytes);
+
+        if self.matching == query.limit() {
+            self.last_key = Bytes::copy_from_slice(key);
+        }
+        let distance = CHECKPOINT_DISTANCE * (size_of::<Bytes>() + key.len());
+        if query.is_by_descending_key() && self.memory_bytes - self.checkpoint_bytes > distance {
+            self.checkpoints.push(Bytes::copy_from_slice(key));
+            self.checkpoint_bytes = self.memory_bytes;
+        }
+        true
+    }
+}

@@ -1,0 +1,144 @@
+//! What a Range asks for: which pairs, in which order, and with which fields. For all of `listing`.
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+use prost::Message as _;
+use skerry_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use skerry_proto::etcdserverpb::{KeyValue, RangeRequest};
+use skerry_raftstore::engine::KeyRange;
+
+use crate::error::Result;
+use crate::reader::{Entry, Reader, key_range};
+use crate::rows::Version;
+use crate::scan::OwnWrites;
+
+/// The memory of a pair in a response, besides its key and its value.
+pub(crate) const PAIR_BYTES: usize = 256;
+
+pub(super) struct Query {
+    pub(super) request: RangeRequest,
+    /// The request's revision, or the current one.
+    pub(super) revision: i64,
+    pub(super) own: OwnWrites,
+}
+
+#[derive(Clone)]
+pub(super) struct Pair {
+    pub(super) key: Bytes,
+    pub(super) entry: Entry,
+}
+
+impl Query {
+    pub(super) fn range(&self) -> KeyRange {
+        key_range(&self.request.key, &self.request.range_end)
+    }
+
+    pub(super) fn limit(&self) -> usize {
+        if self.request.limit > 0 { self.request.limit as usize } else { usize::MAX }
+    }
+
+    pub(super) fn is_sorted(&self) -> bool {
+        needs_sorting(&self.request)
+    }
+
+    pub(super) fn is_by_descending_key(&self) -> bool {
+        self.is_sorted() && self.request.sort_target() == SortTarget::Key
+    }
+
+    fn is_by_value(&self) -> bool {
+        self.request.sort_target() == SortTarget::Value
+    }
+
+    /// Whether a [`Pair`] may have its value. Most sorts read values last, only for the pairs within the limit.
+    pub(super) fn holds_values(&self) -> bool {
+        self.is_by_value() || !(self.is_sorted() || self.request.keys_only)
+    }
+
+    pub(super) fn passes_filters(&self, version: &Version) -> bool {
+        let request = &self.request;
+        let within = |revision, min, max| revision >= min && (max == 0 || revision <= max);
+        within(version.position.revision, request.min_mod_revision, request.max_mod_revision)
+            && within(
+                version.create_revision,
+                request.min_create_revision,
+                request.max_create_revision,
+            )
+    }
+
+    /// Returns a pair that has all that [`Query::order`] needs.
+    pub(super) fn pair(&self, reader: &Reader, key: &[u8], mut entry: Entry) -> Result<Pair> {
+        // The value of the transaction's own put is in no row, so it could not be read later.
+        let is_own = entry.version.position.revision > reader.state.revision;
+        if self.is_by_value() {
+            entry.value = Some(reader.value(&entry)?);
+        } else if !self.holds_values() && !is_own {
+            entry.value = None;
+        }
+        Ok(Pair { key: Bytes::copy_from_slice(key), entry })
+    }
+
+    /// The order of the response. Pairs that tie are in the order of their keys.
+    pub(super) fn order(&self, one: &Pair, other: &Pair) -> Ordering {
+        let by = |field: fn(&Version) -> i64| {
+            field(&one.entry.version).cmp(&field(&other.entry.version))
+        };
+        let ascending = match self.request.sort_target() {
+            SortTarget::Key => one.key.cmp(&other.key),
+            SortTarget::Version => by(|version| version.number),
+            SortTarget::Create => by(|version| version.create_revision),
+            SortTarget::Mod => by(|version| version.position.revision),
+            SortTarget::Value => one.entry.value.cmp(&other.entry.value),
+        };
+        let order = match self.request.sort_order() {
+            SortOrder::Descend => ascending.reverse(),
+            SortOrder::None | SortOrder::Ascend => ascending,
+        };
+        order.then_with(|| one.key.cmp(&other.key))
+    }
+
+    /// Returns a pair as the response has it.
+    pub(super) fn key_value(&self, reader: &Reader, key: Bytes, entry: &Entry) -> Result<KeyValue> {
+        let value = if self.request.keys_only { Bytes::new() } else { reader.value(entry)? };
+        Ok(KeyValue { key, value, ..self.metadata(&entry.version) })
+    }
+
+    fn metadata(&self, version: &Version) -> KeyValue {
+        // etcd serves these from its index, which has no leases.
+        let lease = if self.request.keys_only && !self.is_by_value() { 0 } else { version.lease };
+        KeyValue { lease, ..version.key_value(Bytes::new(), Bytes::new()) }
+    }
+
+    pub(super) fn returned_value_bytes(&self, version: &Version) -> usize {
+        if self.request.keys_only { 0 } else { version.value_bytes as usize }
+    }
+
+    /// Returns the exact size of [`Query::key_value`] as a field of a response, without reading the value.
+    pub(super) fn encoded_bytes(&self, key: &[u8], version: &Version) -> usize {
+        // The tags are below 16, and so take one byte. An empty key or value is left out.
+        let field = |bytes| match bytes {
+            0 => 0,
+            _ => 1 + prost::length_delimiter_len(bytes) + bytes,
+        };
+        let metadata_bytes = self.metadata(version).encoded_len();
+        field(metadata_bytes + field(key.len()) + field(self.returned_value_bytes(version)))
+    }
+
+    /// Returns the memory of a [`Pair`].
+    pub(super) fn memory_bytes(&self, key: &[u8], version: &Version) -> usize {
+        PAIR_BYTES + key.len() + if self.holds_values() { version.value_bytes as usize } else { 0 }
+    }
+}
+
+pub(crate) fn needs_sorting(request: &RangeRequest) -> bool {
+    request.sort_target() != SortTarget::Key || request.sort_order() == SortOrder::Descend
+}
+
+pub(crate) fn has_filters(request: &RangeRequest) -> bool {
+    [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ] != [0; 4]
+}

@@ -1,0 +1,45 @@
+//! Selects the first pairs in a query's order from pairs that arrive in the order of their keys, for `listing`.
+
+use super::query::{Pair, Query};
+
+pub(super) struct Window {
+    /// In the query's order only after [`Window::trim`].
+    pub(super) pairs: Vec<Pair>,
+    pub(super) memory_bytes: usize,
+    count_max: usize,
+    /// The first pair that was dropped. A later one must be dropped even if it fits, or the window would have a gap.
+    cutoff: Option<Pair>,
+}
+
+impl Window {
+    pub(super) fn new(count_max: usize) -> Window {
+        Window { pairs: Vec::new(), memory_bytes: 0, count_max, cutoff: None }
+    }
+
+    pub(super) fn push(&mut self, query: &Query, pair: Pair) {
+        if self.cutoff.as_ref().is_some_and(|cutoff| query.order(&pair, cutoff).is_gt()) {
+            return;
+        }
+
+        self.memory_bytes += query.memory_bytes(&pair.key, &pair.entry.version);
+        self.pairs.push(pair);
+        if self.pairs.len() / 2 > self.count_max {
+            self.trim(query, usize::MAX);
+        }
+    }
+
+    /// Sorts the pairs, and drops those beyond the count or beyond `bytes_max`. The first one always stays.
+    pub(super) fn trim(&mut self, query: &Query, bytes_max: usize) {
+        if query.is_sorted() {
+            self.pairs.sort_by(|one, other| query.order(one, other));
+        }
+
+        while self.pairs.len() > 1
+            && (self.pairs.len() > self.count_max || self.memory_bytes > bytes_max)
+            && let Some(last) = self.pairs.pop()
+        {
+            self.memory_bytes -= query.memory_bytes(&last.key, &last.entry.version);
+            self.cutoff = Some(last);
+        }
+    }
+}

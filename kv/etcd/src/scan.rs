@@ -1,0 +1,156 @@
+//! A scan over a range of keys that can pause and resume, for `listing`, `compare` and `reads`.
+//!
+//! A read of millions of keys runs as many *slices*, each of a bounded number of rows. Between two slices it holds no
+//! thread, so other reads get their turn, and a read whose client has gone ends there.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skerry_raftstore::engine::KeyRange;
+
+use crate::error::Result;
+use crate::planted::planted;
+use crate::reader::{Entry, Reader};
+use crate::rows::{CONTINUE, STOP, Version, Visit};
+use crate::validate::RangeSet;
+
+/// The memory of one write in [`OwnWrites`]. Its key and value belong to the request.
+const WRITE_BYTES: usize = 384;
+
+/// The earlier writes of a transaction, which its later operations see.
+#[derive(Default)]
+pub(crate) struct OwnWrites {
+    /// Each has its value, and is newer than any deleted range around it.
+    pub(crate) puts: BTreeMap<Bytes, Entry>,
+    pub(crate) deleted: RangeSet,
+}
+
+impl OwnWrites {
+    pub(crate) fn delete(&mut self, range: KeyRange) {
+        for key in Vec::from_iter(self.puts_in(&range).map(|(key, _)| key.clone())) {
+            self.puts.remove(&key);
+        }
+        self.deleted.insert(range);
+    }
+
+    /// Returns a copy of the writes that affect `range`.
+    pub(crate) fn within(&self, range: &KeyRange) -> OwnWrites {
+        OwnWrites {
+            puts: self.puts_in(range).map(|(key, entry)| (key.clone(), entry.clone())).collect(),
+            deleted: self.deleted.overlapping(range),
+        }
+    }
+
+    pub(crate) fn memory_bytes(&self) -> usize {
+        WRITE_BYTES * (self.puts.len() + self.deleted.len())
+    }
+
+    fn puts_in(&self, range: &KeyRange) -> impl Iterator<Item = (&Bytes, &Entry)> {
+        self.puts.range(range.start.clone()..).take_while(|(key, _)| range.contains(key))
+    }
+}
+
+/// A key that a scan has found. It need not exist at the scan's revision.
+pub(crate) enum Candidate<'a> {
+    Stored {
+        reader: &'a Reader,
+        head: Version,
+        revision: i64,
+    },
+    Own(&'a Entry),
+    /// The transaction has deleted the stored key.
+    Hidden,
+}
+
+impl Candidate<'_> {
+    /// At a past revision this is much cheaper than [`Candidate::entry`].
+    pub(crate) fn exists(&self) -> Result<bool> {
+        match *self {
+            Candidate::Stored { reader, head, revision } => reader.exists_at(head, revision),
+            Candidate::Own(_) => Ok(true),
+            Candidate::Hidden => Ok(false),
+        }
+    }
+
+    pub(crate) fn entry(&self) -> Result<Option<Entry>> {
+        match *self {
+            Candidate::Stored { reader, head, revision } => reader.entry_at(head, revision),
+            Candidate::Own(entry) => Ok(Some(entry.clone())),
+            Candidate::Hidden => Ok(None),
+        }
+    }
+}
+
+/// The position of a scan. All its slices must read the same view.
+pub(crate) struct Scan {
+    /// The keys that were not visited yet. `None` at the end.
+    rest: Option<KeyRange>,
+    revision: i64,
+}
+
+impl Scan {
+    pub(crate) fn new(range: KeyRange, revision: i64) -> Scan {
+        Scan { rest: Some(range), revision }
+    }
+
+    pub(crate) fn is_done(&self) -> bool {
+        self.rest.is_none()
+    }
+
+    /// Skips the remaining keys.
+    pub(crate) fn finish(&mut self) {
+        self.rest = None;
+    }
+
+    /// Visits keys in order until the reader's slice is used up, but at least one. If `visit` stops the scan, the next
+    /// call visits that key again.
+    pub(crate) fn advance(
+        &mut self,
+        reader: &Reader,
+        own: &OwnWrites,
+        mut visit: impl FnMut(&[u8], Candidate) -> Visit,
+    ) -> Result<()> {
+        let Some(range) = self.rest.take() else { return Ok(()) };
+        let revision = self.revision;
+        planted!(StateRowIgnored if revision == reader.state.revision, let revision = revision + 1);
+
+        let mut has_visited = false;
+        let mut visit_or_pause = |key: &[u8], candidate: Candidate| {
+            if (has_visited && reader.rows.is_slice_used_up()) || visit(key, candidate)?.is_break()
+            {
+                self.rest = Some(KeyRange::new(key.to_vec(), range.end.clone()));
+                return STOP;
+            }
+            has_visited = true;
+            CONTINUE
+        };
+
+        // The transaction's puts are merged into the stored keys, so that each key is visited once.
+        let mut puts = own.puts_in(&range).peekable();
+        let mut is_paused = false;
+        reader.heads(&range, revision, |key, head| {
+            while let Some((put_key, entry)) = puts.next_if(|(put_key, _)| &put_key[..] < key) {
+                reader.rows.count_read(0)?;
+                is_paused = visit_or_pause(put_key, Candidate::Own(entry))?.is_break();
+                if is_paused {
+                    return STOP;
+                }
+            }
+
+            let candidate = match puts.next_if(|(put_key, _)| &put_key[..] == key) {
+                Some((_, entry)) => Candidate::Own(entry),
+                None if own.deleted.contains(key) => Candidate::Hidden,
+                None => Candidate::Stored { reader, head, revision },
+            };
+            let flow = visit_or_pause(key, candidate)?;
+            is_paused = flow.is_break();
+            Ok(flow)
+        })?;
+
+        while !is_paused && let Some((key, entry)) = puts.next() {
+            reader.rows.count_read(0)?;
+            is_paused = visit_or_pause(key, Candidate::Own(entry))?.is_break();
+        }
+        Ok(())
+    }
+}
