@@ -32,7 +32,7 @@ const MESSAGE_BYTES_MORE: usize = 512 << 10;
 const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Encoded messages. Requests are bare, and each response has gRPC's header. Those of a watch may share an item,
-/// or span several.
+/// and any large response spans several.
 pub(super) type Messages = BoxStream<'static, Result<Bytes>>;
 
 #[derive(Clone)]
@@ -77,9 +77,7 @@ impl Call {
                 Box::pin(self.wait_for_leader()).await?;
             }
             match kind {
-                Kind::Unary => {
-                    Ok(stream::iter([Ok(self.unary(path, only(requests).await?).await?)]).boxed())
-                }
+                Kind::Unary => self.unary(path, only(requests).await?).await,
                 // Boxed, so that the futures of unary calls need no space for it.
                 _ => Box::pin(self.open_stream(kind, path, requests)).await,
             }
@@ -174,6 +172,10 @@ impl EtcdService {
         let attempt = |allowance| self.etcd.execute(tenant, request.clone(), allowance);
         self.memory(tenant).run(self.host.config.request_timeout, attempt).await
     }
+}
+
+pub(super) fn single(bytes: Bytes) -> Messages {
+    stream::iter([Ok(bytes)]).boxed()
 }
 
 /// Returns the request of a call that has one.

@@ -5,13 +5,14 @@ use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream}
 use skerry_etcd::concurrency::Concurrency;
 use skerry_etcd::{Error, Request, Response, Result};
 use skerry_proto::etcdserverpb::{
-    AuthDisableResponse, AuthStatusResponse, HashResponse, RangeStreamResponse, ResponseHeader,
+    AuthDisableResponse, AuthStatusResponse, HashResponse, RangeRequest, RangeStreamResponse,
+    ResponseHeader,
 };
 use skerry_proto::shape::Shape;
 use skerry_security::admission::Reservation;
 use tonic::Code;
 
-use super::call::{Call, Messages, decode, only};
+use super::call::{Call, Messages, decode, only, single};
 
 /// The keep-alives of one stream that are in progress at a time.
 const KEEP_ALIVES_MAX: usize = 64;
@@ -43,7 +44,7 @@ impl Kind {
 }
 
 impl Call {
-    pub(super) async fn unary(&self, path: &str, request: Bytes) -> Result<Bytes> {
+    pub(super) async fn unary(&self, path: &str, request: Bytes) -> Result<Messages> {
         // The clone keeps the request's memory reserved.
         let bytes = request.clone();
         let command = match path {
@@ -61,16 +62,16 @@ impl Call {
             "/etcdserverpb.Maintenance/Defragment" => Request::Defragment(decode(bytes)?),
             "/etcdserverpb.Maintenance/HashKV" => Request::HashKv(decode(bytes)?),
             // Boxed, so that the futures of the frequent calls need no space for it.
-            _ => return Box::pin(self.rare_unary(path, bytes)).await,
+            _ => return Box::pin(self.rare_unary(path, bytes)).await.map(single),
         };
-        // As in etcd, a read that has waited for a lost leader says so. The balancer's transfers fail nothing.
-        let has_failed_over = matches!(&command, Request::Range(range) if !range.serializable)
-            .then(|| self.service.leaders.replicas.failover_check(self.tenant));
-        let (response, memory) = self.execute(command).await?;
-        if has_failed_over.is_some_and(|check| check()) {
-            return Err(Error::REFUSED);
+        if matches!(
+            command,
+            Request::Range(_) | Request::Txn(_) | Request::DeleteRange(_) | Request::HashKv(_)
+        ) {
+            return self.serve_any_size(path, &request, command).await;
         }
-        Ok(self.encode_response(&response, memory))
+        let (response, memory) = self.execute(command).await?;
+        Ok(single(self.encode_response(&response, memory)))
     }
 
     async fn rare_unary(&self, path: &str, request: Bytes) -> Result<Bytes> {
@@ -124,11 +125,25 @@ impl Call {
     }
 
     async fn range_stream(self, requests: Messages) -> Result<Messages> {
-        let (request, memory) = (decode(only(requests).await?)?, self.service.memory(self.tenant));
+        let request = only(requests).await?;
+        let mut chunks = self.clone().range_chunks(decode(request.clone())?);
+
+        // The first chunk counts the whole range, which may take longer than a forwarded command can.
+        let first = chunks.next().await;
+        if first == Some(Err(Error::TOO_MANY_KEYS))
+            && let Some(relay) = self.relay("/etcdserverpb.KV/RangeStream").await?
+        {
+            return Ok(relay.serve(single(request)));
+        }
+        Ok(stream::iter(first).chain(chunks).boxed())
+    }
+
+    fn range_chunks(self, request: RangeRequest) -> Messages {
+        let memory = self.service.memory(self.tenant);
         let allowance = memory.allowance();
         let chunks =
             self.service.etcd.clone().range_stream(self.tenant, request, move || allowance.clone());
-        Ok(Box::pin(stream::try_unfold(
+        Box::pin(stream::try_unfold(
             (self, chunks, memory),
             |(call, mut chunks, memory)| async move {
                 // A chunk is not read again, so it waits for its memory first. Its last key may be of the largest size.
@@ -139,7 +154,7 @@ impl Call {
                     .encode(&RangeStreamResponse { range_response: Some(chunk) }, memory.take());
                 Ok(Some((bytes, (call, chunks, memory))))
             },
-        )))
+        ))
     }
 
     fn keep_alive(self, requests: Messages) -> Messages {
@@ -160,7 +175,7 @@ impl Call {
         renewals.try_buffered(KEEP_ALIVES_MAX).boxed()
     }
 
-    fn encode_response(&self, response: &Response, memory: Reservation) -> Bytes {
+    pub(super) fn encode_response(&self, response: &Response, memory: Reservation) -> Bytes {
         match response {
             Response::Range(it) => self.encode(it, memory),
             Response::Put(it) => self.encode(it, memory),

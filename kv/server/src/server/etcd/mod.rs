@@ -3,9 +3,10 @@
 //! 1. `port` accepts gRPC and HTTP/1.1, and `caller` finds the tenant of each request. The `gateway` converts JSON.
 //! 2. The request becomes a `call`, which has its tenant's share of the store's `memory` and threads.
 //! 3. `methods` serves it, mostly by [`Etcd::execute`]; `members` has those that are about the tenant's stores, and
-//!    `watch` those that need a replica.
+//!    `watch` those that need a replica. `large` sends a large response in pieces.
 //! 4. A command that needs the leader is sent there by `forward`, and `leaders` knows where that is. A stream that
-//!    needs a replica goes there by `relay`. Both arrive at the other store's main port, in `receiver`.
+//!    needs a replica goes there by `relay`, and a call with a large response by `large_relay`. All arrive at the
+//!    other store's main port, in `receiver`.
 //! 5. `activity` counts each tenant's calls, and ends its streams when they cannot go on.
 //! 6. `export` sends a tenant to a backup.
 //!
@@ -46,6 +47,8 @@ mod caller;
 mod export;
 mod forward;
 mod gateway;
+mod large;
+mod large_relay;
 mod leaders;
 mod members;
 mod memory;
@@ -95,7 +98,11 @@ pub struct EtcdService {
     streams: Arc<Budget>,
     /// The part of the memory for decoded requests that watchers and the waiters of locks may keep.
     retained: Arc<Budget>,
+    /// For sorting and relaying large responses. They hold it for long, which must not block the queue for pieces.
+    buffers: Arc<Budget>,
+    /// The most memory of a response that is built, and of what a streamed one keeps of its evaluation.
     response_bytes_max: usize,
+    kept_bytes_max: usize,
     /// The advertised address of the etcd port.
     address: Option<String>,
     scheme: &'static str,
@@ -123,6 +130,7 @@ impl EtcdService {
             acknowledged: Default::default(),
         });
         let streams = STREAMS_PER_CONNECTION * config.security.etcd_connections_max as usize;
+        let in_flight_bytes = config.server.requests_in_flight_size_max.length();
         let service = Arc::new(EtcdService {
             etcd: Etcd::new(host.clone()),
             watches: Watches::new(host.clone()),
@@ -135,8 +143,10 @@ impl EtcdService {
             reporter: parts.reporter,
             admission: parts.admission,
             streams: Admission::budget_for_calls(streams.max(STREAMS_MIN)),
-            retained: Budget::new(config.server.requests_in_flight_size_max.length() / 2),
+            retained: Budget::new(in_flight_bytes / 2),
+            buffers: Budget::new(in_flight_bytes / 2),
             response_bytes_max,
+            kept_bytes_max: in_flight_bytes / 2,
             address: config.server.advertised_etcd(),
             scheme: if config.security.tls().is_some() { "https" } else { "http" },
             metrics: parts.metrics,
@@ -208,6 +218,8 @@ fn host_config(Config { server, storage, raftstore, .. }: &Config) -> host::Conf
         leases_bytes: share_bytes,
         watch_cache_bytes: share_bytes,
         value_cache_bytes: share_bytes,
+        // Leaves room for the bounds of a window in the largest reservation of `buffers`.
+        sort_bytes: share_bytes / 4 * 3,
         ..usual
     }
 }

@@ -44,7 +44,7 @@ const WATCH_PART_BYTES: usize = 128 << 10;
 const FIELD_HEAD_BYTES_MAX: usize = 15;
 /// A leader that hangs sends nothing, just like a quiet watch. Without a response to a ping its streams end, and their
 /// clients resume them at its successor.
-const PING_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const PING_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 type Key = (TenantId, IpAddr, StoreId);
@@ -109,6 +109,20 @@ impl Call {
             .unwrap_or(Err(Error::NO_LEADER))
     }
 
+    /// Returns the request with which `leader` serves this call.
+    pub(super) fn relayed_request(&self, leader: StoreId, path: &str, body: Body) -> Request<Body> {
+        let stores = &self.service.leaders.stores;
+        let request = Request::post(path)
+            .header(CONTENT_TYPE, GRPC_CONTENT_TYPE)
+            .header(TENANT_HEADER, self.tenant.0);
+        let mut request = request.body(body).expect("the path is that of a method");
+        request.headers_mut().extend(stores.request(leader, ()).into_parts().0.into_headers());
+        if self.needs_leader {
+            request.headers_mut().insert(LEADER_HEADER, HeaderValue::from_static("true"));
+        }
+        request
+    }
+
     async fn open_relay(&self, leader: StoreId, path: &str) -> Result<Relay> {
         let stores = &self.service.leaders.stores;
         let settings = |endpoint: Endpoint| {
@@ -124,14 +138,7 @@ impl Call {
         let framed =
             messages.map_ok(|bytes| stream::iter(Received { bytes, decoded_bytes: 0 }.framed()));
         let body = Body::new(axum::body::Body::from_stream(framed.try_flatten()));
-        let request = Request::post(path)
-            .header(CONTENT_TYPE, GRPC_CONTENT_TYPE)
-            .header(TENANT_HEADER, self.tenant.0);
-        let mut request = request.body(body).expect("the path is that of a method");
-        request.headers_mut().extend(stores.request(leader, ()).into_parts().0.into_headers());
-        if self.needs_leader {
-            request.headers_mut().insert(LEADER_HEADER, HeaderValue::from_static("true"));
-        }
+        let request = self.relayed_request(leader, path, body);
         let response = Channel::clone(&channel).oneshot(request).await.or(Err(Error::REFUSED))?;
         if let Some(status) = Status::from_header_map(response.headers()) {
             return Err(error_of(status));

@@ -1,14 +1,13 @@
-//! Converts between JSON and encoded protobuf by descriptors, for the gateway. It builds no tree in between, whose
+//! Converts JSON to encoded protobuf by descriptors, for the gateway. It builds no tree in between, whose
 //! memory could be a hundred times that of the text.
 //!
 //! The rules are protobuf's, with etcd's options: the names of the `.proto` files, and no error for an unknown field.
 
 use std::fmt;
-use std::io::Write as _;
 
 use base64::Engine as _;
-use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD, URL_SAFE_NO_PAD};
-use prost::encoding::{WireType, decode_key, decode_varint, encode_key, encode_varint};
+use base64::engine::general_purpose::{STANDARD_NO_PAD, URL_SAFE_NO_PAD};
+use prost::encoding::{WireType, encode_key, encode_varint};
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FieldDescriptorProto};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
@@ -175,60 +174,5 @@ impl<'de> Visitor<'de> for Value<'_> {
         }
         let message = Object(&SCHEMA.messages[self.field.type_name()]).visit_map(map)?;
         self.put_bytes(&message)
-    }
-}
-
-/// Appends the message called `name` as JSON. It relies on prost, which leaves out defaults and keeps the elements of a
-/// list together. Returns `None` if the message is malformed.
-pub(super) fn print(name: &str, mut message: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let fields = &SCHEMA.messages[name].field;
-    let (mut previous, mut is_list) = (None, false);
-    out.push(b'{');
-    while !message.is_empty() {
-        let (tag, wire_type) = decode_key(&mut message).ok()?;
-        let number = decode_varint(&mut message).ok()?;
-        let content = match wire_type {
-            WireType::Varint => &[],
-            WireType::LengthDelimited => message.split_off(..usize::try_from(number).ok()?)?,
-            _ => return None,
-        };
-        // A store of a later version may have made it.
-        let Some(field) = fields.iter().find(|it| it.number() as u32 == tag) else { continue };
-        let is_new = previous != Some(tag);
-        out.extend((is_new && is_list).then_some(b']'));
-        out.extend(previous.replace(tag).map(|_| b','));
-        if is_new {
-            is_list = field.label() == Label::Repeated;
-            write!(out, "\"{}\":{}", field.name(), if is_list { "[" } else { "" }).ok()?;
-        }
-        print_value(field, number, content, out)?;
-    }
-    out.extend(is_list.then_some(b']'));
-    out.push(b'}');
-    Some(())
-}
-
-fn print_value(
-    field: &FieldDescriptorProto,
-    number: u64,
-    content: &[u8],
-    out: &mut Vec<u8>,
-) -> Option<()> {
-    match field.r#type() {
-        Type::Message => print(field.type_name(), content, out),
-        Type::Bytes => write!(out, "\"{}\"", STANDARD.encode(content)).ok(),
-        Type::String => serde_json::to_writer(out, str::from_utf8(content).ok()?).ok(),
-        Type::Int64 => write!(out, "\"{}\"", number as i64).ok(),
-        Type::Uint64 => write!(out, "\"{number}\"").ok(),
-        Type::Uint32 => write!(out, "{number}").ok(),
-        Type::Bool => write!(out, "{}", number != 0).ok(),
-        Type::Enum => {
-            let mut values = SCHEMA.enums[field.type_name()].value.iter();
-            match values.find(|it| it.number() == number as i32) {
-                Some(value) => write!(out, "\"{}\"", value.name()).ok(),
-                None => write!(out, "{}", number as i32).ok(),
-            }
-        }
-        _ => None,
     }
 }

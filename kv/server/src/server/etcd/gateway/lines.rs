@@ -11,7 +11,7 @@ use skerry_etcd::Result;
 use skerry_security::admission::{Admitted, HEADER_BYTES, Reservation};
 
 use super::super::call::Messages;
-use super::{MALFORMED, json};
+use super::{MALFORMED, printer};
 
 const LINE_START: &[u8] = b"{\"result\":";
 const LINE_END: &[u8] = b"}\n";
@@ -86,7 +86,7 @@ impl Lines {
 
     fn print(&self, part: &[u8], is_first: bool) -> Option<Vec<u8>> {
         let mut object = Vec::new();
-        json::print(self.name, part, &mut object)?;
+        printer::print(self.name, part, &mut object)?;
         let (start, middle) = if is_first {
             (LINE_START, &object[..])
         } else {

@@ -2,7 +2,7 @@
 //!
 //! 1. `schema` maps the path to a gRPC method.
 //! 2. `json` converts the request to protobuf. From there it is a gRPC call, with the same tenant, limits and memory.
-//! 3. `json` converts the response back. A stream has a line for each response, and one for its error.
+//! 3. `printer` converts the response back. A stream has a line for each response, and one for its error.
 //!
 //! `health` serves the paths outside the API. The port has refused requests from foreign web sites already.
 //!
@@ -11,6 +11,7 @@
 mod health;
 mod json;
 mod lines;
+mod printer;
 mod schema;
 
 use std::convert::Infallible;
@@ -24,7 +25,7 @@ use axum::http::request::Parts;
 use axum::http::uri::{PathAndQuery, Uri};
 use axum::http::{HeaderMap, Method, StatusCode};
 use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use hyper::body::Body as _;
 use serde::de::IgnoredAny;
@@ -34,8 +35,9 @@ use skerry_security::admission::{Admitted, FREE_BYTES, HEADER_BYTES};
 use tonic::Code;
 use tonic::body::Body;
 
+use self::printer::Printer;
 use self::schema::SCHEMA;
-use super::call::{Call, Messages};
+use super::call::{Call, Messages, single};
 use super::caller::{Caller, LEADER_HEADER};
 use super::error_of;
 use super::methods::refusal;
@@ -85,9 +87,7 @@ async fn call(
     };
     let responses = call.serve(path, requests).await;
     if !method.server_streaming() {
-        let message = responses?.try_next().await?.ok_or(MALFORMED)?;
-        let text = pin!(async { response(&admitted, method.output_type(), message) });
-        return Ok(respond(StatusCode::OK, admitted.time().run(text).await?));
+        return unary_response(admitted, method.output_type(), responses?).await;
     }
     let frames = stream::iter([responses]).try_flatten().boxed();
     let mut lines = lines::lines(admitted, method.output_type(), frames);
@@ -141,9 +141,37 @@ async fn request(call: Call, path: &str, name: &str, text: Bytes) -> Result<Byte
     Ok(requests.converted(message, text).await.map_err(error_of)?.bytes)
 }
 
+/// Converts the response of a unary call, whose first piece has at least gRPC's header.
+async fn unary_response(call: Arc<Admitted>, name: &str, mut pieces: Messages) -> Result<Response> {
+    let first = pieces.try_next().await?.ok_or(MALFORMED)?;
+    let length = first.get(1..HEADER_BYTES).ok_or(MALFORMED)?.get_u32() as usize;
+    if first.len() == HEADER_BYTES + length {
+        let text = pin!(async { response(&call, name, first) });
+        return Ok(respond(StatusCode::OK, call.time().run(text).await?));
+    }
+
+    let mut text = Vec::new();
+    let mut printer = Printer::new(name, length, &mut text);
+    // The status is sent by then, so an error aborts the body. No client takes that for a whole response.
+    let texts =
+        single(first.slice(HEADER_BYTES..)).chain(pieces).map(move |piece| -> Result<Bytes> {
+            let piece = piece?;
+            printer.print(&piece, &mut text).ok_or(MALFORMED)?;
+            text.shrink_to_fit();
+            // The text keeps its piece, so the next one is not read before it is sent. It cannot wait for memory then.
+            let mut memory = call.response_memory();
+            let _reserved = memory.try_resize(text.len());
+            Ok(call.outgoing(std::mem::take(&mut text), (memory, piece)))
+        });
+    Ok(respond(StatusCode::OK, axum::body::Body::from_stream(texts)))
+}
+
 fn response(call: &Arc<Admitted>, name: &str, message: Bytes) -> Result<Bytes> {
     let mut text = Vec::new();
-    message.get(HEADER_BYTES..).and_then(|it| json::print(name, it, &mut text)).ok_or(MALFORMED)?;
+    message
+        .get(HEADER_BYTES..)
+        .and_then(|it| printer::print(name, it, &mut text))
+        .ok_or(MALFORMED)?;
     text.shrink_to_fit();
     // The command is done, so the text is sent in any case. Without memory of its own it keeps that of the message.
     let mut memory = call.response_memory();

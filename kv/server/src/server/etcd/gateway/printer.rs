@@ -1,0 +1,236 @@
+//! Converts encoded protobuf to JSON by descriptors, for the gateway. The message may come in pieces that end anywhere,
+//! so a large response is never in memory as a whole.
+//!
+//! It relies on prost's encoding, which leaves out defaults and keeps the elements of a list together.
+
+use std::io::Write as _;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use prost::encoding::{WireType, decode_key, decode_varint};
+use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{DescriptorProto, FieldDescriptorProto};
+
+use super::schema::SCHEMA;
+
+/// A field begins with two varints.
+const PREFIX_BYTES_MAX: usize = 20;
+
+/// Appends the whole message called `name` as JSON. Returns `None` if it is malformed.
+pub(super) fn print(name: &str, message: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let mut printer = Printer::new(name, message.len(), out);
+    printer.print(message, out)?;
+    printer.is_done().then_some(())
+}
+
+/// Prints one message. Its methods return `None` if that is malformed.
+pub(super) struct Printer {
+    /// The messages that have begun and not ended, the outermost first.
+    open: Vec<OpenMessage>,
+    /// The number of bytes that are printed.
+    offset: usize,
+    /// The offset at which the content of a field of bytes ends, while that is being printed.
+    content_end: Option<usize>,
+    /// The end of the previous piece, which could not be printed without the next one.
+    carried: Vec<u8>,
+}
+
+struct OpenMessage {
+    descriptor: &'static DescriptorProto,
+    end: usize,
+    previous: Option<&'static FieldDescriptorProto>,
+}
+
+impl Printer {
+    /// Begins a message of `length` bytes, whose type is called `name`.
+    pub(super) fn new(name: &str, length: usize, out: &mut Vec<u8>) -> Printer {
+        let open = vec![OpenMessage::begin(name, length, out)];
+        Printer { open, offset: 0, content_end: None, carried: Vec::new() }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.open.is_empty()
+    }
+
+    /// Appends the text for the next bytes of the message.
+    pub(super) fn print(&mut self, piece: &[u8], out: &mut Vec<u8>) -> Option<()> {
+        let mut joined = std::mem::take(&mut self.carried);
+        let mut input = if joined.is_empty() {
+            piece
+        } else {
+            joined.extend_from_slice(piece);
+            &joined
+        };
+
+        while let Some(message) = self.open.last() {
+            let printed = match self.content_end {
+                Some(end) if end == self.offset => {
+                    out.push(b'"');
+                    self.content_end = None;
+                    continue;
+                }
+                Some(end) => print_content(input, end - self.offset, out),
+                None if message.end == self.offset => {
+                    message.end_list(out);
+                    out.push(b'}');
+                    self.open.pop();
+                    continue;
+                }
+                None => self.print_field(input, out)?,
+            };
+            if printed == 0 {
+                self.carried = input.to_vec();
+                return Some(());
+            }
+            self.offset += printed;
+            input = &input[printed..];
+        }
+        input.is_empty().then_some(())
+    }
+
+    /// Prints the next field, or the beginning of one that may be large. Returns the number of bytes that it has used,
+    /// which is 0 if it needs more.
+    fn print_field(&mut self, input: &[u8], out: &mut Vec<u8>) -> Option<usize> {
+        let message = self.open.last_mut()?;
+        if input.len() < PREFIX_BYTES_MAX.min(message.end - self.offset) {
+            return Some(0);
+        }
+
+        let mut rest = input;
+        let (tag, wire_type) = decode_key(&mut rest).ok()?;
+        let number = decode_varint(&mut rest).ok()?;
+        let prefix_bytes = input.len() - rest.len();
+        let content_bytes = match wire_type {
+            WireType::Varint => 0,
+            WireType::LengthDelimited => usize::try_from(number).ok()?,
+            _ => return None,
+        };
+        let end = (self.offset + prefix_bytes)
+            .checked_add(content_bytes)
+            .filter(|end| *end <= message.end)?;
+
+        match message.descriptor.field.iter().find(|field| field.number() as u32 == tag) {
+            Some(field) if field.r#type() == Type::Message => {
+                message.begin_field(field, out)?;
+                self.open.push(OpenMessage::begin(field.type_name(), end, out));
+                Some(prefix_bytes)
+            }
+            Some(field) if field.r#type() == Type::Bytes => {
+                message.begin_field(field, out)?;
+                out.push(b'"');
+                self.content_end = Some(end);
+                Some(prefix_bytes)
+            }
+            _ if rest.len() < content_bytes => Some(0),
+            Some(field) => {
+                message.begin_field(field, out)?;
+                print_scalar(field, number, &rest[..content_bytes], out)?;
+                Some(prefix_bytes + content_bytes)
+            }
+            // A store of a later version may have made it.
+            None => Some(prefix_bytes + content_bytes),
+        }
+    }
+}
+
+impl OpenMessage {
+    fn begin(name: &str, end: usize, out: &mut Vec<u8>) -> OpenMessage {
+        out.push(b'{');
+        OpenMessage { descriptor: &SCHEMA.messages[name], end, previous: None }
+    }
+
+    /// Prints all that comes between the previous value and one of `field`.
+    fn begin_field(
+        &mut self,
+        field: &'static FieldDescriptorProto,
+        out: &mut Vec<u8>,
+    ) -> Option<()> {
+        if self.previous.is_some_and(|previous| previous.number == field.number) {
+            out.push(b',');
+            return Some(());
+        }
+
+        self.end_list(out);
+        if self.previous.replace(field).is_some() {
+            out.push(b',');
+        }
+        let bracket = if field.label() == Label::Repeated { "[" } else { "" };
+        write!(out, "\"{}\":{bracket}", field.name()).ok()
+    }
+
+    fn end_list(&self, out: &mut Vec<u8>) {
+        if self.previous.is_some_and(|previous| previous.label() == Label::Repeated) {
+            out.push(b']');
+        }
+    }
+}
+
+/// Prints a part of a field of bytes, of which `bytes_left` are not printed yet. Returns the size of the part.
+fn print_content(input: &[u8], bytes_left: usize, out: &mut Vec<u8>) -> usize {
+    // Base64 pads any part that is not a multiple of three bytes.
+    let length = if input.len() >= bytes_left { bytes_left } else { input.len() / 3 * 3 };
+    out.extend_from_slice(STANDARD.encode(&input[..length]).as_bytes());
+    length
+}
+
+fn print_scalar(
+    field: &FieldDescriptorProto,
+    number: u64,
+    content: &[u8],
+    out: &mut Vec<u8>,
+) -> Option<()> {
+    match field.r#type() {
+        Type::String => serde_json::to_writer(out, str::from_utf8(content).ok()?).ok(),
+        Type::Int64 => write!(out, "\"{}\"", number as i64).ok(),
+        Type::Uint64 => write!(out, "\"{number}\"").ok(),
+        Type::Uint32 => write!(out, "{number}").ok(),
+        Type::Bool => write!(out, "{}", number != 0).ok(),
+        Type::Enum => {
+            let mut values = SCHEMA.enums[field.type_name()].value.iter();
+            match values.find(|it| it.number() == number as i32) {
+                Some(value) => write!(out, "\"{}\"", value.name()).ok(),
+                None => write!(out, "{}", number as i32).ok(),
+            }
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+    use skerry_proto::etcdserverpb::{KeyValue, RangeResponse};
+
+    use super::*;
+
+    #[test]
+    fn the_text_is_the_same_wherever_the_pieces_end() {
+        let pair = KeyValue {
+            key: "a".into(),
+            value: vec![0; 31].into(),
+            lease: -1,
+            ..Default::default()
+        };
+        let response = RangeResponse {
+            header: Some(Default::default()),
+            kvs: vec![pair; 2],
+            more: true,
+            count: 300,
+        };
+        let message = response.encode_to_vec();
+        let pair = format!(r#"{{"key":"YQ==","value":"{}==","lease":"-1"}}"#, "A".repeat(42));
+        let expected =
+            format!(r#"{{"header":{{}},"kvs":[{pair},{pair}],"more":true,"count":"300"}}"#);
+
+        for piece_bytes in 1..=message.len() {
+            let mut text = Vec::new();
+            let mut printer = Printer::new(".etcdserverpb.RangeResponse", message.len(), &mut text);
+            for piece in message.chunks(piece_bytes) {
+                assert!(!printer.is_done());
+                printer.print(piece, &mut text).unwrap();
+            }
+            assert!(printer.is_done());
+            assert_eq!(String::from_utf8(text).unwrap(), expected);
+        }
+    }
+}
