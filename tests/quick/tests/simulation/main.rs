@@ -387,6 +387,7 @@ const ETCD: Kind = Kind {
         "etcd: forwarded without a replica",
         "etcd: write of unknown outcome was done",
         "etcd: range in chunks",
+        "etcd: response in pieces",
         "etcd: no space",
         "etcd: compacted automatically",
         "etcd: lease expired",

@@ -7,8 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::TryStreamExt as _;
+use prost::Message;
 use skerry_base::random::Rng;
 use skerry_etcd::host::Allowance;
+use skerry_etcd::large::{LargeResponse, Outcome};
 use skerry_etcd::{Error, Request, Response, TenantId};
 use skerry_proto::etcdserverpb::RangeResponse;
 
@@ -108,7 +110,7 @@ impl Client {
         // A request that runs out of memory halfway must change nothing.
         let is_short = self.rng.percent(3);
         let allowance = allowance(if is_short { 500 } else { usize::MAX });
-        let executing = self.service.etcd.execute(self.tenant, request, allowance);
+        let executing = self.execute(request, allowance);
         let result = self.within(patience, executing).await.unwrap_or(Err(Error::TIMEOUT));
         self.tell(|| format!("call {number} gives {result:?}"));
         let mut history = self.history();
@@ -125,6 +127,30 @@ impl Client {
             result => history.end(number, result)?,
         }
         Ok(())
+    }
+
+    /// Executes a request as the etcd port does, except that it builds a response which the port would relay.
+    async fn execute(&self, request: Request, memory: Allowance) -> Result<Response, Error> {
+        let etcd = &self.service.etcd;
+        let decode: fn(&[u8]) -> _ = match request {
+            Request::Range(_) => |bytes| Message::decode(bytes).map(Response::Range),
+            Request::Txn(_) => |bytes| Message::decode(bytes).map(Response::Txn),
+            Request::DeleteRange(_) => |bytes| Message::decode(bytes).map(Response::DeleteRange),
+            _ => return etcd.execute(self.tenant, request, memory).await,
+        };
+
+        let kept = allowance(usize::MAX);
+        match etcd.execute_streaming(self.tenant, request.clone(), memory.clone(), kept).await {
+            Ok(Outcome::Built(response)) => Ok(response),
+            Ok(Outcome::Large(response)) => {
+                self.history().counts.extend(["etcd: response in pieces"]);
+                decode(&join_pieces(*response).await?).or(Err(Error::CORRUPT))
+            }
+            Err(error) if error == Error::NEEDS_RELAY => {
+                etcd.execute(self.tenant, request, memory).await
+            }
+            Err(error) => Err(error),
+        }
     }
 
     /// The chunks of a RangeStream together must be the response of a Range.
@@ -148,4 +174,15 @@ impl Client {
         }
         Ok(())
     }
+}
+
+async fn join_pieces(response: LargeResponse) -> Result<Vec<u8>, Error> {
+    let mut pieces = response.count().await?.measure().await?;
+    let mut message = Vec::new();
+    while pieces.bytes_left() > 0 {
+        let piece;
+        (pieces, piece) = pieces.read().await?;
+        message.extend(piece);
+    }
+    Ok(message)
 }

@@ -108,6 +108,8 @@ impl Tenants {
         let config = Config {
             batch_bytes: 300 << (seed % 3),
             watch_cache_bytes: 19_200 << (seed % 3),
+            sort_bytes: 300 << (seed % 3),
+            slice_rows: 4 << (seed % 4),
             long_lease: Duration::from_secs(requests::LONG_TTL_S as u64),
             removal_delay: Duration::from_millis(rng.below(300)),
             ..Config::new(1 << 20, Duration::from_millis(raft.election_ms()))
