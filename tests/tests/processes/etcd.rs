@@ -3,6 +3,7 @@
 mod backups;
 mod forwarding;
 mod gateway;
+mod large;
 mod port;
 mod reserved;
 mod tenants;

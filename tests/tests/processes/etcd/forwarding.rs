@@ -12,7 +12,7 @@ use skerry_tests::wait::{Stopwatch, until};
 use tonic::Code;
 
 /// The number of the store without a replica.
-const OUTSIDER: usize = 3;
+pub(super) const OUTSIDER: usize = 3;
 
 pub(super) fn client(store: &Instance) -> Etcd {
     Etcd::at(store.etcd_address())
@@ -34,10 +34,15 @@ fn members(etcd: &Etcd) -> Option<Vec<Member>> {
 
 /// Starts three stores with the replicas of `default`, and one without. Nothing is balanced.
 pub(super) fn start() -> Cluster {
+    start_with("entry-size-max = '32MiB'\n[server]\netcd-request-size-max = '6MiB'")
+}
+
+/// Like [`start`]. The `settings` begin in the section `storage`.
+pub(super) fn start_with(settings: &str) -> Cluster {
     let still = "[scheduler]\nleader-schedule-limit = 0\nregion-schedule-limit = 0\n\
                  [storage]\ndisk-reserve-size = 0\ndisk-free-min = 0\n";
-    let large = "entry-size-max = '32MiB'\n[server]\netcd-request-size-max = '6MiB'";
-    let mut cluster = Cluster::builder().separate(1, 3).config(&format!("{still}{large}")).start();
+    let mut cluster =
+        Cluster::builder().separate(1, 3).config(&format!("{still}{settings}")).start();
     for store in cluster.stores() {
         until("the tenant has three members", || {
             members(&client(store)).filter(|it| it.len() == 3)

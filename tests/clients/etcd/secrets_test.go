@@ -1,0 +1,62 @@
+package etcd
+
+import (
+	"crypto/rand"
+	"encoding/base64"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/stretchr/testify/require"
+
+	"skerry/tests/etcd/cluster"
+)
+
+// An API server that starts loads its watch cache in pages of 10,000 objects, however large they are. So it asks for
+// all these Secrets in one Range, which the stores must send within their memory budget.
+func TestSecrets(t *testing.T) {
+	const secrets, secretKiB, budgetMiB = "/api/v1/namespaces/default/secrets", 200, 1024
+	count := numberFromEnvironment(t, "SECRETS_MIB", 500) * 1024 / secretKiB
+	budget := fmt.Sprintf(`storage.memory-usage-limit = "%dMiB"`, budgetMiB)
+	c := cluster.Start(t, cluster.Options{Size: 3, TLS: true, Config: []string{budget}})
+	tenant := c.Create(t, "kubernetes")
+
+	// The first API server ends with this subtest.
+	require.True(t, t.Run("create", func(t *testing.T) {
+		server := startAPIServer(t, tenant)
+		data := make([]byte, secretKiB<<10)
+		for i := range count {
+			rand.Read(data)
+			_, err := server.call(t.Context(), "POST", secrets, fmt.Sprintf(
+				`{"metadata": {"name": %q}, "data": {"release": %q}}`, nameOf(i), base64.StdEncoding.EncodeToString(data)))
+			require.NoError(t, err)
+		}
+	}))
+
+	// A list at version 0 is served only from the watch cache.
+	server := startAPIServer(t, tenant)
+	cluster.Until(t, "the watch cache is loaded", func() error {
+		list, err := server.call(t.Context(), "GET", secrets+"?resourceVersion=0", "")
+		if err == nil {
+			require.Equal(t, count, len(list.Items))
+		}
+		return err
+	})
+
+	for _, node := range c.Nodes {
+		peak := peakResidentMiB(t, node.Pid())
+		fmt.Printf("%d Secrets of %d KiB: a node has used at most %d MiB\n", count, secretKiB, peak)
+		require.Less(t, peak, budgetMiB)
+	}
+}
+
+func peakResidentMiB(t *testing.T, pid int) int {
+	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
+	require.NoError(t, err)
+	_, rest, _ := strings.Cut(string(status), "VmHWM:")
+	var kib int
+	_, err = fmt.Sscan(rest, &kib)
+	require.NoError(t, err)
+	return kib >> 10
+}
