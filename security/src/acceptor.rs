@@ -25,10 +25,11 @@ use crate::config::Mode;
 use crate::connection::{Accepted, Connection, Io};
 use crate::counters::Reason;
 use crate::credentials::{Credentials, Standing};
+use crate::diagnosis::explained;
 use crate::limits::Places;
 use crate::protocol::Protocol;
 use crate::roles::{Peer, PeerFacts, Roles};
-use crate::trust::{Shown, explained};
+use crate::trust::Shown;
 
 /// Handshakes that one port has under way.
 const HANDSHAKES_MAX: usize = 1_024;
@@ -186,7 +187,17 @@ async fn admit(
     // All nodes have one name, and some pass the requests of clients on.
     let client = Client::new(name.as_deref().filter(|_| !roles.node));
     let (counters, via, callers) = (counters.clone(), None, Default::default());
-    let peer = Peer(Arc::new(PeerFacts { address, name, roles, client, counters, via, callers }));
+    let identities = standing.as_ref().map(|standing| standing.identities.clone());
+    let peer = Peer(Arc::new(PeerFacts {
+        address,
+        name,
+        roles,
+        client,
+        counters,
+        via,
+        callers,
+        identities,
+    }));
     Some(Connection::new(io, protocol, standing, Some(Accepted::new(peer, place, config))))
 }
 

@@ -27,9 +27,9 @@ use skerry_base::hex::{from_hexadecimal, hexadecimal};
 use x509_parser::extensions::GeneralName;
 
 use crate::certificates::{all_in, parsed};
+pub use crate::validity::DAY_S;
 use crate::{Error, Result, now_s};
 
-pub const DAY_S: u64 = 24 * 60 * 60;
 const AUTHORITY_DAYS: u64 = 3_650;
 /// Certificates begin this long ago, for machines whose clocks are behind.
 const SKEW_S: u64 = 60 * 60;
@@ -39,6 +39,9 @@ const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 const NODES: &str = "nodes";
 /// In the authority's folder: a line for each certificate, oldest first, with its serial number and its file.
 const ISSUED: &str = "issued";
+
+/// The name of the certificate and the key in a TLS Secret of Kubernetes.
+const KUBERNETES_FILE: &str = "tls";
 
 /// The holder of a role: the name of its files, and the name in its certificate.
 #[derive(Clone, Copy, Debug)]
@@ -81,6 +84,13 @@ impl Folder {
 
     pub fn key(&self, holder: &str) -> PathBuf {
         self.0.join(format!("{holder}.key"))
+    }
+
+    /// Returns the name of the files to use: that of the first of `holders` whose key is here, or else `tls` if there
+    /// is a `tls.key`.
+    pub fn find_holder<'a>(&self, holders: &[&'a str]) -> Option<&'a str> {
+        let mut candidates = holders.iter().copied().chain([KUBERNETES_FILE]);
+        candidates.find(|holder| self.key(holder).exists())
     }
 
     /// Returns the hosts that the node's certificate names, or none if there is no such file.

@@ -1,10 +1,15 @@
-//! Parses PEM files and certificates, for `authority`, `trust` and `dial`.
+//! Parses PEM files and certificates, and finds the chain of a certificate, for `authority`, `trust` and `dial`.
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::certificate::X509Certificate;
+use x509_parser::error::X509Error;
 
+use crate::validity::Validity;
 use crate::{Error, Result};
+
+/// The most authorities above a certificate that rustls accepts: six intermediate ones and a root.
+const ISSUERS_MAX: usize = 7;
 
 /// Returns all objects of one kind in a PEM file: at least one.
 pub(crate) fn all_in<T: PemObject>(pem: &[u8], path: &str, kind: &str) -> Result<Vec<T>> {
@@ -18,7 +23,50 @@ pub(crate) fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Cert
     x509_parser::parse_x509_certificate(certificate).ok().map(|(_, parsed)| parsed)
 }
 
-pub(crate) fn earliest_expiry_s(certificates: &[CertificateDer<'_>]) -> u64 {
-    let ends = certificates.iter().filter_map(parsed).map(|it| it.validity().not_after.timestamp());
-    ends.min().map_or(0, |end| end.try_into().unwrap_or(0))
+/// Returns the default, which has expired, for a malformed certificate.
+pub(crate) fn validity_of(certificate: &CertificateDer<'_>) -> Validity {
+    let Some(certificate) = parsed(certificate) else { return Validity::default() };
+    let start_s = u64::try_from(certificate.validity().not_before.timestamp()).unwrap_or(0);
+    let expiry_s = u64::try_from(certificate.validity().not_after.timestamp()).unwrap_or(0);
+    // A lifetime of 0 would mean that it is unknown.
+    Validity { expiry_s, lifetime_s: expiry_s.saturating_sub(start_s).max(1) }
+}
+
+/// Returns the authorities above the first certificate of `chain`, up to one of `roots`, or none if there is no such
+/// path. An authority that was renewed or cross-signed gives several paths; this is the one that stays valid longest.
+///
+/// It checks neither dates nor constraints, so it does not show that the chain can be trusted.
+pub(crate) fn issuers_of(
+    chain: &[CertificateDer<'static>],
+    roots: &[CertificateDer<'static>],
+) -> Vec<CertificateDer<'static>> {
+    let Some((leaf, intermediates)) = chain.split_first() else { return Vec::new() };
+    let mut complete = Vec::new();
+    let mut partial = vec![Vec::new()];
+    while let Some(path) = partial.pop() {
+        let last = path.last().unwrap_or(leaf);
+        let extended = |issuer| [&path[..], std::slice::from_ref(issuer)].concat();
+        complete.extend(roots.iter().filter(|root| has_signed(root, last)).map(extended));
+
+        if path.len() + 1 < ISSUERS_MAX {
+            let unused = intermediates.iter().filter(|issuer| !path.contains(issuer));
+            partial.extend(unused.filter(|issuer| has_signed(issuer, last)).map(extended));
+        }
+    }
+
+    let longest_valid = complete
+        .into_iter()
+        .max_by_key(|path| path.iter().map(|issuer| validity_of(issuer).expiry_s).min());
+    longest_valid.unwrap_or_default()
+}
+
+/// Goes by the names alone if the algorithm is not supported, so that an error can name that issuer.
+fn has_signed(issuer: &CertificateDer<'_>, certificate: &CertificateDer<'_>) -> bool {
+    let Some(issuer) = parsed(issuer) else { return false };
+    let Some(certificate) = parsed(certificate) else { return false };
+    if certificate.issuer().as_raw() != issuer.subject().as_raw() {
+        return false;
+    }
+    let verified = certificate.verify_signature(Some(issuer.public_key()));
+    matches!(verified, Ok(()) | Err(X509Error::SignatureUnsupportedAlgorithm))
 }

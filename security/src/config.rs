@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use skerry_proto::types::KeyspaceId;
 
 use crate::authority::{ADMIN, CLIENT, Folder, METRICS, NODE};
+use crate::patterns::Pattern;
 
 /// How far a process with certificates has moved from plain connections to TLS. Neighbouring modes work together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,7 +56,8 @@ skerry_base::section! {
         /// TLS; `require` takes only TLS. A plain connection may do everything. Flag: `--tls-mode`.
         mode: Mode = Mode::default(),
         /// Certificates of stores and schedulers, which may do everything. Here and below, a name is compared whole
-        /// with the common name and with each alternative name (host, URI or mail address).
+        /// with the common name and with each alternative name (host, URI or mail address). It may also be a pattern,
+        /// such as `*.db.example.com` or `spiffe://example.com/db/*`.
         node_names: Vec<String> = vec![NODE.name.to_string()],
         /// Certificates that may change the cluster, and do all that the next two roles may.
         admin_names: Vec<String> = vec![ADMIN.name.to_string()],
@@ -71,7 +73,7 @@ skerry_base::section! {
         cert_allowed_cn: Vec<String> = Vec::new(),
         /// See `cert-allowed-cn`.
         cert_allowed_san: Vec<String> = Vec::new(),
-        /// How often the four files are read. Changed ones are used without a restart.
+        /// How often the four files, and the names in this section, are read. Changes are used without a restart.
         reload_interval_ms: u32 = 1_000,
         /// Lets a new data directory be served beyond loopback without requiring TLS. Flag: `--insecure`.
         insecure: bool = false,
@@ -91,13 +93,39 @@ skerry_base::section! {
 }
 
 impl SecurityConfig {
+    /// The keys that a running process reads again from its file. [`SecurityConfig::with_roles_of`] copies them.
+    pub const RELOADED: [&str; 7] = [
+        "node-names",
+        "admin-names",
+        "client-names",
+        "metrics-names",
+        "limited-clients",
+        "cert-allowed-cn",
+        "cert-allowed-san",
+    ];
+
+    /// Returns these settings with the lists of names of `other`.
+    pub fn with_roles_of(&self, other: SecurityConfig) -> SecurityConfig {
+        SecurityConfig {
+            node_names: other.node_names,
+            admin_names: other.admin_names,
+            client_names: other.client_names,
+            metrics_names: other.metrics_names,
+            limited_clients: other.limited_clients,
+            cert_allowed_cn: other.cert_allowed_cn,
+            cert_allowed_san: other.cert_allowed_san,
+            ..self.clone()
+        }
+    }
+
     /// Returns the mode, or `None` if there are no certificates.
     pub fn tls(&self) -> Option<Mode> {
         (!self.cert_path.is_empty()).then_some(self.mode)
     }
 
-    /// Names the files of `holder` in a folder that `skerry cert create` wrote.
+    /// Names the files of `holder` in a folder, or else its `tls.crt` and `tls.key`.
     pub fn use_folder(&mut self, folder: &Folder, holder: &str) {
+        let holder = folder.find_holder(&[holder]).unwrap_or(holder);
         let text = |path: &Path| path.display().to_string();
         self.ca_path = text(&folder.ca());
         self.cert_path = text(&folder.cert(holder));
@@ -105,6 +133,17 @@ impl SecurityConfig {
         if folder.crl().exists() {
             self.crl_path = text(&folder.crl());
         }
+    }
+
+    /// Names the files of the client with the most rights whose key is in a folder.
+    pub fn use_client_folder(&mut self, folder: &Folder) -> crate::Result<()> {
+        let holder =
+            folder.find_holder(&[ADMIN.file, CLIENT.file, METRICS.file]).ok_or_else(|| {
+                let path = folder.path().display();
+                crate::Error(format!("{path} has no admin.key, client.key, metrics.key or tls.key"))
+            })?;
+        self.use_folder(folder, holder);
+        Ok(())
     }
 
     /// Validates the section. Returns one sentence per problem.
@@ -139,6 +178,54 @@ impl SecurityConfig {
             problems.push(format!("security.{name} is 0; it must be at least 1"));
         }
         problems.extend(self.limited_clients.iter().filter_map(|client| self.problem_of(client)));
+        problems.extend(self.pattern_problems());
+        problems
+    }
+
+    /// Reports malformed patterns, and patterns that cover an entry with fewer rights. Letting the narrower entry win
+    /// would not be safe: removing it would then give its holder more rights.
+    fn pattern_problems(&self) -> Vec<String> {
+        let limited_names = self.limited_clients.iter().map(|client| client.name.clone()).collect();
+        let node = ("node-names", &self.node_names);
+        let admin = ("admin-names", &self.admin_names);
+        let client = ("client-names", &self.client_names);
+        let metrics = ("metrics-names", &self.metrics_names);
+        let limited = ("limited-clients", &limited_names);
+        let allowed_cn = ("cert-allowed-cn", &self.cert_allowed_cn);
+        let allowed_san = ("cert-allowed-san", &self.cert_allowed_san);
+        let lists_with_weaker_lists = [
+            (node, vec![admin, client, metrics, limited]),
+            (admin, vec![client, metrics, limited]),
+            (client, vec![limited]),
+            (metrics, vec![]),
+            (limited, vec![]),
+            (allowed_cn, vec![]),
+            (allowed_san, vec![]),
+        ];
+
+        let mut problems = Vec::new();
+        for ((key, entries), weaker_lists) in lists_with_weaker_lists {
+            for entry in entries {
+                let Some(pattern) = Pattern::parse(entry) else {
+                    problems.push(format!(
+                        "security.{key}: {entry:?} is not a valid pattern; write it like *.example.com, \
+                         db-*.example.com or spiffe://example.com/path/*"
+                    ));
+                    continue;
+                };
+                let is_covered = |other: &&String| {
+                    Pattern::parse(other).is_some_and(|other| pattern.covers(other))
+                };
+                for (weaker_key, weaker_entries) in &weaker_lists {
+                    problems.extend(weaker_entries.iter().find(is_covered).map(|covered| {
+                        format!(
+                            "security.{key}: {entry:?} also matches {covered:?} of {weaker_key}, which is meant to \
+                             have fewer rights; narrow the pattern"
+                        )
+                    }));
+                }
+            }
+        }
         problems
     }
 

@@ -1,15 +1,22 @@
 //! Counts and logs refusals and reloads, and lists them for `/metrics`.
 
+use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::net::SocketAddr;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use slog::{Logger, error, warn};
 
-use crate::now_s;
+use crate::validity::ChainValidity;
+use crate::{locked, now_s};
 
 /// Each reason is logged at most once in this time, so that strangers cannot fill the log.
 const QUIET_S: u64 = 10;
+/// How long a failed attempt to dial is reported. Nodes try again, and send heartbeats, more often than this.
+const DIAL_FAILURE_REPORTED_S: u64 = 20;
+/// The most servers for which such a failure is kept, so that heartbeats stay small.
+const DIAL_FAILURES_MAX: usize = 8;
 
 /// Why a connection or a request was refused, or a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +58,8 @@ pub(crate) struct Counters {
     refusals: [AtomicU64; LABELS.len()],
     logged_at_s: [AtomicU64; LABELS.len()],
     refused_at_s: AtomicU64,
+    /// By server: when a certificate last made a connection to it fail, and why.
+    dial_failures: Mutex<BTreeMap<String, (u64, String)>>,
     pub(crate) reloads: AtomicU64,
     pub(crate) failed_reloads: AtomicU64,
     pub(crate) logger: Logger,
@@ -59,7 +68,15 @@ pub(crate) struct Counters {
 impl Counters {
     pub(crate) fn new(logger: Logger) -> Counters {
         let (refusals, logged_at_s, refused_at_s, reloads, failed_reloads) = Default::default();
-        Counters { refusals, logged_at_s, refused_at_s, reloads, failed_reloads, logger }
+        Counters {
+            dial_failures: Mutex::default(),
+            refusals,
+            logged_at_s,
+            refused_at_s,
+            reloads,
+            failed_reloads,
+            logger,
+        }
     }
 
     /// Returns the new count.
@@ -75,15 +92,34 @@ impl Counters {
         }
     }
 
+    /// Records that either end of a connection to `server` has refused the certificate of the other.
+    pub(crate) fn record_dial_failure(&self, server: String, sentence: String) {
+        let mut failures = locked(&self.dial_failures);
+        failures.insert(server, (now_s(), sentence));
+        if failures.len() > DIAL_FAILURES_MAX {
+            failures.pop_first();
+        }
+    }
+
+    /// Returns the recent failures, by server.
+    pub(crate) fn dial_failures(&self) -> BTreeMap<String, String> {
+        let mut failures = locked(&self.dial_failures);
+        failures.retain(|_, (at_s, _)| now_s().abs_diff(*at_s) < DIAL_FAILURE_REPORTED_S);
+        failures.iter().map(|(server, (_, sentence))| (server.clone(), sentence.clone())).collect()
+    }
+
     pub(crate) fn refused_by(&self, peer: SocketAddr, reason: &str) {
+        self.record_dial_failure(
+            peer.to_string(),
+            format!("the server refuses the certificate: {reason}"),
+        );
         if is_due(&self.refused_at_s) {
             error!(self.logger, "another node refuses this node's certificate"; "reason" => reason, "peer" => %peer);
         }
     }
 
-    /// `open` has the numbers of plain connections and of those with TLS. `expiries_s` has the ends of the own
-    /// certificate and of the authority's.
-    pub(crate) fn readings(&self, open: [u64; 2], expiries_s: Option<(u64, u64)>) -> Vec<Reading> {
+    /// `open` has the numbers of plain connections and of those with TLS.
+    pub(crate) fn readings(&self, open: [u64; 2], validity: Option<ChainValidity>) -> Vec<Reading> {
         let mut readings = Vec::new();
         let mut add = |name, help, label, values: &[(&'static str, u64)]| {
             let reading = |&(of, value)| Reading { name, help, label: (label, of), value };
@@ -95,11 +131,15 @@ impl Counters {
         let refusals: Vec<_> = LABELS.into_iter().zip(counts).collect();
         let help = "Connections and requests that this process has refused or cut off.";
         add("skerry_refusals_total", help, "reason", &refusals);
-        if let Some((own, authority)) = expiries_s {
+        if let Some(ChainValidity { own, authority }) = validity {
             let help = "When the certificate in use expires, in seconds since 1970.";
-            let ends = [("own", own), ("authority", authority)];
+            let ends = [("own", own.expiry_s), ("authority", authority.expiry_s)];
             add("skerry_certificate_expiry_seconds", help, "of", &ends);
-            let help = "Changes of the TLS files. After a failed one the old files stay in use.";
+            let help = "The length of the validity period of the certificate in use.";
+            let lifetimes = [("own", own.lifetime_s), ("authority", authority.lifetime_s)];
+            add("skerry_certificate_lifetime_seconds", help, "of", &lifetimes);
+            let help =
+                "Changes of the TLS files or roles. After a failed one the old ones stay in use.";
             let (ok, failed) = (self.reloads.load(Relaxed), self.failed_reloads.load(Relaxed));
             let results = [("ok", ok), ("failed", failed)];
             add("skerry_certificate_reloads_total", help, "result", &results);

@@ -3,6 +3,8 @@
 //! 1. A task reads all files at an interval and compares their contents: file times mislead when links are swapped.
 //! 2. If they differ and can be used together, new handshakes use them. Otherwise the old ones stay in use.
 //! 3. If the authorities or revocation lists have changed, every open connection is checked again, and cut if it fails.
+//! 4. The roles in the configuration file are reloaded in the same way. A connection whose roles have changed is cut,
+//!    so that its open streams end. The peer gets its new roles when it connects again.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,17 +12,22 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use futures_util::task::AtomicWaker;
-use rustls::AlertDescription;
 use slog::{error, info};
 use tokio::task::{JoinHandle, spawn_blocking};
 
+use crate::certificates::parsed;
 use crate::config::SecurityConfig;
-use crate::counters::Counters;
-use crate::trust::{Files, Shown, Trust, explained};
-use crate::{Result, locked};
+use crate::counters::{Counters, Reason};
+use crate::diagnosis::{explained, refusal_by_server};
+use crate::role_file::RoleFile;
+use crate::roles::{Identities, Names, Scopes};
+use crate::trust::{Files, Shown, Trust};
+use crate::{Result, locked, now_s};
 
 pub(crate) struct Credentials {
-    config: SecurityConfig,
+    /// `None` if the roles are fixed.
+    pub(crate) role_file: Mutex<Option<RoleFile>>,
+    pub(crate) scopes: Scopes,
     /// The hosts that a node advertises. `None` for a client.
     pub(crate) node_hosts: Option<Vec<String>>,
     current: Mutex<Arc<Trust>>,
@@ -35,6 +42,7 @@ pub(crate) struct Credentials {
 pub(crate) struct Standing {
     shown: Shown,
     address: SocketAddr,
+    pub(crate) identities: Arc<Mutex<Identities>>,
     pub(crate) is_lost: AtomicBool,
     /// Wakes the connection's reader when the standing is lost.
     pub(crate) reader: AtomicWaker,
@@ -42,18 +50,46 @@ pub(crate) struct Standing {
 }
 
 impl Standing {
+    pub(crate) fn new(shown: Shown, address: SocketAddr, counters: Arc<Counters>) -> Arc<Standing> {
+        let mut identities = Identities::default();
+        if let Some(leaf) = shown.chain.first().and_then(parsed) {
+            identities.add(&Names::of(&leaf));
+        }
+        Arc::new(Standing {
+            shown,
+            address,
+            identities: Arc::new(Mutex::new(identities)),
+            is_lost: false.into(),
+            reader: AtomicWaker::new(),
+            counters,
+        })
+    }
+
+    /// Cuts the connection unless `new` accepts its peer with the same roles as `old`.
+    fn review(&self, old: &Trust, new: &Trust) {
+        if !new.has_same_authorities(old)
+            && let Err(error) = new.check(&self.shown)
+        {
+            let (reason, sentence) = explained(&error);
+            self.cut(reason, &sentence);
+        } else if new.config != old.config
+            && locked(&self.identities).have_changed(&old.config, &new.config)
+        {
+            self.cut(Reason::Role, "the roles of a certificate on this connection have changed");
+        }
+    }
+
+    fn cut(&self, reason: Reason, sentence: &str) {
+        self.counters.refuse(reason, self.address, &sentence);
+        self.is_lost.store(true, Ordering::SeqCst);
+        self.reader.wake();
+    }
+
     /// Logs a read error that says why a server refuses this node. With TLS 1.3 that follows the client's handshake.
     pub(crate) fn log_refusal(&self, error: &std::io::Error) {
-        let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-        let Some(rustls::Error::AlertReceived(alert)) = cause else { return };
-        let reason = match alert {
-            AlertDescription::CertificateRevoked => "it is revoked",
-            AlertDescription::CertificateExpired => "it has expired, or is not valid yet",
-            AlertDescription::UnknownCA => "its authority is not trusted there",
-            AlertDescription::CertificateUnknown => "its name may have no role there",
-            _ => return,
-        };
-        self.counters.refused_by(self.address, reason);
+        if let Some(reason) = refusal_by_server(error) {
+            self.counters.refused_by(self.address, reason);
+        }
     }
 }
 
@@ -65,7 +101,8 @@ impl Credentials {
     ) -> Result<Arc<Credentials>> {
         let trust = load(Files::read(config)?, config, node_hosts.as_deref())?;
         Ok(Arc::new(Credentials {
-            config: config.clone(),
+            role_file: Mutex::default(),
+            scopes: Scopes::of(&config.limited_clients),
             node_hosts,
             current: Mutex::new(trust),
             failure: Mutex::default(),
@@ -85,7 +122,7 @@ impl Credentials {
         if watcher.as_ref().is_some_and(|task| !task.is_finished()) {
             return;
         }
-        let interval = Duration::from_millis(self.config.reload_interval_ms.into());
+        let interval = Duration::from_millis(self.current().config.reload_interval_ms.into());
         let credentials = Arc::downgrade(self);
         *watcher = Some(tokio::spawn(async move {
             loop {
@@ -106,7 +143,7 @@ impl Credentials {
         // A certificate and its key are not replaced at the same moment, so the first failure means nothing.
         if times == 2 && !reason.is_empty() {
             failed_reloads.fetch_add(1, Ordering::Relaxed);
-            error!(logger, "the changed TLS files cannot be used; keeping the old ones"; "reason" => &reason);
+            error!(logger, "the changed TLS files or roles cannot be used; keeping the old ones"; "reason" => &reason);
         }
         *failure = (reason, times);
     }
@@ -118,30 +155,54 @@ impl Credentials {
     }
 
     fn take_changes(&self) -> Result<()> {
-        let (old, files) = (self.current(), Files::read(&self.config)?);
-        if files == old.files {
+        let old = self.current();
+        let files = Files::read(&old.config);
+        let config = match &mut *locked(&self.role_file) {
+            Some(role_file) => role_file.poll(&old.config),
+            None => Ok(SecurityConfig::clone(&old.config)),
+        };
+
+        // Both together come first: a certificate with a new name needs the role for that name.
+        let new_files = files.as_ref().unwrap_or(&old.files);
+        let new_config = config.as_ref().unwrap_or(&old.config);
+        let installed = self.install(new_files, new_config);
+
+        // A mistake in the roles must not hold up a renewal, nor a bad certificate the removal of a role.
+        let have_both_changed = *new_files != old.files && *new_config != *old.config;
+        if installed.is_err() && have_both_changed {
+            self.install(new_files, &old.config)
+                .or_else(|_| self.install(&old.files, new_config))?;
+        }
+        files?;
+        config?;
+        installed
+    }
+
+    /// Uses these files and roles from now on, unless they are in use already or cannot be used.
+    fn install(&self, files: &Files, config: &SecurityConfig) -> Result<()> {
+        let old = self.current();
+        if *files == old.files && *config == *old.config && !old.is_outdated(now_s()) {
             return Ok(());
         }
-        let new = load(files, &self.config, self.node_hosts.as_deref())?;
+        let new = load(files.clone(), config, self.node_hosts.as_deref())?;
+
+        // The store must isolate a new limited client before its first request.
+        self.scopes.replace(&config.limited_clients);
         *locked(&self.current) = new.clone();
-        if !new.files.trust_the_same(&old.files) {
-            let open: Vec<_> = locked(&self.standings).iter().filter_map(Weak::upgrade).collect();
-            open.iter().for_each(|standing| self.review(standing, &new));
+        let open: Vec<_> = locked(&self.standings).iter().filter_map(Weak::upgrade).collect();
+        for standing in open {
+            standing.review(&old, &new);
         }
+
         self.counters.reloads.fetch_add(1, Ordering::Relaxed);
-        info!(self.counters.logger, "the changed TLS files are in use");
+        let changed = if new.config == old.config { "TLS files" } else { "roles" };
+        info!(self.counters.logger, "the changed {changed} are in use");
         Ok(())
     }
 
     /// Registers a connection whose handshake used `used`.
     pub(crate) fn enrol(&self, shown: Shown, address: SocketAddr, used: &Trust) -> Arc<Standing> {
-        let standing = Arc::new(Standing {
-            shown,
-            address,
-            is_lost: false.into(),
-            reader: AtomicWaker::new(),
-            counters: self.counters.clone(),
-        });
+        let standing = Standing::new(shown, address, self.counters.clone());
         let mut standings = locked(&self.standings);
         if standings.len() == standings.capacity() {
             standings.retain(|standing| standing.strong_count() > 0);
@@ -150,19 +211,10 @@ impl Credentials {
         drop(standings);
         // A reload during the handshake has not seen this connection.
         let current = self.current();
-        if !current.files.trust_the_same(&used.files) {
-            self.review(&standing, &current);
+        if !std::ptr::eq(&*current, used) {
+            standing.review(used, &current);
         }
         standing
-    }
-
-    fn review(&self, standing: &Standing, trust: &Trust) {
-        if let Err(error) = trust.check(&standing.shown) {
-            let (reason, sentence) = explained(&error);
-            self.counters.refuse(reason, standing.address, &sentence);
-            standing.is_lost.store(true, Ordering::SeqCst);
-            standing.reader.wake();
-        }
     }
 }
 

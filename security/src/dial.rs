@@ -2,6 +2,7 @@
 //!
 //! With TLS, the server's certificate must name the host that was dialled. A node also demands the role `node` of it.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,15 +19,17 @@ use tokio_rustls::client::TlsStream;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::Service;
 
-use crate::authority::{ADMIN, CLIENT, Folder, METRICS};
-use crate::certificates::earliest_expiry_s;
+use crate::Result;
+use crate::authority::Folder;
+use crate::certificates::validity_of;
 use crate::config::SecurityConfig;
 use crate::connection::Connection;
 use crate::counters::Counters;
-use crate::credentials::Credentials;
+use crate::credentials::{Credentials, Standing};
+use crate::diagnosis::explained;
 use crate::protocol::{ALPN_IMPERSONATION, Protocol};
-use crate::trust::{Shown, explained};
-use crate::{Error, Result};
+use crate::trust::Shown;
+use crate::validity::ChainValidity;
 
 /// How long one of several addresses may take, so that a dead one leaves time for the others.
 const ADDRESS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -51,17 +54,24 @@ impl Dialer {
         Dialer::of(&SecurityConfig { ca_path, cert_path, key_path, ..SecurityConfig::default() })
     }
 
-    /// Dials TLS with a folder of `skerry cert create`, as the first of admin, client and metrics whose key is there.
+    /// Dials TLS without a client certificate, trusting the authorities in this PEM file. Skerry's own ports refuse
+    /// such a client; an etcd, or a proxy, may accept it.
+    pub fn with_authority(ca: impl AsRef<Path>) -> Result<Dialer> {
+        let ca_path = ca.as_ref().display().to_string();
+        Dialer::of(&SecurityConfig { ca_path, ..SecurityConfig::default() })
+    }
+
+    /// Dials TLS with the `ca.crt` of a folder, and the first of `admin`, `client`, `metrics` and `tls` whose `.key`
+    /// is there, with its `.crt`.
     pub fn with_folder(path: impl AsRef<Path>) -> Result<Dialer> {
-        let (folder, mut config) = (Folder::at(path.as_ref()), SecurityConfig::default());
-        let holder = [ADMIN, CLIENT, METRICS].into_iter().find(|it| folder.key(it.file).exists());
-        let path = path.as_ref().display();
-        let missing = || Error(format!("{path} has no admin.key, client.key or metrics.key"));
-        config.use_folder(&folder, holder.ok_or_else(missing)?.file);
+        let mut config = SecurityConfig::default();
+        config.use_client_folder(&Folder::at(path.as_ref()))?;
         Dialer::of(&config)
     }
 
-    pub(crate) fn of(config: &SecurityConfig) -> Result<Dialer> {
+    /// Dials TLS with the files that `config` names.
+    #[doc(hidden)]
+    pub fn of(config: &SecurityConfig) -> Result<Dialer> {
         let counters = Arc::new(Counters::new(Logger::root(Discard, o!())));
         Ok(Dialer(Some(Credentials::open(config, None, counters)?), false))
     }
@@ -114,9 +124,20 @@ impl Dialer {
         self.open(address, Protocol::Raft).await
     }
 
-    /// Returns when the own certificate expires, and the first of the authorities, in seconds since 1970.
-    pub fn expiries_s(&self) -> Option<(u64, u64)> {
-        self.0.as_ref().map(|it| it.current()).map(|it| (it.own_expiry_s, it.authority_expiry_s))
+    /// Returns the validity of the own certificate and of its authorities, or `None` without a certificate.
+    pub fn validity(&self) -> Option<ChainValidity> {
+        self.0.as_ref()?.current().validity()
+    }
+
+    /// Fails if every server would refuse the own certificate now, for its dates or its usage.
+    pub fn check_certificate(&self) -> Result<()> {
+        self.0.as_ref().map_or(Ok(()), |credentials| credentials.current().check_as_client())
+    }
+
+    /// Returns the servers to which a connection has lately failed because of a certificate, each with the reason.
+    /// With TLS 1.3 a server's refusal arrives after the handshake, so the failed call may not show it.
+    pub fn recent_refusals(&self) -> BTreeMap<String, String> {
+        self.0.as_ref().map(|credentials| credentials.counters.dial_failures()).unwrap_or_default()
     }
 
     /// Returns why changed TLS files are not in use.
@@ -127,9 +148,10 @@ impl Dialer {
     /// Returns when the certificate of the server at `address` expires.
     #[doc(hidden)]
     pub async fn server_expiry_s(&self, address: &str) -> Option<u64> {
-        let config = self.0.as_ref()?.current().dialing(Protocol::Http1);
-        let stream = shake_hands(config, address).await.ok()?.0;
-        stream.get_ref().1.peer_certificates().map(earliest_expiry_s)
+        let credentials = self.0.as_ref()?;
+        let config = credentials.current().dialing(Protocol::Http1);
+        let stream = shake_hands(config, address, &credentials.counters).await.ok()?.0;
+        Some(validity_of(stream.get_ref().1.peer_certificates()?.first()?).expiry_s)
     }
 
     async fn open(&self, address: &str, protocol: Protocol) -> io::Result<Connection> {
@@ -142,17 +164,22 @@ impl Dialer {
         if self.1 && protocol == Protocol::Http2 {
             Arc::make_mut(&mut config).alpn_protocols = vec![ALPN_IMPERSONATION.into()];
         }
-        let (stream, name) = shake_hands(config, address).await?;
-        if credentials.node_hosts.is_none() {
-            return Ok(Connection::new(Box::new(stream), protocol, None, None));
-        }
+        let (stream, name) = shake_hands(config, address, &credentials.counters).await?;
         let (socket, session) = stream.get_ref();
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        if !chain.first().is_some_and(|leaf| trust.roles(leaf).is_ok_and(|(_, roles)| roles.node)) {
-            return Err(io::Error::other("the server's certificate lacks the role node"));
-        }
         let shown = Shown { chain, server: Some(name), at: UnixTime::now() };
-        let standing = credentials.enrol(shown, socket.peer_addr()?, &trust);
+
+        let is_node = |leaf| trust.roles(leaf).is_ok_and(|(_, roles)| roles.node);
+        let standing = if credentials.node_hosts.is_none() {
+            // A client keeps its connections when its files change, so it does not enrol them.
+            Standing::new(shown, socket.peer_addr()?, credentials.counters.clone())
+        } else if shown.chain.first().is_some_and(is_node) {
+            credentials.enrol(shown, socket.peer_addr()?, &trust)
+        } else {
+            let sentence = "the server's certificate lacks the role node";
+            credentials.counters.record_dial_failure(address.to_string(), sentence.to_string());
+            return Err(io::Error::other(sentence));
+        };
         Ok(Connection::new(Box::new(stream), protocol, Some(standing), None))
     }
 }
@@ -175,6 +202,7 @@ pub(crate) async fn connect(address: impl ToSocketAddrs) -> io::Result<TcpStream
 async fn shake_hands(
     config: Arc<rustls::ClientConfig>,
     address: &str,
+    counters: &Counters,
 ) -> io::Result<(TlsStream<TcpStream>, ServerName<'static>)> {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
     let name = ServerName::try_from(host.to_string()).map_err(io::Error::other)?;
@@ -183,7 +211,9 @@ async fn shake_hands(
         TlsConnector::from(config).connect(name.clone(), socket).await.map_err(|error| {
             io::Error::other(match error.get_ref().and_then(|cause| cause.downcast_ref()) {
                 Some(invalid @ rustls::Error::InvalidCertificate(_)) => {
-                    format!("the server is not trusted: {}", explained(invalid).1)
+                    let sentence = format!("the server is not trusted: {}", explained(invalid).1);
+                    counters.record_dial_failure(address.to_string(), sentence.clone());
+                    sentence
                 }
                 Some(rustls::Error::AlertReceived(
                     rustls::AlertDescription::NoApplicationProtocol,

@@ -93,8 +93,12 @@ impl Security {
         let malformed = || Status::invalid_argument(format!("{CALLER_HEADER} is malformed"));
         let (address, names) = parse(identity).ok_or_else(malformed)?;
         let name = names.all().next().map(|_| names.shown());
+        // Recorded before the roles are read, so that a concurrent reload cannot miss this caller.
+        if let Some(identities) = &sender.0.identities {
+            locked(identities).add(&names);
+        }
         let roles = match &name {
-            Some(name) => Roles::of(&names, &self.0.config)
+            Some(name) => Roles::of(&names, &self.current_config())
                 .ok_or_else(|| format!("the certificate {name} has no role")),
             None if self.tls() == Some(Mode::Require) => {
                 Err("this node needs TLS with a client certificate".to_string())
@@ -107,6 +111,7 @@ impl Security {
             counters: sender.0.counters.clone(),
             via: Some(format!("{} at {}", sender.name(), sender.0.address)),
             callers: Default::default(),
+            identities: None,
             address,
             name,
             roles,

@@ -15,12 +15,15 @@
 //! | module | purpose |
 //! | --- | --- |
 //! | `protocol`, `gathering` | the protocols of a port; many small writes as one |
+//! | `patterns`, `validity` | patterns of names; when a certificate must be renewed |
 //! | `certificates`, `table`, `counters` | parse certificates; the role that each path needs; count refusals |
+//! | `diagnosis` | explains why a certificate cannot be used |
 //! | `authority` | issues and revokes certificates |
 //! | `config` | the section `[security]` |
 //! | `admission`, `limits` | bound the memory of messages, and the number of connections |
 //! | `roles` | what a peer may do |
 //! | `trust` | the TLS settings of both ends |
+//! | `role_file` | reads the roles from the configuration file again |
 //! | `credentials` | reloads them when their files change |
 //! | `connection` | one connection, plain or with TLS |
 //! | `acceptor`, `dial` | the two ends that make connections |
@@ -36,6 +39,10 @@
 //! Checked by `revoking_cuts_open_connections_in_both_directions_and_no_others` and
 //! `nothing_more_is_read_from_a_peer_whose_authority_is_removed`.
 //!
+//! **Invariant.** A connection stays open only while its peer, and each caller that the peer has impersonated, keep
+//! their roles. Checked by `a_change_of_roles_cuts_the_connections_concerned_and_no_others` and
+//! `a_forwarded_caller_does_not_keep_its_old_roles`.
+//!
 //! What it does not do: passwords or tokens, which TiKV's clients cannot send; limits on rates; closing a connection
 //! because its certificate has expired since the handshake.
 
@@ -48,18 +55,23 @@ mod config;
 mod connection;
 mod counters;
 mod credentials;
+mod diagnosis;
 mod dial;
 mod gathering;
 mod guard;
 mod impersonation;
 mod limits;
+mod patterns;
 mod protocol;
+mod role_file;
 mod roles;
 pub mod table;
 #[cfg(test)]
 mod tests;
 mod trust;
+pub mod validity;
 
+use std::path::Path;
 use std::sync::Arc;
 
 use slog::{Discard, Logger, o};
@@ -75,6 +87,8 @@ pub use self::guard::Guard;
 pub use self::impersonation::CALLER_HEADER;
 use self::limits::Places;
 pub use self::protocol::Protocol;
+pub use self::role_file::ParseSection;
+use self::role_file::RoleFile;
 pub use self::roles::{Peer, Scope, Scopes};
 
 /// A file that cannot be used. The sentence names the file and says what to do.
@@ -89,6 +103,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 pub struct Security(Arc<Shared>);
 
 struct Shared {
+    /// As at the start. For the roles, see [`Security::current_config`].
     config: SecurityConfig,
     /// `None` without TLS.
     credentials: Option<Arc<Credentials>>,
@@ -119,6 +134,21 @@ impl Security {
         })))
     }
 
+    /// Reloads the roles from the configuration file at `path` from now on. Does nothing without TLS.
+    pub fn reload_roles_from(&self, path: &Path, parse: ParseSection) {
+        if let Some(credentials) = &self.0.credentials {
+            *locked(&credentials.role_file) = Some(RoleFile::new(path.to_path_buf(), parse));
+        }
+    }
+
+    /// Returns the settings with the roles that are in use now.
+    pub fn current_config(&self) -> Arc<SecurityConfig> {
+        match &self.0.credentials {
+            Some(credentials) => credentials.current().config.clone(),
+            None => Arc::new(self.0.config.clone()),
+        }
+    }
+
     /// Returns the mode, or `None` without TLS.
     pub fn tls(&self) -> Option<Mode> {
         self.0.config.tls()
@@ -126,7 +156,11 @@ impl Security {
 
     /// Returns the keys of all limited clients.
     pub fn scopes(&self) -> Scopes {
-        Scopes::of(&self.0.config.limited_clients)
+        self.0
+            .credentials
+            .as_ref()
+            .map(|credentials| credentials.scopes.clone())
+            .unwrap_or_default()
     }
 
     /// Returns the schemes of this process's URLs. Clients that ignore schemes take the first.
@@ -145,9 +179,9 @@ impl Security {
 
     fn readings(&self) -> Vec<Reading> {
         let trust = self.0.credentials.as_ref().map(|credentials| credentials.current());
-        let expiries_s = trust.map(|trust| (trust.own_expiry_s, trust.authority_expiry_s));
+        let validity = trust.and_then(|trust| trust.validity());
         let (etcd, others) = (self.0.etcd_places.open(), self.0.places.open());
-        self.0.counters.readings([0, 1].map(|kind| etcd[kind] + others[kind]), expiries_s)
+        self.0.counters.readings([0, 1].map(|kind| etcd[kind] + others[kind]), validity)
     }
 
     /// Returns the connections, refusals and certificates of the process, as text for `/metrics`.

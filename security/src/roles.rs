@@ -1,8 +1,12 @@
 //! What the peer of a connection may do, by the names in its certificate. `trust` finds the roles; `guard` and the
 //! stores' handlers ask for them.
+//!
+//! **Invariant.** A pattern never adds to the rights of a certificate that is listed by an exact name, or that has
+//! another name with a weaker role. Checked by `a_second_name_that_matches_a_pattern_adds_no_rights`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use skerry_proto::codec::{KeyMode, keyspace_prefix, next_prefix};
@@ -17,10 +21,15 @@ use x509_parser::extensions::GeneralName;
 use crate::admission::Client;
 use crate::config::{LimitedClient, SecurityConfig};
 use crate::counters::{Counters, Reason};
+use crate::locked;
+use crate::patterns::Pattern;
 use crate::table::{self, Access};
 
+/// The most callers that [`Identities`] records for one connection.
+const IDENTITIES_MAX: usize = 1_024;
+
 /// The names in a certificate.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Names {
     pub(crate) common: Vec<String>,
     /// Host names, URIs and mail addresses.
@@ -45,14 +54,49 @@ impl Names {
         self.common.iter().chain(&self.alternative)
     }
 
+    /// Whether an exact entry applies. An issuer of SPIFFE ids may copy any common name from the request, so a
+    /// certificate with such an id cannot claim another there.
+    fn has_exactly(&self, entry: &str) -> bool {
+        let is_uri = |name: &str| name.contains("://");
+        if is_uri(entry) && self.alternative.iter().any(|name| is_uri(name)) {
+            return self.alternative.iter().any(|name| name == entry);
+        }
+        self.all().any(|name| name == entry)
+    }
+
     /// The name for logs and errors. Escaped, because the peer chose it.
     pub(crate) fn shown(&self) -> String {
         format!("{:?}", self.all().next().map_or("", String::as_str))
     }
 }
 
+/// The certificates whose rights a connection has used: that of its peer, and those of the callers that the peer has
+/// impersonated. Open streams keep their rights, so the connection must be closed when one of these changes its roles.
+#[derive(Default)]
+pub(crate) struct Identities {
+    names: BTreeSet<Names>,
+}
+
+impl Identities {
+    pub(crate) fn add(&mut self, names: &Names) {
+        if !self.is_full() {
+            self.names.insert(names.clone());
+        }
+    }
+
+    /// Whether any of them may have other roles under `new` than under `old`.
+    pub(crate) fn have_changed(&self, old: &SecurityConfig, new: &SecurityConfig) -> bool {
+        self.is_full()
+            || self.names.iter().any(|names| Roles::of(names, old) != Roles::of(names, new))
+    }
+
+    fn is_full(&self) -> bool {
+        self.names.len() >= IDENTITIES_MAX
+    }
+}
+
 /// The roles of a certificate. A node may do all that an admin may, and an admin all that the others may.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Roles {
     pub(crate) node: bool,
     admin: bool,
@@ -83,29 +127,59 @@ impl Roles {
         names: Names { common: Vec::new(), alternative: Vec::new() },
     };
 
-    /// Returns `None` for a certificate without any role. Names are compared whole.
+    /// Returns `None` for a certificate without any role.
     pub(crate) fn of(names: &Names, config: &SecurityConfig) -> Option<Roles> {
         let SecurityConfig { cert_allowed_cn, cert_allowed_san, .. } = config;
         let is_allowed = cert_allowed_cn.is_empty() && cert_allowed_san.is_empty()
-            || names.common.iter().any(|name| cert_allowed_cn.contains(name))
-            || names.alternative.iter().any(|name| cert_allowed_san.contains(name));
-        if let Some((name, id)) = names.common.iter().find_map(|name| parse_common_name(name)) {
-            let (etcd_tenant, names) = (Some((name.to_string(), id)), names.clone());
-            return is_allowed.then_some(Roles { etcd_tenant, names, ..Roles::default() });
+            || any_matches(cert_allowed_cn, &names.common)
+            || any_matches(cert_allowed_san, &names.alternative);
+        if !is_allowed {
+            return None;
         }
-        let is_in = |list: &[String]| names.all().any(|name| list.contains(name));
+        if let Some((name, id)) = names.common.iter().find_map(|name| parse_common_name(name)) {
+            let etcd_tenant = Some((name.to_string(), id));
+            return Some(Roles { etcd_tenant, names: names.clone(), ..Roles::default() });
+        }
+
+        let exact = Roles::of_entries(names, config, |entry| names.has_exactly(entry));
+        exact.or_else(|| Roles::by_patterns(names, config))
+    }
+
+    /// Returns the roles of the weakest name that matches a pattern. An application's certificate often also names
+    /// the machine that it runs on, which must not make it a node.
+    fn by_patterns(names: &Names, config: &SecurityConfig) -> Option<Roles> {
+        let roles_of_name = |name: &String| {
+            Roles::of_entries(names, config, |entry| match Pattern::parse(entry) {
+                // An issuer of SPIFFE ids vouches for the alternative name, and may copy any common name.
+                Some(Pattern::Uri { .. }) if !names.alternative.contains(name) => false,
+                Some(Pattern::Exact(_)) | None => false,
+                Some(pattern) => pattern.matches(name),
+            })
+        };
+        names.all().filter_map(roles_of_name).min_by_key(|roles| {
+            (roles.node, roles.admin, roles.client, roles.scope.is_some(), roles.metrics)
+        })
+    }
+
+    /// Returns the union of the roles of the entries for which `applies` is true.
+    fn of_entries(
+        names: &Names,
+        config: &SecurityConfig,
+        applies: impl Fn(&str) -> bool,
+    ) -> Option<Roles> {
+        let is_in = |list: &[String]| list.iter().any(|entry| applies(entry));
         let node = is_in(&config.node_names);
         let admin = node || is_in(&config.admin_names);
         let client = admin || is_in(&config.client_names);
         let metrics = admin || is_in(&config.metrics_names);
         let limits = config.limited_clients.iter();
-        let limits = limits.filter(|limit| names.all().any(|name| *name == limit.name));
+        let limits = limits.filter(|limit| applies(&limit.name));
         let splits = Scope(limits.clone().filter(|limit| limit.split).flat_map(ranges).collect());
         let limited_names = limits.clone().map(|limit| limit.name.clone()).collect();
         let ranges: Vec<_> = limits.flat_map(ranges).collect();
         let scope = (!client && !ranges.is_empty()).then_some(Scope(ranges));
         let has_any = client || metrics || scope.is_some();
-        (is_allowed && has_any).then_some(Roles {
+        has_any.then(|| Roles {
             node,
             admin,
             client,
@@ -130,11 +204,25 @@ impl Roles {
     }
 }
 
+fn any_matches(entries: &[String], names: &[String]) -> bool {
+    entries.iter().any(|entry| {
+        let pattern = Pattern::parse(entry);
+        names
+            .iter()
+            .any(|name| name == entry || pattern.is_some_and(|pattern| pattern.matches(name)))
+    })
+}
+
 /// The keys that a limited client may use, as they are in requests: ranges, where an empty end means none.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scope(Vec<(Vec<u8>, Vec<u8>)>);
 
 impl Scope {
+    /// Returns the ranges, which may overlap.
+    pub fn ranges(&self) -> Vec<KeyBounds<'_>> {
+        self.0.iter().map(|(start, end)| KeyBounds::new(start, end)).collect()
+    }
+
     pub fn has_key(&self, key: &[u8]) -> bool {
         self.0.iter().any(|(start, end)| **start <= *key && (end.is_empty() || *key < **end))
     }
@@ -146,40 +234,59 @@ impl Scope {
     }
 }
 
-/// The scopes of all limited clients. Cheap to clone.
+/// The scopes of all limited clients. Clones share them, and follow each reload of the roles.
 #[derive(Clone, Debug, Default)]
-pub struct Scopes(Arc<[(String, Scope)]>);
+pub struct Scopes(Arc<ScopeTable>);
+
+#[derive(Debug, Default)]
+struct ScopeTable {
+    /// A removed client keeps its position, with an empty scope, because lock waits refer to clients by position.
+    clients: Mutex<Vec<(String, Scope)>>,
+    /// The length of `clients`, which every transactional read asks for.
+    count: AtomicUsize,
+}
 
 impl Scopes {
     pub fn of(limits: &[LimitedClient]) -> Scopes {
+        let scopes = Scopes::default();
+        scopes.replace(limits);
+        scopes
+    }
+
+    pub(crate) fn replace(&self, limits: &[LimitedClient]) {
         let mut by_name: BTreeMap<String, Scope> = BTreeMap::new();
         for limit in limits {
             by_name.entry(limit.name.clone()).or_default().0.extend(ranges(limit));
         }
-        Scopes(by_name.into_iter().collect())
+
+        let mut clients = locked(&self.0.clients);
+        for (name, scope) in clients.iter_mut() {
+            *scope = by_name.remove(name).unwrap_or_default();
+        }
+        clients.extend(by_name);
+        self.0.count.store(clients.len(), Ordering::SeqCst);
     }
 
-    /// Returns each limited client's name and ranges, which may overlap.
-    pub fn iter(&self) -> impl Iterator<Item = (&str, Vec<KeyBounds<'_>>)> {
-        self.0.iter().map(|(name, scope)| {
-            (&name[..], scope.0.iter().map(|(start, end)| KeyBounds::new(start, end)).collect())
-        })
+    /// Returns the name and the scope of each limited client that is configured now.
+    pub fn current(&self) -> Vec<(String, Scope)> {
+        locked(&self.0.clients).iter().filter(|(_, scope)| !scope.0.is_empty()).cloned().collect()
     }
 
-    /// The number of limited clients.
+    /// Returns the number of limited clients, including those removed since the start, whose locks may remain.
     pub fn count(&self) -> usize {
-        self.0.len()
+        self.0.count.load(Ordering::SeqCst)
     }
 
     /// Returns the numbers of the limited clients that may use `key`.
     pub fn clients_of(&self, key: &[u8]) -> Vec<usize> {
-        (0..self.0.len()).filter(|number| self.0[*number].1.has_key(key)).collect()
+        let clients = locked(&self.0.clients);
+        (0..clients.len()).filter(|number| clients[*number].1.has_key(key)).collect()
     }
 
     /// Returns the keys at which a scope begins or ends, in order.
-    pub fn bounds(&self) -> Vec<&[u8]> {
-        let ranges = self.0.iter().flat_map(|(_, scope)| &scope.0);
-        let mut bounds = Vec::from_iter(ranges.flat_map(|(start, end)| [&start[..], &end[..]]));
+    pub fn bounds(&self) -> Vec<Vec<u8>> {
+        let ranges = self.current().into_iter().flat_map(|(_, scope)| scope.0);
+        let mut bounds = Vec::from_iter(ranges.flat_map(|(start, end)| [start, end]));
         bounds.retain(|bound| !bound.is_empty());
         bounds.sort_unstable();
         bounds
@@ -215,6 +322,8 @@ pub(crate) struct PeerFacts {
     pub(crate) via: Option<String>,
     /// The callers on whose behalf this peer has lately called, by their identities.
     pub(crate) callers: Mutex<BTreeMap<Vec<u8>, Peer>>,
+    /// Shared with the reloading of roles. `None` without TLS.
+    pub(crate) identities: Option<Arc<Mutex<Identities>>>,
 }
 
 impl Peer {
@@ -229,6 +338,7 @@ impl Peer {
             counters: Arc::new(Counters::new(Logger::root(Discard, o!()))),
             via: None,
             callers: Mutex::default(),
+            identities: None,
         })))
     }
 

@@ -1,28 +1,37 @@
 //! The TLS settings of both ends, built from one reading of the files. `credentials` replaces them as a whole.
 //!
 //! Sessions are never resumed, because resuming skips the check of the certificate.
+//!
+//! The file of authorities may be a company's whole bundle. Roots that have expired or cannot be parsed are left out,
+//! except for the root of the process's own chain: its expiry is a fault in the verdict, but cuts no node off.
 
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier, verify_server_name};
 use rustls::crypto::{CryptoProvider, ring};
-use rustls::pki_types::{
-    CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName, UnixTime,
-};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{
+    NoServerSessionStorage, ParsedCertificate, ResolvesServerCert, ResolvesServerCertUsingSni,
+    WebPkiClientVerifier,
+};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError,
-    RootCertStore, ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, RootCertStore,
+    ServerConfig, SignatureScheme,
 };
 
-use crate::certificates::{all_in, earliest_expiry_s, parsed};
+use crate::certificates::{all_in, issuers_of, parsed, validity_of};
 use crate::config::SecurityConfig;
 use crate::counters::Reason;
+use crate::diagnosis::{
+    Refusal, chain_problem, date_problem, key_problem, leaf_problem, parse_key,
+};
 use crate::protocol::{ALPN_HTTP2, ALPN_IMPERSONATION, ALPN_RAFT, Protocol};
 use crate::roles::{Names, Roles};
-use crate::{Error, Result};
+use crate::validity::ChainValidity;
+use crate::{Error, Result, now_s};
 
 /// The contents of the files.
 #[derive(Clone, PartialEq, Eq)]
@@ -38,17 +47,13 @@ impl Files {
         let read = |path: &String| {
             std::fs::read(path).map_err(|error| Error(format!("cannot read {path}: {error}")))
         };
+        let read_if_set = |path: &String| if path.is_empty() { Ok(Vec::new()) } else { read(path) };
         Ok(Files {
             ca: read(&config.ca_path)?,
-            cert: read(&config.cert_path)?,
-            key: read(&config.key_path)?,
-            crl: if config.crl_path.is_empty() { Vec::new() } else { read(&config.crl_path)? },
+            cert: read_if_set(&config.cert_path)?,
+            key: read_if_set(&config.key_path)?,
+            crl: read_if_set(&config.crl_path)?,
         })
-    }
-
-    /// Whether both accept the same peers.
-    pub(crate) fn trust_the_same(&self, other: &Files) -> bool {
-        self.ca == other.ca && self.crl == other.crl
     }
 }
 
@@ -57,10 +62,14 @@ pub(crate) struct Trust {
     pub(crate) accepting: Arc<ServerConfig>,
     /// Names no protocol: see [`Trust::dialing`].
     dialing: ClientConfig,
-    pub(crate) own_expiry_s: u64,
-    /// The earliest among the authorities.
-    pub(crate) authority_expiry_s: u64,
+    /// The settings, with the roles that this trust grants.
+    pub(crate) config: Arc<SecurityConfig>,
+    /// The chain that the process presents. Empty for a client without a certificate.
     own: Vec<CertificateDer<'static>>,
+    /// The authorities that have signed `own`, up to the root.
+    issuers: Vec<CertificateDer<'static>>,
+    /// The expiry of each root in the file, and whether it had passed when this trust was built.
+    root_expiries_s: Vec<(u64, bool)>,
     of_clients: Arc<NamedClients>,
     of_servers: Arc<WebPkiServerVerifier>,
 }
@@ -75,47 +84,102 @@ pub(crate) struct Shown {
 
 impl Trust {
     pub(crate) fn new(files: Files, config: &SecurityConfig) -> Result<Trust> {
-        let SecurityConfig { ca_path, cert_path, key_path, .. } = config;
+        let config = Arc::new(config.clone());
         #[allow(
             deprecated,
             reason = "ring has no post-quantum key exchange; see docs/decisions/dependencies.md"
         )]
         let provider = Arc::new(ring::default_provider());
-        let authorities: Vec<CertificateDer> = all_in(&files.ca, ca_path, "certificate")?;
-        let own: Vec<CertificateDer> = all_in(&files.cert, cert_path, "certificate")?;
-        let key = all_in::<PrivateKeyDer>(&files.key, key_path, "unencrypted key")?.remove(0);
-        let (of_clients, of_servers) = verifiers(&authorities, &files.crl, config, &provider)?;
-        let mismatch =
-            |error| Error(format!("{key_path} cannot be used as the key of {cert_path}: {error}"));
+        let identity = own_identity(&files, &config, &provider)?;
+        let own = identity.as_ref().map(|identity| identity.cert.clone()).unwrap_or_default();
+        let identity = identity.map(|identity| Arc::new(SingleCertAndKey::from(identity)));
+
+        let mut roots: Vec<CertificateDer> = all_in(&files.ca, &config.ca_path, "certificate")?;
+        let issuers = issuers_of(&own, &roots);
+        let mut root_expiries_s = Vec::new();
+        roots.retain(|root| {
+            let expiry_s = validity_of(root).expiry_s;
+            let has_expired = expiry_s < now_s();
+            root_expiries_s.push((expiry_s, has_expired));
+            !has_expired || issuers.contains(root)
+        });
+        let (of_clients, of_servers) = verifiers(roots, &files.crl, &config, &provider)?;
+
+        let server_identity: Arc<dyn ResolvesServerCert> = match &identity {
+            Some(identity) => identity.clone(),
+            // An empty resolver fails every handshake. Only clients have no certificate.
+            None => Arc::new(ResolvesServerCertUsingSni::new()),
+        };
         let mut accepting = ServerConfig::builder_with_provider(provider.clone())
             .with_safe_default_protocol_versions()
             .expect("ring has TLS 1.2 and 1.3")
             .with_client_cert_verifier(of_clients.clone())
-            .with_single_cert(own.clone(), key.clone_key())
-            .map_err(mismatch)?;
+            .with_cert_resolver(server_identity);
         accepting.alpn_protocols =
             [ALPN_RAFT, ALPN_IMPERSONATION, ALPN_HTTP2, b"http/1.1", b"http/1.0"]
                 .map(Vec::from)
                 .into();
         accepting.session_storage = Arc::new(NoServerSessionStorage {});
         accepting.send_tls13_tickets = 0;
-        let mut dialing = ClientConfig::builder_with_provider(provider)
+
+        let dialing = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .expect("ring has TLS 1.2 and 1.3")
-            .with_webpki_verifier(of_servers.clone())
-            .with_client_auth_cert(own.clone(), key)
-            .map_err(mismatch)?;
+            .with_webpki_verifier(of_servers.clone());
+        let mut dialing = match identity {
+            Some(identity) => dialing.with_client_cert_resolver(identity),
+            None => dialing.with_no_client_auth(),
+        };
         dialing.resumption = Resumption::disabled();
         Ok(Trust {
             files,
             accepting: Arc::new(accepting),
             dialing,
-            own_expiry_s: earliest_expiry_s(&own),
-            authority_expiry_s: earliest_expiry_s(&authorities),
+            config,
+            issuers,
+            root_expiries_s,
             own,
             of_clients,
             of_servers,
         })
+    }
+
+    /// Whether both accept the same chains, whatever their names.
+    pub(crate) fn has_same_authorities(&self, other: &Trust) -> bool {
+        self.files.ca == other.files.ca
+            && self.files.crl == other.files.crl
+            && self.root_expiries_s == other.root_expiries_s
+            && self.issuers.last() == other.issuers.last()
+    }
+
+    /// Whether the clock has crossed the expiry of a root since this trust was built.
+    pub(crate) fn is_outdated(&self, now_s: u64) -> bool {
+        self.root_expiries_s
+            .iter()
+            .any(|(expiry_s, had_expired)| (*expiry_s < now_s) != *had_expired)
+    }
+
+    /// Returns the validity of the chain in use, or `None` for a client without a certificate.
+    pub(crate) fn validity(&self) -> Option<ChainValidity> {
+        let now_s = now_s();
+        let authority =
+            self.issuers.iter().map(validity_of).min_by_key(|issuer| issuer.urgency(now_s));
+        Some(ChainValidity {
+            own: validity_of(self.own.first()?),
+            authority: authority.unwrap_or_default(),
+        })
+    }
+
+    /// Checks what a client can know of its own certificate. Servers may trust other authorities than it does.
+    pub(crate) fn check_as_client(&self) -> Result<()> {
+        let Some(leaf) = self.own.first() else { return Ok(()) };
+        let unusable =
+            |reason: &str| Error(format!("{} cannot be used: {reason}", self.config.cert_path));
+        let own = parsed(leaf).ok_or_else(|| unusable("it is malformed"))?;
+        if own.extended_key_usage().ok().flatten().is_some_and(|usage| !usage.value.client_auth) {
+            return Err(unusable("its extended key usage lacks clientAuth"));
+        }
+        date_problem(leaf, now_s()).map_or(Ok(()), |problem| Err(unusable(&problem)))
     }
 
     /// Returns the client's settings for a connection of this protocol.
@@ -145,7 +209,9 @@ impl Trust {
             &self.own[1..],
             UnixTime::now(),
         );
-        checked.map_err(|error| unusable(&explained(&error).1))?;
+        let refused = |error| unusable(&chain_problem(&error, &self.own, &self.issuers, now_s()));
+        checked.map_err(refused)?;
+
         let leaf =
             ParsedCertificate::try_from(&self.own[0]).map_err(|_| unusable("it is malformed"))?;
         let names = |host: &str| {
@@ -153,12 +219,22 @@ impl Trust {
         };
         if let Some(host) = hosts.iter().find(|host| !names(host)) {
             return Err(unusable(&format!(
-                "it does not name this node's host {host}; `skerry cert create {host}` adds it"
+                "it does not name this node's host {host} among its alternative names; issue it again with that \
+                 name, as `skerry cert create {host}` does"
             )));
         }
+        // An intermediate authority may be restricted to clients.
+        if let Some(name) = hosts.first().and_then(|host| ServerName::try_from(host.clone()).ok()) {
+            let shown = Shown { chain: self.own.clone(), server: Some(name), at: UnixTime::now() };
+            self.check(&shown).map_err(refused)?;
+        }
+
         match self.roles(&self.own[0]) {
             Ok((_, roles)) if roles.node => Ok(()),
-            _ => Err(unusable(&format!(
+            Ok((name, _)) => Err(unusable(&format!(
+                "one of its names has a weaker role; add the exact name {name} to security.node-names"
+            ))),
+            Err(_) => Err(unusable(&format!(
                 "add its name {} to security.node-names, and to cert-allowed-cn if that is set",
                 Names::of(&own).shown()
             ))),
@@ -180,18 +256,44 @@ impl Trust {
     }
 }
 
+/// Returns the process's certificates with their key, or `None` if it has none.
+fn own_identity(
+    files: &Files,
+    config: &SecurityConfig,
+    provider: &CryptoProvider,
+) -> Result<Option<CertifiedKey>> {
+    let SecurityConfig { cert_path, key_path, .. } = config;
+    if cert_path.is_empty() && key_path.is_empty() {
+        return Ok(None);
+    }
+
+    let chain: Vec<CertificateDer> = all_in(&files.cert, cert_path, "certificate")?;
+    if let Some(problem) = leaf_problem(&chain[0]) {
+        return Err(Error(format!("{cert_path} cannot be used: {problem}")));
+    }
+    let key = parse_key(&files.key, key_path)?;
+    CertifiedKey::from_der(chain, key, provider).map(Some).map_err(|error| {
+        Error(format!(
+            "{key_path} cannot be used as the key of {cert_path}: {}",
+            key_problem(&error)
+        ))
+    })
+}
+
 /// An authority without a revocation list has revoked nothing, and an old list still counts.
 fn verifiers(
-    authorities: &[CertificateDer<'static>],
+    authorities: Vec<CertificateDer<'static>>,
     crl: &[u8],
-    config: &SecurityConfig,
+    config: &Arc<SecurityConfig>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<(Arc<NamedClients>, Arc<WebPkiServerVerifier>)> {
-    let SecurityConfig { ca_path, crl_path, .. } = config;
+    let SecurityConfig { ca_path, crl_path, .. } = &**config;
     let mut roots = RootCertStore::empty();
-    for authority in authorities {
-        roots.add(authority.clone()).map_err(|error| Error(format!("{ca_path}: {error}")))?;
+    roots.add_parsable_certificates(authorities);
+    if roots.is_empty() {
+        return Err(Error(format!("every authority in {ca_path} has expired or is malformed")));
     }
+
     let lists: Vec<CertificateRevocationListDer> = match crl_path.is_empty() {
         true => Vec::new(),
         false => all_in(crl, crl_path, "revocation list")?,
@@ -210,48 +312,19 @@ fn verifiers(
     Ok((Arc::new(NamedClients { chains, config: config.clone() }), of_servers))
 }
 
-/// Returns the reason to count a failed handshake under, and a sentence.
-pub(crate) fn explained(error: &rustls::Error) -> (Reason, String) {
-    use CertificateError::*;
-    let (reason, sentence) = match error {
-        rustls::Error::NoCertificatesPresented => {
-            (Reason::NoCertificate, "there is no certificate")
-        }
-        rustls::Error::InvalidCertificate(invalid) => match invalid {
-            Expired | ExpiredContext { .. } => (Reason::Expired, "the certificate has expired"),
-            NotValidYet | NotValidYetContext { .. } => {
-                (Reason::NotYetValid, "the certificate is not valid yet; check the clocks")
-            }
-            Revoked => (Reason::Revoked, "the certificate is revoked"),
-            InvalidPurpose | InvalidPurposeContext { .. } => {
-                (Reason::Usage, "the certificate's extended key usage does not allow this")
-            }
-            UnknownIssuer | BadSignature => {
-                (Reason::Authority, "no trusted authority has signed the certificate")
-            }
-            Other(OtherError(cause)) if cause.is::<Error>() => {
-                return (Reason::Name, cause.to_string());
-            }
-            other => return (Reason::Authority, other.to_string()),
-        },
-        other => return (Reason::Protocol, other.to_string()),
-    };
-    (reason, sentence.to_string())
-}
-
 /// Accepts a client whose chain is valid and whose names have a role, so that no other gets past the handshake.
 #[derive(Debug)]
 struct NamedClients {
     chains: Arc<dyn ClientCertVerifier>,
-    config: SecurityConfig,
+    config: Arc<SecurityConfig>,
 }
 
 impl NamedClients {
     fn roles(&self, certificate: &CertificateDer<'_>) -> Result<(String, Roles), rustls::Error> {
         let names = Names::of(&parsed(certificate).ok_or(CertificateError::BadEncoding)?);
         let Some(roles) = Roles::of(&names, &self.config) else {
-            let error = Error(format!("the certificate {} has no role", names.shown()));
-            return Err(CertificateError::Other(OtherError(Arc::new(error))).into());
+            let sentence = format!("the certificate {} has no role", names.shown());
+            return Err(Refusal { reason: Reason::Name, sentence }.into());
         };
         Ok((names.shown(), roles))
     }
@@ -264,7 +337,13 @@ impl ClientCertVerifier for NamedClients {
         rest: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = self.chains.verify_client_cert(leaf, rest, now)?;
+        let verified =
+            self.chains.verify_client_cert(leaf, rest, now).map_err(|error| match leaf_problem(
+                leaf,
+            ) {
+                Some(sentence) => Refusal { reason: Reason::Authority, sentence }.into(),
+                None => error,
+            })?;
         self.roles(leaf).map(|_| verified)
     }
 

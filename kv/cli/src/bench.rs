@@ -40,6 +40,7 @@ use crate::flags::{SCHEDULER_VARIABLE, schedulers};
 use crate::process::{StopSignals, say};
 use crate::security;
 use crate::text::table;
+use crate::tls_flags::TlsFiles;
 
 mod bank;
 pub mod keys;
@@ -93,9 +94,11 @@ pub struct LoadArguments {
     /// Configuration file for the servers that are started
     #[arg(long, value_name = "FILE", conflicts_with = "scheduler_addr")]
     config: Option<PathBuf>,
-    /// Use TLS with this folder of `skerry cert create`, for a running cluster; default: SKERRY_CERTS
+    /// Use TLS with this folder of certificates, for a running cluster; default: SKERRY_CERTS
     #[arg(long, value_name = "DIR", conflicts_with = "tls")]
     certs: Option<PathBuf>,
+    #[command(flatten)]
+    tls_files: TlsFiles,
     /// Start the servers with mutual TLS
     #[arg(long, conflicts_with = "scheduler_addr")]
     tls: bool,
@@ -330,11 +333,12 @@ pub async fn run_load(arguments: &LoadArguments) -> Result<()> {
     let mut servers = match &arguments.scheduler_addr {
         Some(_) => {
             let certs = arguments.certs.clone().or_else(security::certs_in_environment);
-            security::dial_with_folder(certs.as_deref()).map(|()| None)?
+            security::dial_with(arguments.tls_files.dialer(certs.as_deref())?);
+            None
         }
-        None if arguments.certs.is_some() => {
+        None if arguments.certs.is_some() || !arguments.tls_files.is_empty() => {
             return Err(Error(
-                "--certs is for a running cluster; --tls starts one with TLS".to_string(),
+                "--certs is for a running cluster, as are --cacert, --cert and --key; --tls starts one with TLS".to_string(),
             ));
         }
         None => Some(start(&arguments.spec()?, &mut signals).await?),

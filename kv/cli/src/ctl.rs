@@ -26,6 +26,7 @@ use crate::http::{Http, http_client};
 use crate::process::say;
 use crate::security::{self, CERTS_VARIABLE, dialer};
 use crate::text::{escape, table, unescape};
+use crate::tls_flags::TlsFiles;
 
 mod answer;
 mod answering;
@@ -65,7 +66,7 @@ pub(super) struct Arguments {
     /// The schedulers, separated by commas
     #[arg(long, alias = "endpoints", global = true, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
     scheduler_addr: String,
-    /// Use TLS with this folder of `skerry cert create`: as admin, or as client or metrics if only their key is there
+    /// Use TLS with this folder: ca.crt, and the .crt and .key of the first of admin, client, metrics and tls
     #[arg(long, global = true, env = CERTS_VARIABLE, value_name = "DIR")]
     certs: Option<PathBuf>,
     /// Print JSON instead of text
@@ -175,9 +176,9 @@ enum RegionCommand {
     },
 }
 
-pub(super) fn run(arguments: Arguments) -> Result<()> {
+pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
     let addresses = schedulers(&arguments.scheduler_addr)?;
-    security::dial_with_folder(arguments.certs.as_deref())?;
+    security::dial_with(tls_files.dialer(arguments.certs.as_deref())?);
     let runtime = crate::process::runtime(1)?;
     let is_json = arguments.json;
     let mut verdict = Ok(());
@@ -205,7 +206,8 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             Command::Ready(arguments) => ready::run(arguments, &addresses).await,
             Command::Top(arguments) => top::run(arguments, &http, is_json).await,
             Command::Page(page) => {
-                page::run(page, &addresses, arguments.certs.as_deref(), is_json).await
+                let tls_flags = tls_files.to_command_line(arguments.certs.as_deref())?;
+                page::run(page, &addresses, &tls_flags, is_json).await
             }
             Command::Events => events::run(&http).await,
             Command::Diagnose(arguments) => diagnose::run(arguments, &addresses, &http).await,

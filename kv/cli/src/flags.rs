@@ -14,6 +14,7 @@ use skerry_server::logging::LogLevel;
 use skerry_server::node::limits;
 
 use crate::error::{Error, Result};
+use crate::tls_flags::TlsFiles;
 
 pub(crate) const DEFAULT_SCHEDULER: &str = "127.0.0.1:2379";
 
@@ -40,7 +41,7 @@ impl Common {
             loaded.config.log.level = level.into();
             loaded.given.insert("log.level".to_string());
         }
-        self.security.apply(&mut loaded.config.security);
+        self.security.apply(&mut loaded.config.security)?;
         Ok(loaded)
     }
 }
@@ -71,11 +72,13 @@ impl From<LevelFlag> for LogLevel {
 
 #[derive(Debug, Args)]
 pub(crate) struct ServerFlags {
-    /// Use TLS, with this folder of `skerry cert create`
+    /// Use TLS with this folder: ca.crt, and node.crt and node.key, or tls.crt and tls.key
     #[arg(long, value_name = "DIR")]
     certs: Option<PathBuf>,
-    /// With --certs: whether plain connections still work; default `require`
-    #[arg(long, value_enum, value_name = "MODE", requires = "certs")]
+    #[command(flatten)]
+    tls_files: TlsFiles,
+    /// With TLS: whether plain connections still work; default `require`
+    #[arg(long, value_enum, value_name = "MODE")]
     tls_mode: Option<ModeFlag>,
     /// Serve a new data directory beyond loopback without requiring TLS
     #[arg(long, env = "SKERRY_INSECURE", value_parser = BoolishValueParser::new())]
@@ -87,10 +90,14 @@ impl ServerFlags {
         self.certs.as_deref().map(Folder::at)
     }
 
-    pub(crate) fn apply(&self, config: &mut SecurityConfig) {
+    pub(crate) fn apply(&self, config: &mut SecurityConfig) -> Result<()> {
         if let Some(folder) = self.folder() {
             config.use_folder(&folder, NODE.file);
         }
+        if !self.tls_files.is_empty() || self.tls_mode.is_some() {
+            self.tls_files.complete(config)?;
+        }
+
         let mode = self.tls_mode.map(|flag| match flag {
             ModeFlag::Accept => Mode::Accept,
             ModeFlag::Prefer => Mode::Prefer,
@@ -98,6 +105,7 @@ impl ServerFlags {
         });
         set(&mut config.mode, mode);
         config.insecure |= self.insecure;
+        Ok(())
     }
 }
 

@@ -15,8 +15,9 @@
 //! | `text` | keys, values and tables for a terminal |
 //! | `process` | the runtime, the standard output and the signals of this process |
 //! | `progress` | the progress of a long command |
-//! | `flags` | the flags that several commands share |
 //! | `ready_file` | the file that says that a cluster is ready |
+//! | `tls_flags` | `--cacert`, `--cert` and `--key` |
+//! | `flags` | the flags that several commands share |
 //! | `cert` | `skerry cert` |
 //! | `security` | the TLS of this process |
 //! | `etcd_port` | the flags and the announcement of the port for etcd's API |
@@ -81,6 +82,7 @@ pub mod security;
 mod server;
 pub mod supervisor;
 pub mod text;
+mod tls_flags;
 
 /// The version, with the commit if the build set one (`packaging/dist` does).
 static VERSION: LazyLock<String> = LazyLock::new(|| match option_env!("SKERRY_GIT_HASH") {
@@ -115,7 +117,7 @@ enum Command {
     /// Create and revoke certificates for TLS
     Cert(cert::Arguments),
     /// Inspect and change a running cluster
-    Ctl(ctl::Arguments),
+    Ctl(tls_flags::WithTlsFiles<ctl::Arguments>),
     /// Print a Grafana dashboard and alert rules for Prometheus, or explain an alert
     #[command(subcommand)]
     Monitoring(monitoring::Command),
@@ -173,9 +175,9 @@ fn run(command: Command) -> Result<()> {
         Command::Scheduler(arguments) => scheduler::run(arguments),
         Command::Config(command) => config::run(command),
         Command::Cert(arguments) => cert::run(arguments),
-        Command::Ctl(arguments) => ctl::run(arguments),
+        Command::Ctl(line) => ctl::run(line.arguments, &line.files).map_err(security::add_refusal),
         Command::Monitoring(command) => monitoring::run(command),
-        Command::Bench(arguments) => bench::run(arguments),
+        Command::Bench(arguments) => bench::run(arguments).map_err(security::add_refusal),
         Command::Demo(arguments) => demo::run(arguments),
         Command::Completions(arguments) => manual::completions(arguments, grammar()),
         Command::Man(arguments) => manual::manual(arguments, grammar()),

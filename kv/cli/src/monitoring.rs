@@ -6,12 +6,14 @@ use std::path::PathBuf;
 use clap::Subcommand;
 use serde_json::json;
 use skerry_scheduler::api::paths::{PREFIX, TARGETS};
+use skerry_security::SecurityConfig;
 use skerry_security::authority::{Folder, METRICS};
 
 use crate::error::{Error, Result};
 use crate::flags::{DEFAULT_SCHEDULER, SCHEDULER_VARIABLE, schedulers};
 use crate::process::say;
 use crate::security::CERTS_VARIABLE;
+use crate::tls_flags::TlsFiles;
 
 mod dashboard;
 
@@ -28,9 +30,11 @@ pub(super) enum Command {
         /// All schedulers, separated by commas
         #[arg(long, env = SCHEDULER_VARIABLE, default_value = DEFAULT_SCHEDULER, value_name = "HOST:PORT,...")]
         scheduler_addr: String,
-        /// Use TLS; Prometheus finds ca.crt, metrics.crt and metrics.key in this folder
+        /// Use TLS; Prometheus finds ca.crt, metrics.crt and metrics.key, or tls.crt and tls.key, in this folder
         #[arg(long, env = CERTS_VARIABLE, value_name = "DIR")]
         certs: Option<PathBuf>,
+        #[command(flatten)]
+        tls_files: TlsFiles,
     },
     /// Print the alert rules for Prometheus
     Alerts,
@@ -45,8 +49,15 @@ pub(super) enum Command {
 
 pub(super) fn run(command: Command) -> Result<()> {
     match command {
-        Command::Prometheus { scheduler_addr, certs } => {
-            say(&prometheus(&schedulers(&scheduler_addr)?, certs.as_deref().map(Folder::at)))
+        Command::Prometheus { scheduler_addr, certs, tls_files } => {
+            let mut security = SecurityConfig::default();
+            if let Some(certs) = certs {
+                security.use_folder(&Folder::at(&certs), METRICS.file);
+            }
+            if !tls_files.is_empty() {
+                tls_files.complete(&mut security)?;
+            }
+            say(&prometheus(&schedulers(&scheduler_addr)?, &security)?)
         }
         Command::Alerts => say(ALERTS),
         Command::Dashboard => say(&format!("{:#}\n", dashboard::dashboard())),
@@ -56,25 +67,27 @@ pub(super) fn run(command: Command) -> Result<()> {
     Ok(())
 }
 
-fn prometheus(schedulers: &[String], certs: Option<Folder>) -> String {
-    let scheme = if certs.is_some() { "https" } else { "http" };
+fn prometheus(schedulers: &[String], security: &SecurityConfig) -> Result<String> {
+    let has_tls = security.tls().is_some();
+    let scheme = if has_tls { "https" } else { "http" };
     let mut job = vec![format!("scheme: {scheme}")];
-    if let Some(it) = &certs {
+    if has_tls {
         job.push("tls_config: &skerry_tls".into());
         let files =
-            [("ca", it.ca()), ("cert", it.cert(METRICS.file)), ("key", it.key(METRICS.file))];
-        job.extend(
-            files.map(|(kind, path)| format!("  {kind}_file: {}", json!(path.to_string_lossy()))),
-        );
+            [("ca", &security.ca_path), ("cert", &security.cert_path), ("key", &security.key_path)];
+        for (kind, path) in files {
+            let path = std::path::absolute(path)?;
+            job.push(format!("  {kind}_file: {}", json!(path.to_string_lossy())));
+        }
     }
     job.push("# Each scheduler lists all processes, so any one of them may be down.".into());
     job.push("http_sd_configs:".into());
     for scheduler in schedulers {
         job.push(format!("  - url: {scheme}://{scheduler}{PREFIX}{TARGETS}"));
         job.push("    refresh_interval: 15s".into());
-        job.extend(certs.is_some().then(|| "    tls_config: *skerry_tls".into()));
+        job.extend(has_tls.then(|| "    tls_config: *skerry_tls".into()));
     }
-    format!("{PROMETHEUS}    {}\n", job.join("\n    "))
+    Ok(format!("{PROMETHEUS}    {}\n", job.join("\n    ")))
 }
 
 /// Returns the name and the text of each alert's page.

@@ -81,6 +81,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let data = arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, &name));
         let security = security::open(
             &config,
+            arguments.common.config.as_deref(),
             &[config.scheduler.advertised(), config.server.advertised()],
             &logger,
         )?;

@@ -66,13 +66,20 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         false => arguments.common.security.folder(),
     };
     let ready_file = ReadyFile::at(arguments.ready_file)?;
-    let place = Place { data, certs, is_ephemeral: arguments.ephemeral, ready_file };
+    let place = Place {
+        data,
+        config_file: arguments.common.config,
+        certs,
+        is_ephemeral: arguments.ephemeral,
+        ready_file,
+    };
     serve(&plan.first().clone(), async |logger| play(plan, &place, logger).await)
 }
 
 /// The playground's files on disk.
 struct Place {
     data: PathBuf,
+    config_file: Option<PathBuf>,
     certs: Option<Folder>,
     /// Whether the data is removed at the end.
     is_ephemeral: bool,
@@ -82,7 +89,12 @@ struct Place {
 async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
     let mut signals = StopSignals::catch()?;
     signals.temporary = place.is_ephemeral.then(|| place.data.clone());
-    let security = security::open(plan.first(), &[plan.first().server.advertised()], &logger)?;
+    let security = security::open(
+        plan.first(),
+        place.config_file.as_deref(),
+        &[plan.first().server.advertised()],
+        &logger,
+    )?;
     let (ports, members) = bind(&mut plan, &place.data, &security, &logger).await?;
     let opening = spawn_blocking({
         let (configs, data, logger) = (plan.schedulers.clone(), place.data.clone(), logger.clone());

@@ -76,7 +76,12 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let listener = bind(&mut config.scheduler, "--addr").await?;
-        let security = security::open(&config, &[config.scheduler.advertised()], &logger)?;
+        let security = security::open(
+            &config,
+            arguments.common.config.as_deref(),
+            &[config.scheduler.advertised()],
+            &logger,
+        )?;
         check_ports([&listener], &directory, &config, &logger)?;
         if !arguments.recover.is_empty() {
             let lost = arguments.lost.iter().copied().collect();

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_security::{Dialer, Mode, Security, SecurityConfig};
-use skerry_server::config::Config;
+use skerry_server::config::{Config, load};
 use skerry_server::node::limits::raise_open_files;
 use slog::{Logger, warn};
 use tokio::net::TcpListener;
@@ -27,7 +27,13 @@ const FILES_KEPT_MIN: u32 = 256;
 static DIALER: Mutex<Option<Dialer>> = Mutex::new(None);
 
 /// Opens the security of a server process, which from now on dials as a node. Others dial it at `advertised`.
-pub(crate) fn open(config: &Config, advertised: &[&str], logger: &Logger) -> Result<Security> {
+/// The roles follow the changes of `config_file`.
+pub(crate) fn open(
+    config: &Config,
+    config_file: Option<&Path>,
+    advertised: &[&str],
+    logger: &Logger,
+) -> Result<Security> {
     // An engine that finds no free file stops all writes.
     let files = u32::try_from(raise_open_files()).unwrap_or(u32::MAX);
     let connections_max = config.security.connections_max.min(files / 2);
@@ -37,6 +43,10 @@ pub(crate) fn open(config: &Config, advertised: &[&str], logger: &Logger) -> Res
         SecurityConfig { connections_max, etcd_connections_max, ..config.security.clone() };
     let hosts = Vec::from_iter(advertised.iter().map(|address| cert::bare_host(address)));
     let security = Security::open(&config, &hosts, logger.clone())?;
+    // A pipe cannot be read a second time.
+    if let Some(path) = config_file.filter(|path| path.is_file()) {
+        security.reload_roles_from(path, |name, text| Ok(load::parse(name, text)?.config.security));
+    }
     dial_with(security.dialer());
     Ok(security)
 }
@@ -74,14 +84,18 @@ pub fn dialer() -> Dialer {
     DIALER.lock().unwrap_or_else(PoisonError::into_inner).clone().unwrap_or_default()
 }
 
-fn dial_with(dialer: Dialer) {
+pub(crate) fn dial_with(dialer: Dialer) {
     *DIALER.lock().unwrap_or_else(PoisonError::into_inner) = Some(dialer);
 }
 
-/// Dials TLS from now on, if there is a folder.
-pub(crate) fn dial_with_folder(certs: Option<&Path>) -> Result<()> {
-    dial_with(certs.map(Dialer::with_folder).transpose()?.unwrap_or_default());
-    Ok(())
+/// Adds to the error of a client's command that a certificate was refused, unless the error says so already.
+pub(crate) fn add_refusal(error: Error) -> Error {
+    match dialer().recent_refusals().pop_first() {
+        Some((server, reason)) if !error.0.contains(&reason) => {
+            Error(format!("{server}: {reason} ({error})"))
+        }
+        _ => error,
+    }
 }
 
 /// Reads [`CERTS_VARIABLE`], for a command whose other flags decide whether it applies.
@@ -91,7 +105,9 @@ pub(crate) fn certs_in_environment() -> Option<PathBuf> {
 
 /// Makes certificates for the servers that this process starts in `scratch`, and dials with them.
 pub(crate) fn secure_scratch(scratch: &Path) -> Result<()> {
-    dial_with_folder(Some(cert::create(&scratch.join(SCRATCH_CERTS), &[], cert::DAYS)?.path()))
+    let folder = cert::create(&scratch.join(SCRATCH_CERTS), &[], cert::DAYS)?;
+    dial_with(Dialer::with_folder(folder.path())?);
+    Ok(())
 }
 
 /// Returns the flags with which a server uses those certificates, if there are any.

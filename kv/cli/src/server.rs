@@ -75,7 +75,12 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let flags = PortFlags { store: "--addr", status: "--status-addr" };
-        let security = security::open(&config, &[config.server.advertised()], &logger)?;
+        let security = security::open(
+            &config,
+            arguments.common.config.as_deref(),
+            &[config.server.advertised()],
+            &logger,
+        )?;
         let ports = Listeners::bind(&mut config, flags, &security).await?;
         check_ports(ports.all(), &directory, &config, &logger)?;
         let lifecycle = Lifecycle::begin(arguments.lifecycle, None, &logger).await?;

@@ -8,6 +8,7 @@ use axum::body::Bytes;
 use axum::extract::{Path, State};
 use serde_json::Value;
 use skerry_proto::region::KeyBounds;
+use skerry_security::validity::DAY_S;
 use slog::warn;
 
 use super::handler::{Answer, Api, Json, build_blocking, sorted};
@@ -80,13 +81,22 @@ async fn verdict(State(api): State<Api>) -> Answer<Value> {
         let facts = api.facts()?;
         let silent = facts.stores.iter().filter(|it| facts.is_silent(it));
         let Verdict { healthy, findings } = facts.verdict();
-        let days = facts.certificate_days().map(|(holder, days)| (holder.to_string(), days));
+        let time_left_in = |unit_s: u64| {
+            let certificates = facts.certificates().into_iter();
+            let now_s = facts.now.wall_ms / 1_000;
+            certificates
+                .map(|(holder, validity)| {
+                    (holder.to_string(), validity.seconds_left(now_s) / unit_s)
+                })
+                .collect()
+        };
         Ok(sorted(VerdictShape {
             healthy,
             findings,
             silent_stores: silent.map(|it| it.record.store.id).collect(),
             leaderless_regions: facts.ids(Condition::Leaderless).count(),
-            certificate_days_left: days.collect(),
+            certificate_days_left: time_left_in(DAY_S),
+            certificate_seconds_left: time_left_in(1),
             recovery_point: RecoveryPointShape::of(&facts.backups, facts.now.wall_ms),
             standby: LagShape::of_standby(&facts.backups, facts.now.wall_ms),
         }))

@@ -432,6 +432,8 @@ pub struct VerdictShape<F = Finding> {
     pub leaderless_regions: usize,
     /// By holder.
     pub certificate_days_left: BTreeMap<String, u64>,
+    /// The same in seconds. Release 0.1.0 does not send it.
+    pub certificate_seconds_left: BTreeMap<String, u64>,
     /// Set whenever backups are scheduled.
     pub recovery_point: Option<RecoveryPointShape>,
     pub standby: Option<LagShape>,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use skerry_proto::metapb::DiskUsage;
 use skerry_proto::types::Ts;
 use skerry_raftstore::region::has_quorum;
+use skerry_security::validity::{Renewal, describe_time_left};
 
 use super::{Command, Condition, Facts, Finding, Level, command};
 use crate::cluster::corruption::Healing;
@@ -28,8 +29,6 @@ const TIMESTAMP_LEAD_MAX: Duration = Duration::from_secs(120);
 /// A named watch that is further behind gets a warning.
 const WATCH_LAG_SECONDS_MAX: u64 = 600;
 const DAY: Duration = Duration::from_secs(86_400);
-/// A certificate with fewer days left gets a warning.
-pub const CERTIFICATE_DAYS_MIN: u64 = 30;
 
 type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
 
@@ -244,28 +243,44 @@ fn foreign_etcd_keys(facts: &Facts) -> Option<Finding> {
     Some(Finding::new(Level::Warning, title, advice).of("etcd-keys"))
 }
 
-fn certificates(facts: &Facts) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    if let Some((holder, days)) = facts.certificate_days().min_by_key(|(_, days)| *days)
-        && days < CERTIFICATE_DAYS_MIN
-    {
-        let level = if days == 0 { Level::Fault } else { Level::Warning };
-        let title = format!("The certificate of {holder} has {days} days left");
-        findings.push(
-            Finding::new(
-                level,
-                title,
-                "Renew it, or no new connection is made. No node needs a restart.",
-            )
-            .of("expiry"),
+fn certificate_expiry(facts: &Facts) -> Option<Finding> {
+    let now_s = facts.now.wall_ms / 1_000;
+    let (holder, validity) =
+        facts.certificates().into_iter().min_by_key(|(_, validity)| validity.urgency(now_s))?;
+    let level = match validity.renewal(now_s) {
+        Renewal::Critical => Level::Fault,
+        Renewal::Overdue => Level::Warning,
+        Renewal::NotDue => return None,
+    };
+
+    let time_left = describe_time_left(validity.seconds_left(now_s));
+    let title = format!("The certificate of {holder} has {time_left}");
+    let advice = "Renew it, or no new connection is made. No node needs a restart.";
+    Some(Finding::new(level, title, advice).of("expiry"))
+}
+
+/// Names one pair of nodes that cannot connect. One wrong file usually affects many pairs.
+fn certificate_refusal(facts: &Facts) -> Option<Finding> {
+    facts.nodes.iter().find_map(|(node, report)| {
+        let (server, reason) = report.refused_by.first_key_value()?;
+        let title = format!("A certificate is refused between {node} and {server}");
+        let advice = format!(
+            "The first cannot connect to the second, because {reason}. Give all nodes the same authorities and \
+             security.node-names. No node needs a restart."
         );
-    }
+        Some(Finding::new(Level::Warning, title, advice).of("refusal"))
+    })
+}
+
+fn certificates(facts: &Facts) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(certificate_expiry(facts));
+    findings.extend(certificate_refusal(facts));
     for (node, report) in facts.nodes.iter().filter(|(_, report)| !report.tls_error.is_empty()) {
         let advice =
             format!("It keeps the old ones, but would not start again: {}.", report.tls_error);
         findings.push(Finding::new(
             Level::Warning,
-            format!("The new TLS files of {node} cannot be used"),
+            format!("The new TLS files or roles of {node} cannot be used"),
             advice,
         ));
     }

@@ -23,8 +23,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use skerry_proto::nodepb::{NodeReport, OldLock, RawBoundaries};
+use skerry_security::validity::Validity;
 
-pub use self::findings::CERTIFICATE_DAYS_MIN;
 pub use self::survey::{Condition, Survey};
 use crate::cluster::alarms::Alarm;
 use crate::cluster::collection::GcStatus;
@@ -170,14 +170,32 @@ impl Facts {
         Verdict { healthy: findings.iter().all(|it| it.level != Level::Fault), findings }
     }
 
-    /// Returns the holder of each certificate, with its whole days left.
-    pub(crate) fn certificate_days(&self) -> impl Iterator<Item = (&str, u64)> {
-        let nodes = self.nodes.iter().filter(|(_, report)| report.certificate_expiry_s > 0);
-        let authority =
-            nodes.clone().map(|(_, report)| ("the authority", report.authority_expiry_s)).min();
-        let all =
-            nodes.map(|(node, report)| (&node[..], report.certificate_expiry_s)).chain(authority);
-        all.map(|(holder, end_s)| (holder, end_s.saturating_sub(self.now.wall_ms / 1_000) / 86_400))
+    /// Returns the certificate of each node, and the most urgent one of their authorities, each with its holder.
+    pub(crate) fn certificates(&self) -> Vec<(&str, Validity)> {
+        let mut certificates = Vec::new();
+        let mut authorities = Vec::new();
+        for (node, report) in
+            self.nodes.iter().filter(|(_, report)| report.certificate_expiry_s > 0)
+        {
+            let own = Validity {
+                expiry_s: report.certificate_expiry_s,
+                lifetime_s: report.certificate_lifetime_s,
+            };
+            certificates.push((&node[..], own));
+
+            // Release 0.1.0 reports no lifetime, and the earliest expiry of all roots, even of unused ones.
+            if report.authority_lifetime_s > 0 {
+                authorities.push(Validity {
+                    expiry_s: report.authority_expiry_s,
+                    lifetime_s: report.authority_lifetime_s,
+                });
+            }
+        }
+
+        let now_s = self.now.wall_ms / 1_000;
+        let authority = authorities.into_iter().min_by_key(|validity| validity.urgency(now_s));
+        certificates.extend(authority.map(|validity| ("the authority", validity)));
+        certificates
     }
 
     /// Returns the ids of the regions in this condition.

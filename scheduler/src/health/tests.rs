@@ -165,23 +165,42 @@ fn a_collection_or_a_safe_point_that_stands_still_is_a_warning() {
 }
 
 #[test]
-fn a_certificate_is_a_warning_a_month_before_its_end_and_a_fault_on_its_last_day() {
-    let found = [30, 29, 0].map(|days| {
+fn a_certificate_is_judged_by_the_share_of_its_lifetime_that_is_left() {
+    const HOUR: u64 = 3_600;
+    const DAY: u64 = 24 * HOUR;
+    for (lifetime_s, left_s, expected) in [
+        (365 * DAY, 30 * DAY, ""),
+        (365 * DAY, 29 * DAY, "Warning: The certificate of a has 29 days left"),
+        (365 * DAY, 23 * HOUR, "Fault: The certificate of a has 23 hours left"),
+        (7 * DAY, 2 * DAY, ""),
+        (DAY, 8 * HOUR, ""),
+        (DAY, 4 * HOUR, "Warning: The certificate of a has 4 hours left"),
+        (DAY, HOUR, "Fault: The certificate of a has 60 minutes left"),
+        (HOUR, HOUR / 3, ""),
+        // A node of release 0.1.0 must not hold up its own upgrade.
+        (0, 23 * HOUR, "Warning: The certificate of a has 23 hours left"),
+    ] {
         let node = NodeReport {
-            certificate_expiry_s: days * 86_400 + 1,
-            authority_expiry_s: u64::MAX,
+            certificate_expiry_s: left_s + 1,
+            certificate_lifetime_s: lifetime_s,
             ..Default::default()
         };
-        titles(&Facts { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) })
-    });
-    assert_eq!(
-        found,
-        [
-            "",
-            "Warning: The certificate of a has 29 days left",
-            "Fault: The certificate of a has 0 days left"
-        ]
-    );
+        let facts = Facts { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) };
+        assert_eq!(titles(&facts), expected);
+    }
+}
+
+#[test]
+fn a_fresh_certificate_that_ends_sooner_does_not_hide_an_overdue_authority() {
+    let node = NodeReport {
+        certificate_expiry_s: 3_600,
+        certificate_lifetime_s: 3_600,
+        authority_expiry_s: 10 * 86_400 + 1,
+        authority_lifetime_s: 3_650 * 86_400,
+        ..Default::default()
+    };
+    let facts = Facts { nodes: vec![("a".into(), node)], ..facts(&cluster(""), 0) };
+    assert_eq!(titles(&facts), "Warning: The certificate of the authority has 10 days left");
 }
 
 #[test]

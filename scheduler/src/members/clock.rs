@@ -65,7 +65,7 @@ pub fn node_report(
     dialer: &Dialer,
     stats: Option<ProcessStats>,
 ) -> NodeReport {
-    let (certificate_expiry_s, authority_expiry_s) = dialer.expiries_s().unwrap_or_default();
+    let validity = dialer.validity().unwrap_or_default();
     let (wall_ms, steady_ms, tls_error) =
         (clock.machine_ms(), clock.steady_ms(), dialer.reload_error().unwrap_or_default());
     NodeReport {
@@ -73,11 +73,13 @@ pub fn node_report(
         wall_ms,
         steady_ms,
         cluster_ms: clock.wall_ms(),
-        certificate_expiry_s,
-        authority_expiry_s,
+        certificate_expiry_s: validity.own.expiry_s,
+        certificate_lifetime_s: validity.own.lifetime_s,
+        authority_expiry_s: validity.authority.expiry_s,
+        authority_lifetime_s: validity.authority.lifetime_s,
+        refused_by: dialer.recent_refusals(),
         tls_error,
         stats,
-        ..NodeReport::default()
     }
 }
 

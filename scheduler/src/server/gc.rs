@@ -316,13 +316,12 @@ fn global(name: &BarrierName, barrier: &Barrier, wall_ms: u64) -> GlobalGcBarrie
 /// The service for stores.
 pub(super) struct GcService {
     leader_state: Arc<LeaderState>,
-    /// The bounds of the limited clients, encoded.
-    bounds: Vec<Vec<u8>>,
+    scopes: Scopes,
 }
 
 impl GcService {
     pub(super) fn new(leader_state: Arc<LeaderState>, scopes: &Scopes) -> GcService {
-        GcService { leader_state, bounds: scopes.bounds().into_iter().map(encode_bytes).collect() }
+        GcService { leader_state, scopes: scopes.clone() }
     }
 }
 
@@ -337,8 +336,9 @@ impl Gc for GcService {
         let recorded = async {
             let ts = self.leader_state.timestamps(&[1]).await?[0].get();
             let deletion = RangeDeletion { start_key, end_key, ts };
+            let bounds = Vec::from_iter(self.scopes.bounds().iter().map(|key| encode_bytes(key)));
             self.leader_state
-                .decide(|cluster, _| cluster.record_range_deletion(deletion, &self.bounds))
+                .decide(|cluster, _| cluster.record_range_deletion(deletion, &bounds))
                 .await
                 .map(|()| ts)
         };

@@ -15,8 +15,8 @@ use skerry_scheduler::api::shapes::{
 };
 use skerry_scheduler::api::{calendar, paths};
 use skerry_scheduler::cluster::alarms;
-use skerry_scheduler::health::{CERTIFICATE_DAYS_MIN, Finding, Level};
-use skerry_security::authority::DAY_S;
+use skerry_scheduler::health::{Finding, Level};
+use skerry_security::validity::{DAY_S, Renewal, describe_time_left};
 
 use super::answer::{Answer, titled};
 use super::answering::{addresses_of, not_responding, silent};
@@ -73,15 +73,9 @@ pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
     problems.extend(
         (!unreached.is_empty()).then(|| format!("{} to this client", not_responding(unreached))),
     );
-    let mut certificates = verdict.certificate_days_left;
-    if let Some((end_s, _)) = dialer().expiries_s() {
-        let days = end_s.saturating_sub(SystemClock.wall_ms() / 1_000) / DAY_S;
-        warnings.extend(
-            (days < CERTIFICATE_DAYS_MIN)
-                .then(|| format!("the certificate of this client has {days} days left")),
-        );
-        certificates.insert("this client".to_string(), days);
-    }
+    let seconds_left = certificate_seconds_left(&verdict, &mut warnings);
+    let days_left =
+        BTreeMap::from_iter(seconds_left.iter().map(|(holder, left)| (holder, left / DAY_S)));
     let (first, result) = match &problems[..] {
         [] => ("healthy".to_string(), Ok(())),
         problems => (
@@ -95,8 +89,8 @@ pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
     for (store, behind) in behind.iter().filter(|(store, _)| !silent.contains(store)) {
         rows.push(titled(&["behind", &format!("store {store}"), &behind.sentence()]));
     }
-    for (holder, days) in &certificates {
-        rows.push(titled(&["certificate", holder, &format!("{days} days left")]));
+    for (holder, seconds) in &seconds_left {
+        rows.push(titled(&["certificate", holder, &describe_time_left(*seconds)]));
     }
     rows.extend(verdict.recovery_point.as_ref().map(recovery_point_row));
     rows.extend(verdict.standby.as_ref().map(standby_row));
@@ -104,11 +98,37 @@ pub(super) async fn health(http: &Http) -> Result<(Answer, Result<()>)> {
     let json = json!({
         "healthy": problems.is_empty(), "problems": problems, "warnings": warnings, "findings": verdict.findings,
         "schedulers": members, "stores": listed, "silent_stores": silent, "regions": counts,
-        "behind": behind.collect::<Map<String, Value>>(), "certificate_days_left": certificates,
+        "behind": behind.collect::<Map<String, Value>>(), "certificate_days_left": days_left,
+        "certificate_seconds_left": seconds_left,
         "recovery_point": verdict.recovery_point, "standby": verdict.standby,
     });
     let advice = String::from_iter(findings.into_iter().map(advice));
     Ok((Answer { text: format!("{first}\n{}{advice}", table(&rows)), json }, result))
+}
+
+/// Returns the time left of each certificate, by holder. Adds a warning if this client's must be renewed.
+fn certificate_seconds_left<F>(
+    verdict: &VerdictShape<F>,
+    warnings: &mut Vec<String>,
+) -> BTreeMap<String, u64> {
+    let mut seconds_left = verdict.certificate_seconds_left.clone();
+    // A scheduler of release 0.1.0 sends only whole days, and 0 of them need not mean expired.
+    for (holder, days) in verdict.certificate_days_left.iter().filter(|(_, days)| **days > 0) {
+        seconds_left.entry(holder.clone()).or_insert(days.saturating_mul(DAY_S));
+    }
+
+    if let Some(validity) = dialer().validity() {
+        let now_s = SystemClock.wall_ms() / 1_000;
+        let seconds = validity.own.seconds_left(now_s);
+        if validity.own.renewal(now_s) != Renewal::NotDue {
+            warnings.push(format!(
+                "the certificate of this client has {}",
+                describe_time_left(seconds)
+            ));
+        }
+        seconds_left.insert("this client".to_string(), seconds);
+    }
+    seconds_left
 }
 
 /// Returns the titles of one level as parts of a sentence.

@@ -15,7 +15,6 @@
 //! browser, whose arguments other users could read.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
 use std::sync::Arc;
 
 use axum::extract::State;
@@ -59,16 +58,13 @@ struct Proxy {
 pub(super) async fn run(
     arguments: Arguments,
     addresses: &[String],
-    certs: Option<&Path>,
+    tls_flags: &str,
     is_json: bool,
 ) -> Result<Answer> {
     let http = http_client(addresses.to_vec());
     // A wrong address or role is reported here, and not in the browser.
     http.of_page::<Value>(paths::PAGE_OVERVIEW).await?;
-    let mut flags = format!("--scheduler-addr {}", quoted(&addresses.join(",")));
-    if let Some(certs) = certs {
-        flags += &format!(" --certs {}", quoted(&std::path::absolute(certs)?.to_string_lossy()));
-    }
+    let flags = format!("--scheduler-addr {}{tls_flags}", quoted(&addresses.join(",")));
     let flags = HeaderValue::try_from(flags)?;
 
     let port = arguments.port.unwrap_or(0);

@@ -22,13 +22,13 @@ use skerry_backup::text::time_of;
 use skerry_client::Client;
 use skerry_proto::backuppb::Space;
 use skerry_proto::region::KeyBounds;
-use skerry_security::Dialer;
 
 use super::answer::Answer;
 use super::gauge::with_gauge;
 use super::selection::{Destination, Selection};
 use crate::error::{Error, Result};
 use crate::security::dialer;
+use crate::tls_flags::SourceTls;
 
 /// How long the barrier for a snapshot lasts, and how often it is renewed.
 const BARRIER_SECONDS: i64 = 120;
@@ -40,9 +40,8 @@ pub(super) struct Import {
     source: String,
     #[command(flatten)]
     kinds: Kinds,
-    /// Use TLS for the source, with a folder like that of --certs
-    #[arg(long, value_name = "DIR")]
-    source_certs: Option<PathBuf>,
+    #[command(flatten)]
+    source_tls: SourceTls,
     #[command(flatten)]
     selection: Selection,
     #[command(flatten)]
@@ -77,7 +76,7 @@ pub(super) async fn import(
     schedulers: &[String],
     is_json: bool,
 ) -> Result<Answer> {
-    let Import { source, kinds, source_certs, selection, destination } = arguments;
+    let Import { source, kinds, source_tls, selection, destination } = arguments;
     let cluster = Connected::to(schedulers, dialer()).await?;
     let destination = selection.to(&destination);
     let keys = destination.keys.clone();
@@ -107,9 +106,9 @@ pub(super) async fn import(
             return Err(Error("say which keys the source has: --raw, --txn or both".to_string()));
         }
         Some(addresses) => {
-            let dialer = source_certs.as_deref().map(Dialer::with_folder).transpose()?;
+            let dialer = source_tls.dialer()?;
             let addresses = crate::flags::schedulers(addresses.trim_end_matches('/'))?;
-            let from = Connected::to(&addresses, dialer.unwrap_or_default()).await?;
+            let from = Connected::to(&addresses, dialer).await?;
             // PD cuts regions for keyspaces whatever the API version, so only the flag can tell.
             let client = match &selection.keyspace {
                 Some(name) => from.in_keyspace(name).await?,

@@ -217,7 +217,7 @@ pub(crate) struct Arguments {
     #[arg(long)]
     pub(super) ephemeral: bool,
     /// Require TLS, with certificates that are made in `certs` below the data directory
-    #[arg(long, conflicts_with = "certs")]
+    #[arg(long, conflicts_with_all = ["certs", "tls_ca", "tls_cert", "tls_key"])]
     pub(super) tls: bool,
     /// 1 or 2; fixed when the data directory is made
     #[arg(long, value_name = "VERSION")]

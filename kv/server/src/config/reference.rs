@@ -7,6 +7,7 @@ use std::fmt::Write;
 use skerry_base::config::{Section, Setting};
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::config::names::{PAIRS, Pair, live_name};
+use skerry_security::SecurityConfig;
 
 use super::Config;
 use super::online::is_online;
@@ -23,7 +24,13 @@ pub fn markdown() -> String {
             format_args!("| key | default | change | what it does |\n| --- | --- | --- | --- |\n"),
         );
         for setting in settings {
-            let change = if online_name(&setting).is_some() { "online" } else { "restart" };
+            let change = if online_name(&setting).is_some() {
+                "online"
+            } else if is_reloaded(&setting) {
+                "reload"
+            } else {
+                "restart"
+            };
             let (key, default) = (setting.name, setting.default);
             push(
                 &mut text,
@@ -71,11 +78,22 @@ fn online_name(Setting { section, name, .. }: &Setting) -> Option<String> {
     }
 }
 
+/// Whether a running process reads the setting from its file again.
+fn is_reloaded(setting: &Setting) -> bool {
+    setting.section == SecurityConfig::SECTION
+        && SecurityConfig::RELOADED.contains(&setting.name.as_str())
+}
+
 fn explain(text: &mut String, setting: &Setting) {
     let Setting { section, name, default, description } = setting;
     push(text, format_args!("{section}.{name} = {default}\n"));
+    let in_file = if is_reloaded(setting) {
+        "A change of the file takes effect without a restart."
+    } else {
+        "A change needs a restart."
+    };
     // On its own line, because a wrapped command cannot be copied.
-    let change = online_name(setting).map_or("A change needs a restart.".to_string(), |live| {
+    let change = online_name(setting).map_or(in_file.to_string(), |live| {
         let other = if live.ends_with(name) { "" } else { " (its other name)" };
         format!("`skerry ctl config set {live} VALUE`{other} changes it while the cluster runs.")
     });
@@ -147,7 +165,7 @@ does not exist is refused by name, and so is a value that contradicts another. S
 unit: `B`, `KiB`, `MiB`, `GiB`, `TiB`; 0 needs none. Addresses may begin with `http://`.
 
 A key marked *online* can be [changed while the cluster runs](#changed-while-the-cluster-runs).
-The others need a restart.
+One marked *reload* takes effect when the file changes. The others need a restart.
 
 A name begins with its subject, and its unit follows: `-ms`, `-seconds`, `-ticks`, `-percent`, `-mib` or
 `-bytes-per-second`; a `-size` has the unit in its value. A limit then ends in `-max` or `-min`. Settings that are taken

@@ -40,9 +40,9 @@ async fn search(txn: &TxnStore, scopes: &Scopes) -> Result<Option<OldLock>> {
 
     let keyspace = keyspace_of(&lock.key).filter(|_| txn.keys().version == ApiVersion::V2);
     let mut tenants = Vec::from_iter(keyspace.map(|id| tenant::of_keyspace(id.get())));
-    for (name, ranges) in scopes.iter() {
-        if ranges.iter().any(|range| range.contains(&lock.key)) {
-            tenants.push(tenant::of_client(name));
+    for (name, scope) in scopes.current() {
+        if scope.has_key(&lock.key) {
+            tenants.push(tenant::of_client(&name));
         }
     }
     Ok(Some(OldLock {

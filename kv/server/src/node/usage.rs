@@ -62,14 +62,18 @@ impl Meter {
         Meter { engine, version, scopes, measurements: BTreeMap::new() }
     }
 
-    /// Runs until the future is dropped, unless the cluster can have no tenants.
+    /// Runs until the future is dropped.
     pub(super) async fn run(
         mut self,
         storage: Arc<dyn Storage>,
         quotas: Arc<Quotas>,
         logger: Logger,
     ) {
-        while self.version == ApiVersion::V2 || self.scopes.count() > 0 {
+        // With API version 1 there is nothing to measure until the first limited client is configured.
+        while self.version == ApiVersion::V1 && self.scopes.count() == 0 {
+            tokio::time::sleep(INTERVAL).await;
+        }
+        loop {
             let (began, regions) = (SystemClock.monotonic(), storage.regions());
             let tenants = self.tenants(&regions);
             self.measurements.retain(|name, _| tenants.contains_key(name));
@@ -107,8 +111,9 @@ impl Meter {
     fn tenants(&self, regions: &[Arc<Region>]) -> BTreeMap<String, Ranges> {
         let clients = self
             .scopes
-            .iter()
-            .map(|(name, bounds)| (tenant::of_client(name), self.ranges(&bounds)));
+            .current()
+            .into_iter()
+            .map(|(name, scope)| (tenant::of_client(&name), self.ranges(&scope.ranges())));
         let regions = regions.iter().filter(|_| self.version == ApiVersion::V2);
         let ids =
             regions.filter_map(|region| keyspace_of(&decode_bytes(&region.start_key).ok()?.0));

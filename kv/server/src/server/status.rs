@@ -49,6 +49,16 @@ pub(crate) struct Pages {
     pub allowed_hosts: Vec<String>,
 }
 
+impl Pages {
+    /// Returns the configuration with the roles that were last reloaded.
+    fn effective_config(&self) -> Config {
+        let mut config = self.config.borrow().clone();
+        config.security =
+            config.security.with_roles_of(Arc::unwrap_or_clone(self.security.current_config()));
+        config
+    }
+}
+
 /// Returns the effective configuration, plus the TiKV keys that clients and a real PD read: the split settings, the
 /// engine type and TTL support.
 pub(crate) fn config_page(config: &Config) -> Value {
@@ -112,11 +122,11 @@ async fn status(State(pages): State<Pages>) -> Json<Value> {
 }
 
 async fn config(State(pages): State<Pages>) -> Json<Value> {
-    Json(config_page(&pages.config.borrow()))
+    Json(config_page(&pages.effective_config()))
 }
 
 async fn diagnostics(State(pages): State<Pages>) -> Json<Diagnostics> {
-    let config = config_page(&pages.config.borrow());
+    let config = config_page(&pages.effective_config());
     Json(Diagnostics::with(config))
 }
 

@@ -45,7 +45,6 @@
 //! over only to wait for the scheduler: to renew the safe point's lease, or to refresh `max_ts`.
 
 use std::borrow::Cow;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -56,6 +55,7 @@ use skerry_proto::kvrpcpb::MvccInfo;
 use skerry_proto::types::{StoreId, Term, Ts};
 use skerry_raftstore::engine::WriteBatch;
 use skerry_raftstore::store::stored::StoredReplicas;
+use skerry_security::Scopes;
 
 use super::contention::Contention;
 use super::error::{Error, Result};
@@ -110,7 +110,7 @@ pub struct TxnStore {
     pub(super) status_client: OnceLock<Arc<dyn TxnStatusClient>>,
     /// A resolver holds one of these while it decides an async commit.
     pub(super) async_commits: [futures_util::lock::Mutex<()>; super::resolver::ASYNC_COMMITS_MAX],
-    has_limited_clients: AtomicBool,
+    limited_clients: OnceLock<Scopes>,
     pub(super) reads: Arc<ReadPool>,
 }
 
@@ -165,7 +165,7 @@ impl TxnStore {
             resolved: None,
             status_client: OnceLock::new(),
             async_commits: Default::default(),
-            has_limited_clients: AtomicBool::new(false),
+            limited_clients: OnceLock::new(),
             reads,
         }
     }

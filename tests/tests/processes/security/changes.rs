@@ -128,8 +128,9 @@ async fn fifty_rotations_and_a_new_authority_fail_no_call() {
         install(here.cert(holder), &[there.cert(holder)]);
     }
     until_shown(500).await;
-    let renewed = next.dialer("client").expiries_s().map(|(own, _)| own);
-    let has_renewed = async || (client.expiries_s().map(|(own, _)| own) == renewed).then_some(());
+    let renewed = next.dialer("client").validity().map(|validity| validity.own);
+    let has_renewed =
+        async || (client.validity().map(|validity| validity.own) == renewed).then_some(());
     until_async("the client has its new certificate", has_renewed).await;
     load.wait_for_writes(1);
     let outdated = certs.dialer("admin");

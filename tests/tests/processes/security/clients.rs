@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use skerry_kv::embedded::Db;
+use skerry_security::authority::{ADMIN, DAY_S, Subject};
 use skerry_tests::process::{Process, binary};
 use skerry_tests::{go, not_tested, python};
 use tikv_client::{Config, RawClient, TransactionClient};
@@ -52,7 +53,11 @@ fn the_lines_of_a_playground_work_and_a_missing_flag_is_explained() {
         "{health}"
     );
     shell(&format!("{program} bench put get --operations 100 --keys 100"));
-    shell(&format!("{program} cert create --days 3 --dir {certs}"));
+
+    // Three days are little only at the end of a long lifetime.
+    let mut aged = Subject::client(ADMIN.name, 3);
+    aged.valid_s.start -= 362 * DAY_S;
+    Authority::open(&folder).unwrap().issue(ADMIN.file, &aged).unwrap();
     assert!(shell(&format!("{program} ctl health")).starts_with("healthy; the certificate of"));
     for words in ["store list", "health", "tso", "raw get k"] {
         let plain = skerry_tests::process::ctl(scheduler, words);

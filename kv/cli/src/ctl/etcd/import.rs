@@ -44,13 +44,13 @@ pub(crate) struct Arguments {
     /// One member of the etcd, such as https://10.0.0.1:2379
     source: String,
     /// For TLS: the authority of the source, as for etcdctl
-    #[arg(long, value_name = "FILE", requires = "cert")]
+    #[arg(long, value_name = "FILE")]
     cacert: Option<PathBuf>,
     /// A client certificate for the source
     #[arg(long, value_name = "FILE", requires = "key")]
     cert: Option<PathBuf>,
     /// Its key
-    #[arg(long, value_name = "FILE", requires = "cacert")]
+    #[arg(long, value_name = "FILE", requires_all = ["cacert", "cert"])]
     key: Option<PathBuf>,
     /// A user of the source that may read all keys
     #[arg(long, value_name = "NAME:PASSWORD", env = "ETCDCTL_USER", hide_env_values = true)]
@@ -112,6 +112,7 @@ impl Source {
     async fn connect(Arguments { source, cacert, cert, key, user }: Arguments) -> Result<Source> {
         let dialer = match (cacert, cert, key) {
             (Some(ca), Some(cert), Some(key)) => Dialer::with_files(ca, cert, key)?,
+            (Some(ca), _, _) => Dialer::with_authority(ca)?,
             _ if source.starts_with("https:") => {
                 return Err(Error("a source with TLS needs --cacert, --cert and --key".into()));
             }

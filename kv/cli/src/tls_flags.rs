@@ -1,0 +1,167 @@
+//! The flags `--cacert`, `--cert` and `--key`, for servers and for every command that connects to a cluster.
+
+use std::path::{Path, PathBuf};
+
+use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
+use skerry_security::authority::{CLIENT, Folder};
+use skerry_security::{Dialer, SecurityConfig};
+
+use crate::error::{Error, Result};
+use crate::ready_file::quoted;
+
+// The fields are not named after their flags, because many commands have an argument with the id `key`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
+#[group(skip)]
+pub(crate) struct TlsFiles {
+    /// Use TLS, and trust the authorities in this PEM file
+    #[arg(long = "cacert", value_name = "FILE")]
+    tls_ca: Option<PathBuf>,
+    /// The certificate for TLS, followed by any intermediate ones
+    #[arg(long = "cert", value_name = "FILE")]
+    tls_cert: Option<PathBuf>,
+    /// The key of that certificate, without a password
+    #[arg(long = "key", value_name = "FILE")]
+    tls_key: Option<PathBuf>,
+}
+
+impl TlsFiles {
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == TlsFiles::default()
+    }
+
+    /// Overrides the paths for which a flag was given. Fails unless all three paths are then set.
+    pub(crate) fn complete(&self, config: &mut SecurityConfig) -> Result<()> {
+        for (name, flag, setting) in [
+            ("--cacert", &self.tls_ca, &mut config.ca_path),
+            ("--cert", &self.tls_cert, &mut config.cert_path),
+            ("--key", &self.tls_key, &mut config.key_path),
+        ] {
+            if let Some(path) = flag {
+                *setting = path.display().to_string();
+            }
+            if setting.is_empty() {
+                return Err(Error(format!(
+                    "{name} is missing; TLS needs --cacert, --cert and --key, or a folder in --certs"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a client's dialer. The flags override the files of `folder`. With neither, the dialer has no TLS.
+    pub(crate) fn dialer(&self, folder: Option<&Path>) -> Result<Dialer> {
+        let mut config = SecurityConfig::default();
+        match folder.map(Folder::at) {
+            None if self.is_empty() => return Ok(Dialer::default()),
+            None => {}
+            Some(folder) if self.tls_key.is_some() => config.use_folder(&folder, CLIENT.file),
+            Some(folder) => config.use_client_folder(&folder)?,
+        }
+        self.complete(&mut config)?;
+
+        let dialer = Dialer::of(&config)?;
+        dialer.check_certificate()?;
+        Ok(dialer)
+    }
+
+    /// Returns these flags and `--certs` for a command that is pasted in any directory. Each begins with a space.
+    pub(crate) fn to_command_line(&self, folder: Option<&Path>) -> Result<String> {
+        let mut line = String::new();
+        for (flag, path) in [
+            ("--certs", folder),
+            ("--cacert", self.tls_ca.as_deref()),
+            ("--cert", self.tls_cert.as_deref()),
+            ("--key", self.tls_key.as_deref()),
+        ] {
+            if let Some(path) = path {
+                line +=
+                    &format!(" {flag} {}", quoted(&std::path::absolute(path)?.to_string_lossy()));
+            }
+        }
+        Ok(line)
+    }
+}
+
+// The same flags for the cluster that an import reads from.
+#[derive(Debug, Args)]
+pub(crate) struct SourceTls {
+    /// Use TLS for the source, with a folder like that of --certs
+    #[arg(long, value_name = "DIR")]
+    source_certs: Option<PathBuf>,
+    /// Like --cacert, for the source
+    #[arg(long, value_name = "FILE", requires = "source_cert")]
+    source_cacert: Option<PathBuf>,
+    /// Like --cert, for the source
+    #[arg(long, value_name = "FILE", requires = "source_key")]
+    source_cert: Option<PathBuf>,
+    /// Like --key, for the source
+    #[arg(long, value_name = "FILE", requires = "source_cacert")]
+    source_key: Option<PathBuf>,
+}
+
+impl SourceTls {
+    pub(crate) fn dialer(self) -> Result<Dialer> {
+        let files = TlsFiles {
+            tls_ca: self.source_cacert,
+            tls_cert: self.source_cert,
+            tls_key: self.source_key,
+        };
+        files.dialer(self.source_certs.as_deref())
+    }
+}
+
+/// The arguments of a command that takes [`TlsFiles`] before or after any of its subcommands.
+///
+/// clap's global flags cannot do this, because some subcommands have their own `--key`: a split key, or the key for the
+/// source of an import. After such a subcommand none of the three flags is added, so that none is misunderstood.
+#[derive(Debug)]
+pub(crate) struct WithTlsFiles<T> {
+    pub(crate) arguments: T,
+    pub(crate) files: TlsFiles,
+}
+
+impl<T: Args> Args for WithTlsFiles<T> {
+    fn augment_args(command: Command) -> Command {
+        let template = TlsFiles::augment_args(Command::new("tls"));
+        let flags = template.get_arguments().map(|flag| flag.clone().help_heading("TLS"));
+        add_recursively(T::augment_args(command), &Vec::from_iter(flags))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+fn add_recursively(command: Command, flags: &[Arg]) -> Command {
+    let has_conflict = command
+        .get_arguments()
+        .any(|own| flags.iter().any(|flag| flag.get_long() == own.get_long()));
+    let command = if has_conflict { command } else { command.args(flags) };
+    command.mut_subcommands(|subcommand| add_recursively(subcommand, flags))
+}
+
+impl<T: FromArgMatches> FromArgMatches for WithTlsFiles<T> {
+    fn from_arg_matches(matches: &ArgMatches) -> std::result::Result<Self, clap::Error> {
+        let last_value = |id| {
+            let levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
+            levels
+                .filter_map(|level| level.try_get_one::<PathBuf>(id).ok().flatten())
+                .last()
+                .cloned()
+        };
+        let files = TlsFiles {
+            tls_ca: last_value("tls_ca"),
+            tls_cert: last_value("tls_cert"),
+            tls_key: last_value("tls_key"),
+        };
+        Ok(WithTlsFiles { arguments: T::from_arg_matches(matches)?, files })
+    }
+
+    fn update_from_arg_matches(
+        &mut self,
+        matches: &ArgMatches,
+    ) -> std::result::Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}

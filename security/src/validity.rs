@@ -1,0 +1,83 @@
+//! Decides when the end of a certificate needs attention. The scheduler's verdict and `skerry ctl health` share this
+//! rule.
+//!
+//! Automatic issuers usually renew after half or two thirds of a lifetime that may be only an hour. So the limits are
+//! shares of the lifetime, capped for certificates that last for years.
+
+pub const DAY_S: u64 = 24 * HOUR_S;
+const HOUR_S: u64 = 60 * 60;
+
+/// A renewal is overdue in the last fifth of the lifetime, but for at most 30 days.
+const OVERDUE_DIVISOR: u64 = 5;
+const OVERDUE_S_MAX: u64 = 30 * DAY_S;
+/// It is critical in the last twentieth, but for at most a day.
+const CRITICAL_DIVISOR: u64 = 20;
+const CRITICAL_S_MAX: u64 = DAY_S;
+
+/// The period in which a certificate is valid.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Validity {
+    /// The end, in seconds since 1970.
+    pub expiry_s: u64,
+    /// The length of the whole period. 0 if it is unknown, as in the reports of release 0.1.0.
+    pub lifetime_s: u64,
+}
+
+/// How urgently a certificate must be renewed. The most urgent sorts first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Renewal {
+    /// The certificate has expired, or is about to.
+    Critical,
+    Overdue,
+    NotDue,
+}
+
+/// The validity of the chain that a process presents to its peers.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ChainValidity {
+    pub own: Validity,
+    /// The most urgent of the authorities that have signed it, directly or not. The default if none is known.
+    pub authority: Validity,
+}
+
+impl Validity {
+    pub fn seconds_left(self, now_s: u64) -> u64 {
+        self.expiry_s.saturating_sub(now_s)
+    }
+
+    /// Judges the time left. With an unknown lifetime, only an expired certificate is critical.
+    pub fn renewal(self, now_s: u64) -> Renewal {
+        let critical_s = (self.lifetime_s / CRITICAL_DIVISOR).min(CRITICAL_S_MAX);
+        let overdue_s = match self.lifetime_s {
+            0 => OVERDUE_S_MAX,
+            lifetime_s => (lifetime_s / OVERDUE_DIVISOR).min(OVERDUE_S_MAX),
+        };
+
+        let left_s = self.seconds_left(now_s);
+        if left_s <= critical_s {
+            Renewal::Critical
+        } else if left_s < overdue_s {
+            Renewal::Overdue
+        } else {
+            Renewal::NotDue
+        }
+    }
+
+    /// Returns a sort key that puts the most urgent certificate first.
+    pub fn urgency(self, now_s: u64) -> (Renewal, u64) {
+        (self.renewal(now_s), self.expiry_s)
+    }
+}
+
+/// Returns text such as "5 hours left", or "expired".
+pub fn describe_time_left(seconds: u64) -> String {
+    if seconds == 0 {
+        return "expired".to_string();
+    }
+    for (unit_s, unit) in [(DAY_S, "days"), (HOUR_S, "hours"), (60, "minutes")] {
+        if seconds >= 2 * unit_s {
+            return format!("{} {unit} left", seconds / unit_s);
+        }
+    }
+    "less than 2 minutes left".to_string()
+}
