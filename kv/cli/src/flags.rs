@@ -11,7 +11,9 @@ use skerry_server::config::address::{is_address, of_scheduler};
 use skerry_server::config::load::{self, Loaded};
 use skerry_server::config::{Config, ServerConfig, StorageConfig};
 use skerry_server::logging::LogLevel;
+use skerry_server::node::data_dir::{DataDir, Layout, Process};
 use skerry_server::node::limits;
+use slog::Logger;
 
 use crate::error::{Error, Result};
 use crate::tls_flags::TlsFiles;
@@ -189,9 +191,17 @@ pub(crate) fn set<T>(setting: &mut T, flag: Option<T>) {
     }
 }
 
-/// Returns a process's default data directory, below the shared `storage.data-dir`.
-pub(crate) fn data_directory(storage: &StorageConfig, name: &str) -> PathBuf {
-    Path::new(&storage.data_dir).join(name)
+/// Finds the data of a process in the directory that `flag` names, or else `storage.data-dir`.
+pub(crate) fn locate_data(
+    flag: Option<&Path>,
+    storage: &StorageConfig,
+    process: Process,
+    logger: &Logger,
+) -> DataDir {
+    match flag {
+        Some(root) => DataDir::locate(root, process, Layout::Direct, logger),
+        None => DataDir::locate(Path::new(&storage.data_dir), process, Layout::Shared, logger),
+    }
 }
 
 #[cfg(test)]

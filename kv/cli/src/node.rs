@@ -6,12 +6,13 @@
 
 use std::io::ErrorKind;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use clap::Args;
 use skerry_server::config::Config;
 use skerry_server::config::address::{from_here, host_of, port_of};
 use skerry_server::config::load::Loaded;
+use skerry_server::node::data_dir::{Process, SCHEDULER, STORE};
 use skerry_server::node::{Listeners, PortFlags, member, scheduler};
 use skerry_storage::storage::ApiVersion;
 use tokio::net::TcpListener;
@@ -19,7 +20,7 @@ use tokio::task::block_in_place;
 
 use crate::error::{Error, Result};
 use crate::etcd_port::{EtcdFlags, etcdctl_line, in_ready_line};
-use crate::flags::{Common, LabelFlag, checked, data_directory, schedulers, set, wanted_version};
+use crate::flags::{Common, LabelFlag, checked, locate_data, schedulers, set, wanted_version};
 use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, say, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
@@ -55,7 +56,7 @@ pub(super) struct Arguments {
     name: Option<String>,
     #[command(flatten)]
     labels: LabelFlag,
-    /// Keep data here; default `node-PORT` below `storage.data-dir`
+    /// Keep data here, in place of `storage.data-dir`; default `./data`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// 1 or 2; fixed when the cluster is made
@@ -77,8 +78,12 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     serve(&loaded.config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
         let (mut config, listener) = bind(&arguments, loaded).await?;
-        let name = format!("node-{}", port_of(&config.scheduler.addr));
-        let data = arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, &name));
+        let process = Process::Node { port: port_of(&config.scheduler.addr) };
+        let data_dir =
+            locate_data(arguments.data_dir.as_deref(), &config.storage, process, &logger);
+        data_dir.check_start(&config.scheduler.join, config.scheduler.advertised())?;
+        let data = data_dir.path();
+
         let security = security::open(
             &config,
             arguments.common.config.as_deref(),
@@ -89,7 +94,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let ports = Listeners::bind(&mut config.clone(), PORT_FLAGS, &security).await?;
         check_ports(
             [&listener].into_iter().chain(ports.all()),
-            &data.join("scheduler"),
+            &data.join(SCHEDULER),
             &config,
             &logger,
         )?;
@@ -100,40 +105,53 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             member::Opened::open(
                 &config.scheduler,
                 config.http_budget(),
-                &data.join("scheduler"),
+                &data.join(SCHEDULER),
                 &security,
                 logger.clone(),
             )
         })?;
-        let beside = Beside::start([(opened, listener)]);
+        let beside = Beside::start([(opened.guarding(&data_dir), listener)]);
         let served = async {
             let ports = (Listeners::bind(&mut config, PORT_FLAGS, &security).await?, PORT_FLAGS);
-            let directory = data.join("store");
+            let directory = data.join(STORE);
             let start = lifecycle.start_store(&mut config, wanted, &directory, ports, &mut signals);
             let Some(node) = start.await? else { return Ok(()) };
-            let (scheduler, store) =
-                (config.scheduler.advertised().to_string(), config.server.advertised().to_string());
-            let (id, status) = (node.store_id(), config.server.advertised_status());
-            let line = format!(
-                "Ready: scheduler {scheduler}, store {id} at {store}, status {}://{status}{}\n{}",
-                scheme(&config),
-                in_ready_line(&config),
-                etcdctl_line(&config, arguments.common.security.folder().as_ref()),
-            );
-            ready_file.write(&ReadyInfo {
-                scheduler,
-                stores: vec![store],
-                status: vec![status],
-                etcd: Vec::from_iter(config.server.advertised_etcd()),
-                data,
-            })?;
-            say(&line);
+            announce(&config, node.store_id(), data, &arguments.common, &ready_file)?;
             lifecycle.serve(node, &config, &mut signals).await
         };
         let result = served.await;
         signals.or_force_exit(beside.stop(true)).await;
         result
     })
+}
+
+/// Writes the ready file, and prints the `Ready:` line.
+fn announce(
+    config: &Config,
+    store_id: u64,
+    data: &Path,
+    flags: &Common,
+    ready_file: &ReadyFile,
+) -> Result<()> {
+    let scheduler = config.scheduler.advertised().to_string();
+    let store = config.server.advertised().to_string();
+    let status = config.server.advertised_status();
+    let line = format!(
+        "Ready: scheduler {scheduler}, store {store_id} at {store}, status {}://{status}{}\n{}",
+        scheme(config),
+        in_ready_line(config),
+        etcdctl_line(config, flags.security.folder().as_ref()),
+    );
+
+    ready_file.write(&ReadyInfo {
+        scheduler,
+        stores: vec![store],
+        status: vec![status],
+        etcd: Vec::from_iter(config.server.advertised_etcd()),
+        data: data.to_path_buf(),
+    })?;
+    say(&line);
+    Ok(())
 }
 
 /// Binds the scheduler's port, and derives the other addresses from it.

@@ -14,7 +14,7 @@ use skerry_security::authority::Folder;
 use skerry_server::config::address::from_here;
 use skerry_server::node::opened::Opened;
 use skerry_server::node::together::{self, Member, StartOptions};
-use skerry_server::node::{Link, Listeners, Node, PortFlags, member, scheduler};
+use skerry_server::node::{Link, Listeners, Node, PortFlags, data_dir, member, scheduler};
 use slog::Logger;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -89,6 +89,9 @@ struct Place {
 async fn play(mut plan: Plan, place: &Place, logger: Logger) -> Result<()> {
     let mut signals = StopSignals::catch()?;
     signals.temporary = place.is_ephemeral.then(|| place.data.clone());
+    if !place.is_ephemeral {
+        data_dir::check_whole_cluster(&place.data, &logger)?;
+    }
     let security = security::open(
         plan.first(),
         place.config_file.as_deref(),

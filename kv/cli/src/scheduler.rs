@@ -6,14 +6,15 @@ use clap::Args;
 use futures_util::FutureExt;
 use skerry_admin::service::BackupService;
 use skerry_base::time::fatal;
+use skerry_server::node::data_dir::Process;
 use skerry_server::node::member::{self, Opened};
 use skerry_server::node::scheduler::bind;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
+use tokio::task::{JoinSet, block_in_place};
 
 use crate::error::Result;
-use crate::flags::{Common, checked, data_directory, set};
+use crate::flags::{Common, checked, locate_data, set};
 use crate::process::{StopSignals, say, serve};
 use crate::ready_file::{ReadyFile, ReadyInfo};
 use crate::recover;
@@ -29,7 +30,7 @@ pub(super) struct Arguments {
     /// The address given to clients and stores, if it differs from --addr
     #[arg(long, value_name = "HOST:PORT")]
     advertise_addr: Option<String>,
-    /// Keep data here; default `scheduler` below `storage.data-dir`
+    /// Keep data here, in place of `storage.data-dir`; default `./data`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Other schedulers, to join or to found a cluster with; may include this one
@@ -68,12 +69,18 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     set(&mut config.scheduler.name, arguments.name);
     let mut config = checked(config)?;
     let ready_file = ReadyFile::at(arguments.ready_file)?;
-    let directory =
-        arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, "scheduler"));
-    if arguments.lost_majority {
-        return go_on_alone(&directory, arguments.yes);
-    }
     serve(&config.clone(), async |logger| {
+        let data_dir = locate_data(
+            arguments.data_dir.as_deref(),
+            &config.storage,
+            Process::Scheduler,
+            &logger,
+        );
+        let directory = data_dir.path().to_path_buf();
+        if arguments.lost_majority {
+            return block_in_place(|| go_on_alone(&directory, arguments.yes));
+        }
+
         let mut signals = StopSignals::catch()?;
         let listener = bind(&mut config.scheduler, "--addr").await?;
         let security = security::open(
@@ -83,13 +90,16 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
             &logger,
         )?;
         check_ports([&listener], &directory, &config, &logger)?;
-        if !arguments.recover.is_empty() {
+        if arguments.recover.is_empty() {
+            data_dir.check_start(&config.scheduler.join, config.scheduler.advertised())?;
+        } else {
             let lost = arguments.lost.iter().copied().collect();
             let witnesses = recover::ask(&arguments.recover).await?;
             member::recover::from_stores(&witnesses, &lost, &config.scheduler, &directory)?;
         }
         let opened =
-            Opened::open(&config.scheduler, config.http_budget(), &directory, &security, logger)?;
+            Opened::open(&config.scheduler, config.http_budget(), &directory, &security, logger)?
+                .guarding(&data_dir);
         let reserve = opened.keep_reserve(&config.storage);
         let scheduler = config.scheduler.advertised().to_string();
         let ready = format!("Ready: scheduler {scheduler}\n");

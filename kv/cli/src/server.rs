@@ -4,13 +4,14 @@ use std::path::PathBuf;
 
 use clap::Args;
 use skerry_server::config::address::{host_of, is_address, plain, port_of};
+use skerry_server::node::data_dir::Process;
 use skerry_server::node::{Listeners, PortFlags};
 use skerry_storage::storage::ApiVersion;
 
 use crate::error::Result;
 use crate::etcd_port::{EtcdFlags, in_ready_line};
 use crate::flags::{
-    Common, LabelFlag, SCHEDULER_VARIABLE, checked, data_directory, set, wanted_version,
+    Common, LabelFlag, SCHEDULER_VARIABLE, checked, locate_data, set, wanted_version,
 };
 use crate::lifecycle::{Lifecycle, LifecycleFlags};
 use crate::process::{StopSignals, say, serve};
@@ -40,7 +41,7 @@ pub(super) struct Arguments {
     scheduler_addr: Option<String>,
     #[command(flatten)]
     labels: LabelFlag,
-    /// Keep data here; default `store-1` below `storage.data-dir`
+    /// Keep data here, in place of `storage.data-dir`; default `./data`
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// 1 or 2; fixed when the store is made
@@ -70,10 +71,11 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
     let mut config = checked(config)?;
     let ready_file = ReadyFile::at(arguments.ready_file)?;
     let wanted = wanted.and_then(ApiVersion::from_number);
-    let directory =
-        arguments.data_dir.unwrap_or_else(|| data_directory(&config.storage, "store-1"));
     serve(&config.clone(), async |logger| {
         let mut signals = StopSignals::catch()?;
+        let data_dir =
+            locate_data(arguments.data_dir.as_deref(), &config.storage, Process::Store, &logger);
+        let directory = data_dir.path().to_path_buf();
         let flags = PortFlags { store: "--addr", status: "--status-addr" };
         let security = security::open(
             &config,
@@ -84,6 +86,14 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let ports = Listeners::bind(&mut config, flags, &security).await?;
         check_ports(ports.all(), &directory, &config, &logger)?;
         let lifecycle = Lifecycle::begin(arguments.lifecycle, None, &logger).await?;
+
+        let schedulers = config.server.schedulers();
+        tokio::select! {
+            biased;
+            checked = data_dir.check_store(&schedulers, security.dialer(), &logger) => checked?,
+            () = signals.next() => return Ok(()),
+        }
+
         let start =
             lifecycle.start_store(&mut config, wanted, &directory, (ports, flags), &mut signals);
         let Some(node) = start.await? else { return Ok(()) };

@@ -32,7 +32,7 @@ use skerry_server::config::address::from_here;
 use skerry_server::node::in_process::{InProcess, Stores};
 use skerry_server::node::scheduler;
 use skerry_server::node::together::{self, Member, StartOptions};
-use skerry_server::node::{Link, Listeners, Node, PortFlags};
+use skerry_server::node::{Link, Listeners, Node, PortFlags, data_dir};
 use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
 use slog::Logger;
@@ -126,6 +126,7 @@ impl Fleet {
 impl Plan {
     pub(super) fn of(settings: &Settings, logger: Logger) -> Result<Plan> {
         refuse_other_count(&settings.path, settings.servers)?;
+        data_dir::check_whole_cluster(&settings.path, &logger).map_err(from_server_error)?;
         let Settings { servers, address, port, path, .. } = settings;
         let scheduler = settings.scheduler();
         let at = |offset: u16| match port {

@@ -38,9 +38,11 @@ use super::log::LogEngine;
 use crate::config::{RaftEngineConfig, RocksConfig};
 use crate::engine::format;
 use crate::{Error, Result};
+pub use inspect::{Contents, inspect, is_locked};
 pub use manifest::Manifest;
 pub use owner::owner_of;
 
+mod inspect;
 mod manifest;
 mod migrate;
 mod owner;

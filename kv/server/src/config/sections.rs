@@ -205,8 +205,8 @@ impl ServerConfig {
 skerry_base::section! {
     /// Where data is kept and what clients may store.
     pub struct StorageConfig in "storage" {
-        /// The directory under which a scheduler keeps its data in `scheduler` and a store in `store-1`. Flag:
-        /// `--data-dir`, which for `skerry server` and `skerry scheduler` names that inner directory itself.
+        /// The directory for all data. Flag: `--data-dir`; both find the same existing data. Several processes may
+        /// share this setting, so a new one creates a subdirectory: `node-PORT`, `scheduler` or `store-1`.
         data_dir: String = "./data".to_string(),
         /// 1 (keys as clients send them) or 2 (keys begin with a keyspace). Fixed when the store is made: another value
         /// is refused later. Flag: `--api-version`.

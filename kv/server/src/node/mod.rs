@@ -62,6 +62,7 @@ use crate::tasks::scrub::Scrubber;
 
 pub(crate) mod claim;
 pub(crate) mod corruption;
+pub mod data_dir;
 mod disk;
 mod fence_file;
 mod generation;

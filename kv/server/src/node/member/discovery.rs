@@ -132,6 +132,12 @@ impl Member {
         Some(timeout(HELLO_TIMEOUT, client.hello(hello)).await.ok()?.ok()?.into_inner())
     }
 
+    /// Returns the response of each other known address, if it has one.
+    pub(super) async fn probe_others(&self) -> Vec<Option<HelloMessage>> {
+        let addresses = self.other_addresses();
+        join_all(addresses.iter().map(|address| self.probe(address))).await
+    }
+
     fn other_addresses(&self) -> Vec<String> {
         self.peers()
             .known
@@ -234,7 +240,8 @@ impl Member {
         let Some((own, other)) = self.peers().identity.zip(answer.identity) else {
             return Ok(None);
         };
-        if other.cluster_id != own.cluster_id {
+        // A process with the cluster id 0 has no cluster yet.
+        if other.cluster_id != own.cluster_id && other.cluster_id != 0 {
             return Ok(Some(
                 "another scheduler belongs to a different cluster; check --join, or move its data directory aside \
                  to let it join",

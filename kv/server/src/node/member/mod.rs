@@ -3,6 +3,7 @@
 //! A process goes through these stages, starting where its disk says:
 //!
 //! 1. **Empty.** It probes the addresses of `scheduler.join` until it may found a cluster (2) or has joined one (3).
+//!    Beside old data, it only joins the cluster of that data.
 //! 2. **Single.** It serves from its own engine, without raft. The first request to join makes it a group of one.
 //! 3. **Member.** It runs its `replica` of the rows. Whenever raft makes it the leader, it opens a leader state.
 //!
@@ -24,8 +25,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use skerry_base::config::ByteSize;
 use skerry_base::time::{SystemClock, entropy};
-use skerry_proto::memberpb::MemberIdentity;
 use skerry_proto::memberpb::members_server::MembersServer;
+use skerry_proto::memberpb::{HelloMessage, MemberIdentity};
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_raftstore::config::RocksConfig;
 use skerry_raftstore::engine::directory::{DataDirectory, Identity, Purpose};
@@ -47,6 +48,7 @@ use tonic::service::Routes;
 
 use self::discovery::Peers;
 use self::replica::{Replica, open_log};
+use super::data_dir::DataDir;
 use super::disk::{DiskMonitor, Limits};
 use super::report::{PROCESS, process_stats};
 use super::{VIEWS_TIMEOUT, shutdown_signal};
@@ -58,6 +60,9 @@ use crate::transport::receiver::divert_raft_connections;
 /// The pause between an empty process's rounds of discovery, and the number of rounds between two warnings.
 const FOUNDING_PAUSE: Duration = Duration::from_millis(50);
 const ROUNDS_PER_WARNING: u32 = 60;
+
+/// How long a scheduler that refuses to found a cluster still responds, so that the others reach the same conclusion.
+const REFUSAL_DELAY: Duration = Duration::from_secs(2);
 
 /// How long a stopping leader waits to see its successor.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_millis(500);
@@ -91,6 +96,8 @@ pub struct Member {
 
 /// What the disk says.
 enum Stage {
+    /// Empty, but another directory nearby holds the data of a stopped cluster.
+    BesideOldData(DataDir),
     Empty,
     Single(Arc<LeaderState>),
     Member(MemberIdentity),
@@ -141,6 +148,17 @@ impl Opened {
             None => member.open_single()?,
         };
         Ok(Opened(member, stage))
+    }
+
+    /// Keeps an empty scheduler from founding or joining a cluster that would leave old data in `data_dir` behind.
+    pub fn guarding(self, data_dir: &DataDir) -> Opened {
+        let Opened(member, stage) = self;
+        if !matches!(stage, Stage::Empty) || data_dir.check_cluster(None).is_ok() {
+            return Opened(member, stage);
+        }
+        // It must not appear empty to the others, or one whose disk is really empty would found a cluster.
+        member.peers().identity = Some(MemberIdentity::default());
+        Opened(member, Stage::BesideOldData(data_dir.clone()))
     }
 
     /// Returns a function that gives this member's leader state while it leads.
@@ -230,6 +248,10 @@ impl Member {
         let closed = || shutdown_signal(&self.has_served);
         loop {
             stage = match stage {
+                Stage::BesideOldData(data_dir) => tokio::select! {
+                    next = self.wait_for_old_cluster(&data_dir) => next?,
+                    () = closed() => return Ok(()),
+                },
                 Stage::Empty => tokio::select! {
                     next = self.found_or_join() => next?,
                     () = closed() => return Ok(()),
@@ -264,6 +286,39 @@ impl Member {
                 }
             };
         }
+    }
+
+    /// Waits until a leader responds, and fails unless it leads the cluster of the old data. Also fails once all other
+    /// schedulers turn out to have no cluster.
+    async fn wait_for_old_cluster(&self, data_dir: &DataDir) -> Result<Stage> {
+        let cluster_of = |hello: &HelloMessage| {
+            hello.identity.map(|identity| identity.cluster_id).filter(|id| *id != 0)
+        };
+        let mut round = 0;
+        let cluster_id = loop {
+            let hellos = self.probe_others().await;
+            if let Some(leader) = hellos.iter().flatten().find(|hello| hello.leads) {
+                break cluster_of(leader);
+            }
+            if hellos
+                .iter()
+                .all(|hello| hello.as_ref().is_some_and(|hello| cluster_of(hello).is_none()))
+            {
+                sleep(REFUSAL_DELAY).await;
+                break None;
+            }
+
+            round += 1;
+            if round % ROUNDS_PER_WARNING == 0 {
+                warn!(self.logger, "this scheduler has no data, but there is older data nearby; waiting to join its cluster";
+                    "directory" => %data_dir.path().display());
+            }
+            sleep(FOUNDING_PAUSE).await;
+        };
+
+        block_in_place(|| data_dir.check_cluster(cluster_id))?;
+        self.peers().identity = None;
+        Ok(Stage::Empty)
     }
 
     async fn found_or_join(&self) -> Result<Stage> {

@@ -1,0 +1,291 @@
+//! Finds the data of a process in its `data-dir`, and keeps it from starting an empty cluster beside old data.
+//!
+//! 1. A process keeps its data directly in that directory, or in a subdirectory, so that several can share it
+//!    ([`Layout`]). Existing data is found in either place, whether a flag or a file has named the directory.
+//! 2. A process without data looks for the data of others: below the directory, and around it. While there is any, it
+//!    may join the cluster of that data, but neither found a cluster nor join another ([`DataDir::check_cluster`]).
+//!    A cluster whose scheduler runs there has not been left behind, and does not count.
+//!
+//! **Invariant.** No cluster is founded above, below or in the place of the data of a stopped cluster. Checked by
+//! `no_start_founds_a_cluster_beside_old_data`.
+//!
+//! What it does not do: find data at an unrelated path, or on a volume that is not mounted.
+
+use std::collections::VecDeque;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use skerry_raftstore::engine::directory::{Contents, Kind, inspect, is_locked};
+use skerry_security::Dialer;
+use slog::{Logger, warn};
+
+use crate::config::address::port_of;
+use crate::error::{Error, Result};
+use crate::scheduler_client::{SchedulerClient, patiently};
+
+/// The subdirectories of a node.
+pub const SCHEDULER: &str = "scheduler";
+pub const STORE: &str = "store";
+const FIRST_STORE: &str = "store-1";
+const SECOND_SCHEDULER: &str = "scheduler-2";
+const NODE_PREFIX: &str = "node-";
+
+/// From `/var/lib`, this reaches `skerry/node-2379/store`.
+const SEARCH_DEPTH: usize = 3;
+/// Bounds the search if the directory is full of other things. The nearest directories come first.
+const SEARCHED_DIRECTORIES_MAX: usize = 10_000;
+
+/// The kind of process that needs a directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Process {
+    Store,
+    Scheduler,
+    /// A scheduler on this port, and a store.
+    Node {
+        port: u16,
+    },
+    /// A playground or an embedded database.
+    Cluster,
+}
+
+/// Where a process puts new data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layout {
+    /// In the directory itself, which was named for this one process.
+    Direct,
+    /// In a subdirectory, because other processes may read the same configuration file.
+    Shared,
+}
+
+impl Process {
+    fn path(self, root: &Path, layout: Layout) -> PathBuf {
+        match (layout, self) {
+            (Layout::Direct, _) | (_, Process::Cluster) => root.to_path_buf(),
+            (Layout::Shared, Process::Store) => root.join(FIRST_STORE),
+            (Layout::Shared, Process::Scheduler) => root.join(SCHEDULER),
+            (Layout::Shared, Process::Node { port }) => root.join(format!("{NODE_PREFIX}{port}")),
+        }
+    }
+
+    /// Whether the data in `path` was written by this kind of process. A lone `scheduler` subdirectory does not show
+    /// that of a node or a playground, because `skerry scheduler` writes one too.
+    fn recognizes(self, path: &Path) -> bool {
+        let holds = |path: &Path, wanted| {
+            inspect(path).is_some_and(|contents| contents.kind.is_none_or(|kind| kind == wanted))
+        };
+        match self {
+            Process::Store => holds(path, Kind::Store),
+            Process::Scheduler => holds(path, Kind::Scheduler),
+            Process::Node { .. } => holds(&path.join(STORE), Kind::Store),
+            Process::Cluster => holds(&path.join(FIRST_STORE), Kind::Store),
+        }
+    }
+}
+
+/// The directory of one process. See the module docs.
+#[derive(Clone, Debug)]
+pub struct DataDir {
+    /// The value of `data-dir`.
+    root: PathBuf,
+    path: PathBuf,
+    process: Process,
+    layout: Layout,
+}
+
+impl DataDir {
+    /// Finds the data of `process` in `root`. `layout` decides only if there is none, or some in both places.
+    pub fn locate(root: &Path, process: Process, layout: Layout, logger: &Logger) -> DataDir {
+        let other_layout = match layout {
+            Layout::Direct => Layout::Shared,
+            Layout::Shared => Layout::Direct,
+        };
+        let preferred = process.path(root, layout);
+        let other = process.path(root, other_layout);
+
+        let path = if other == preferred || !process.recognizes(&other) {
+            preferred
+        } else if process.recognizes(&preferred) {
+            // Release 0.1.0 could create both. An upgrade must go on with the data that was in use.
+            warn!(logger, "the data directory holds a second set of data, which this process does not use";
+                "used" => %preferred.display(), "unused" => %other.display());
+            preferred
+        } else {
+            other
+        };
+        DataDir { root: root.to_path_buf(), path, process, layout }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Makes the checks that need no other process, before any file is created. `join` lists the schedulers to join,
+    /// which may include the one at `own_address`.
+    pub fn check_start(&self, join: &[String], own_address: &str) -> Result<()> {
+        if let Some(store) = self.store_left_out(join) {
+            return Err(self.refusal(&store, "start an empty store"));
+        }
+        let founds_alone = join.iter().all(|address| address == own_address);
+        if founds_alone { self.check_cluster(None) } else { Ok(()) }
+    }
+
+    /// Checks the cluster that a store would join. Waits for the scheduler only if the store is new and near old data.
+    pub async fn check_store(
+        &self,
+        schedulers: &[String],
+        dialer: Dialer,
+        logger: &Logger,
+    ) -> Result<()> {
+        if self.check_cluster(None).is_ok() {
+            return Ok(());
+        }
+        let scheduler = SchedulerClient::with(schedulers, dialer)?;
+        let cluster_id = patiently(logger, || scheduler.cluster_id()).await?;
+        self.check_cluster(Some(cluster_id))
+    }
+
+    /// Fails if a process without data would leave old data behind by joining the cluster `joined`, or by founding one
+    /// if that is `None`.
+    pub fn check_cluster(&self, joined: Option<u64>) -> Result<()> {
+        if self.has_cluster() {
+            return Ok(());
+        }
+        let nearby = self.nearby_data();
+        if joined.is_some() && nearby.iter().any(|(_, contents)| contents.cluster_id == joined) {
+            return Ok(());
+        }
+
+        let running: Vec<u64> = nearby
+            .iter()
+            .filter(|(path, contents)| contents.kind == Some(Kind::Scheduler) && is_locked(path))
+            .filter_map(|(_, contents)| contents.cluster_id)
+            .collect();
+        let is_left_behind = |contents: &Contents| match contents.cluster_id {
+            Some(id) => !running.contains(&id),
+            // The remains of a broken directory must not keep its replacement from joining.
+            None => joined.is_none(),
+        };
+        match nearby.iter().find(|(_, contents)| is_left_behind(contents)) {
+            Some((old, _)) if joined.is_some() => Err(self.refusal(old, "join another cluster")),
+            Some((old, _)) => Err(self.refusal(old, "found an empty cluster")),
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the process's own data already decides its cluster.
+    fn has_cluster(&self) -> bool {
+        let is_used = |name| inspect(&self.path.join(name)).is_some();
+        match self.process {
+            Process::Store | Process::Scheduler => inspect(&self.path).is_some(),
+            Process::Node { .. } => is_used(SCHEDULER),
+            Process::Cluster => is_used(SCHEDULER) || is_used(SECOND_SCHEDULER),
+        }
+    }
+
+    /// Returns a stopped store that a new one would take the place of: that of another command in the same directory,
+    /// or that of a node whose port is no longer in `join`.
+    fn store_left_out(&self, join: &[String]) -> Option<PathBuf> {
+        if self.process.recognizes(&self.path) {
+            return None;
+        }
+        let candidates = match self.process {
+            Process::Store | Process::Scheduler => Vec::new(),
+            Process::Cluster => vec![self.path.join(STORE)],
+            // It replaces a lost store in a known cluster, unless the scheduler is that of a playground.
+            Process::Node { .. } if self.has_cluster() => vec![self.path.join(FIRST_STORE)],
+            Process::Node { .. } => {
+                let is_unlisted = |port| join.iter().all(|address| port_of(address) != port);
+                let nodes = subdirectories(&self.root).into_iter();
+                nodes
+                    .filter(|node| node_port(node).is_some_and(is_unlisted))
+                    .map(|node| node.join(STORE))
+                    .collect()
+            }
+        };
+        candidates.into_iter().find(|store| inspect(store).is_some() && !is_locked(store))
+    }
+
+    /// Returns the used data directories that `data-dir` may have been meant to name.
+    fn nearby_data(&self) -> Vec<(PathBuf, Contents)> {
+        let mut found = search(&self.root, SEARCH_DEPTH);
+
+        let root = fs::canonicalize(&self.root).or_else(|_| std::path::absolute(&self.root));
+        let root = root.unwrap_or_else(|_| self.root.clone());
+        for ancestor in root.ancestors().skip(1) {
+            found.extend(search(ancestor, 0));
+        }
+
+        // Siblings usually belong to other processes. They count only if this process would use them, given the parent.
+        let is_single = matches!(self.process, Process::Store | Process::Scheduler);
+        let layouts =
+            if is_single { vec![self.layout] } else { vec![Layout::Direct, Layout::Shared] };
+        for layout in layouts {
+            let in_parent = root.parent().map(|parent| self.process.path(parent, layout));
+            if let Some(path) = in_parent.filter(|path| self.process.recognizes(path)) {
+                for part in [path.join(SCHEDULER), path.join(STORE), path.join(FIRST_STORE), path] {
+                    found.extend(search(&part, 0));
+                }
+            }
+        }
+        found
+    }
+
+    fn refusal(&self, old: &Path, action: &str) -> Error {
+        let path = self.path.display();
+        let is_own_store = match self.process {
+            Process::Node { .. } => old == self.path.join(STORE),
+            Process::Cluster => old == self.path.join(FIRST_STORE),
+            Process::Store | Process::Scheduler => false,
+        };
+        let advice = if is_own_store {
+            format!(
+                "put {path}/{SCHEDULER} back, join a running scheduler of its cluster, or \
+                 rebuild one with `skerry scheduler --recover`"
+            )
+        } else {
+            "start it with the command, port and directory that it had, or name its directory with --data-dir".to_string()
+        };
+        Error::Startup(format!(
+            "{} holds data of an existing cluster, so this process will not {action} in {path}. To use that data, \
+             {advice}. To start without it, choose a separate directory, or move that data elsewhere",
+            old.display()
+        ))
+    }
+}
+
+/// Checks the directory of a playground or an embedded database, which joins no other process.
+pub fn check_whole_cluster(root: &Path, logger: &Logger) -> Result<()> {
+    DataDir::locate(root, Process::Cluster, Layout::Direct, logger).check_start(&[], "")
+}
+
+/// Returns the used data directories at `start`, and up to `depth` levels below it.
+fn search(start: &Path, depth: usize) -> Vec<(PathBuf, Contents)> {
+    let mut found = Vec::new();
+    let mut queue = VecDeque::from([(start.to_path_buf(), 0)]);
+    for _ in 0..SEARCHED_DIRECTORIES_MAX {
+        let Some((path, level)) = queue.pop_front() else { break };
+        if level < depth && queue.len() < SEARCHED_DIRECTORIES_MAX {
+            queue.extend(subdirectories(&path).into_iter().map(|child| (child, level + 1)));
+        }
+        if let Some(contents) = inspect(&path) {
+            found.push((path, contents));
+        }
+    }
+    found
+}
+
+/// Follows links, and skips directories that cannot be read, such as `lost+found`.
+fn subdirectories(path: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(path).into_iter().flatten().flatten();
+    let mut paths: Vec<PathBuf> =
+        entries.map(|entry| entry.path()).filter(|path| path.is_dir()).collect();
+    paths.sort();
+    paths
+}
+
+fn node_port(path: &Path) -> Option<u16> {
+    path.file_name()?.to_str()?.strip_prefix(NODE_PREFIX)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests;

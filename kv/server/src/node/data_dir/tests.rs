@@ -1,0 +1,149 @@
+//! Every command on the directories that the others leave. `tests/tests/processes/data_dir.rs` has real processes.
+
+use skerry_raftstore::config::RaftEngineConfig;
+use skerry_raftstore::engine::directory::{DataDirectory, Identity, MANIFEST, Purpose};
+
+use super::Layout::{Direct, Shared};
+use super::*;
+
+const CLUSTER: u64 = 7;
+const NODE: Process = Process::Node { port: 2379 };
+const MOVED_NODE: Process = Process::Node { port: 2380 };
+
+fn locate(root: &Path, process: Process, layout: Layout) -> DataDir {
+    DataDir::locate(root, process, layout, &Logger::root(slog::Discard, slog::o!()))
+}
+
+/// Creates the data of a process, which counts as running until the result is dropped.
+fn run(root: &Path, process: Process, layout: Layout) -> Vec<DataDirectory> {
+    let store = Purpose::replicated_store(&RaftEngineConfig::default());
+    let path = process.path(root, layout);
+    let parts = match process {
+        Process::Store => vec![(path, store)],
+        Process::Scheduler => vec![(path, Purpose::SCHEDULER)],
+        Process::Node { .. } => {
+            vec![(path.join(SCHEDULER), Purpose::SCHEDULER), (path.join(STORE), store)]
+        }
+        Process::Cluster => {
+            vec![(path.join(SCHEDULER), Purpose::SCHEDULER), (path.join(FIRST_STORE), store)]
+        }
+    };
+    let open = |(path, purpose): (PathBuf, Purpose)| {
+        let directory = DataDirectory::open(&path, purpose).unwrap();
+        let store_id = (purpose.kind == Kind::Store).then_some(1);
+        directory
+            .ensure_identity(Identity { cluster_id: Some(CLUSTER), store_id, api_version: None })
+            .unwrap();
+        directory
+    };
+    parts.into_iter().map(open).collect()
+}
+
+fn all_starts() -> impl Iterator<Item = (Process, Layout)> {
+    let processes = [Process::Store, Process::Scheduler, NODE, MOVED_NODE, Process::Cluster];
+    processes.into_iter().flat_map(|process| [(process, Direct), (process, Shared)])
+}
+
+#[test]
+fn the_flag_and_the_setting_find_the_same_data() {
+    for (process, first) in all_starts() {
+        let root = tempfile::tempdir().unwrap();
+        run(root.path(), process, first);
+        for second in [Direct, Shared] {
+            let found = locate(root.path(), process, second);
+            assert_eq!(found.path(), process.path(root.path(), first));
+            found.check_start(&[], "").unwrap();
+        }
+    }
+}
+
+#[test]
+fn no_start_founds_a_cluster_beside_old_data() {
+    for (old, old_layout) in all_starts() {
+        let parent = tempfile::tempdir().unwrap();
+        let root = parent.path().join("skerry");
+        run(&root, old, old_layout);
+
+        for (new, layout) in all_starts() {
+            for named in [&root, parent.path()] {
+                let found = locate(named, new, layout);
+                let is_safe = found.has_cluster() || found.check_start(&[], "").is_err();
+                assert!(is_safe, "{old:?} {old_layout:?}, then {found:?}");
+            }
+        }
+        let child = locate(&root.join("child"), old, old_layout);
+        assert!(child.check_start(&[], "").is_err(), "{child:?}");
+        locate(&parent.path().join("sibling"), old, old_layout).check_start(&[], "").unwrap();
+    }
+}
+
+#[test]
+fn no_command_founds_a_cluster_inside_a_stopped_node_or_playground() {
+    for old in [NODE, Process::Cluster] {
+        let root = tempfile::tempdir().unwrap();
+        run(root.path(), old, Direct);
+
+        for (new, layout) in all_starts() {
+            let inside = locate(&root.path().join("x/y"), new, layout);
+            assert!(inside.check_start(&[], "").is_err(), "{old:?}, then {inside:?}");
+        }
+    }
+}
+
+#[test]
+fn a_node_without_its_scheduler_may_only_join_the_cluster_of_its_store() {
+    let root = tempfile::tempdir().unwrap();
+    run(root.path(), NODE, Direct);
+    fs::remove_dir_all(root.path().join(SCHEDULER)).unwrap();
+    // The owner files still identify the store.
+    fs::remove_file(root.path().join(STORE).join(MANIFEST)).unwrap();
+
+    let found = locate(root.path(), NODE, Shared);
+    found.check_cluster(Some(CLUSTER)).unwrap();
+    assert!(found.check_cluster(Some(CLUSTER + 1)).is_err());
+    assert!(found.check_cluster(None).unwrap_err().to_string().contains("--recover"));
+}
+
+#[test]
+fn a_new_store_does_not_take_the_place_of_a_stopped_one() {
+    let join = ["a:2380".to_string(), "b:2380".to_string()];
+    for (old, new, layout) in [
+        (NODE, MOVED_NODE, Shared),
+        (NODE, Process::Cluster, Direct),
+        (Process::Cluster, NODE, Direct),
+    ] {
+        let root = tempfile::tempdir().unwrap();
+        run(root.path(), old, layout);
+        assert!(
+            locate(root.path(), new, layout).check_start(&join, &join[0]).is_err(),
+            "{old:?} {new:?}"
+        );
+    }
+}
+
+#[test]
+fn processes_may_share_a_directory() {
+    let root = tempfile::tempdir().unwrap();
+    let running = run(root.path(), NODE, Shared);
+    let second = locate(root.path(), MOVED_NODE, Shared);
+    second.check_start(&[], "").expect("a second cluster beside a running one");
+
+    drop(running);
+    let join = ["a:2379".to_string(), "a:2380".to_string()];
+    second.check_start(&join, &join[1]).unwrap();
+    for process in [MOVED_NODE, Process::Store, Process::Scheduler] {
+        locate(root.path(), process, Shared).check_cluster(Some(CLUSTER)).unwrap();
+    }
+}
+
+#[test]
+fn an_unfinished_first_start_hides_no_data_and_two_sets_of_data_stay_apart() {
+    let root = tempfile::tempdir().unwrap();
+    run(root.path(), Process::Scheduler, Direct);
+    DataDirectory::open(&root.path().join(SCHEDULER), Purpose::SCHEDULER).unwrap();
+    assert_eq!(locate(root.path(), Process::Scheduler, Shared).path(), root.path());
+
+    run(root.path(), Process::Scheduler, Shared);
+    assert_eq!(locate(root.path(), Process::Scheduler, Direct).path(), root.path());
+    assert_eq!(locate(root.path(), Process::Scheduler, Shared).path(), root.path().join(SCHEDULER));
+}
