@@ -23,6 +23,7 @@ use skerry_base::config::ByteSize;
 use skerry_base::time::{self, Clock, ClusterClock, SystemClock};
 use skerry_client::Client;
 use skerry_proto::types::{StoreId, Ts};
+use skerry_raftstore::engine::directory::MANIFEST;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::server::Scheduler;
 use skerry_security::{Dialer, Security};
@@ -36,6 +37,7 @@ use skerry_server::node::{Link, Listeners, Node, PortFlags, data_dir};
 use skerry_server::scheduler_client::SchedulerClient;
 use skerry_storage::storage::ApiVersion;
 use slog::Logger;
+use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 
@@ -136,6 +138,7 @@ impl Plan {
         };
         let store = |number: u16| {
             let mut config = Config::default();
+            config.security.insecure = settings.insecure;
             config.server.addr = at(number);
             config.server.status_addr = at(servers + 1 + number);
             config.server.etcd_addr = skerry_server::config::sections::OFF.to_string();
@@ -251,7 +254,9 @@ async fn connect(
         let (port, channel) = in_process_port();
         return Ok((port, vec![member(1, only.clone(), Link::InProcess(channel))]));
     }
-    let port = Port::Tcp(scheduler::bind(scheduler, PORT).await?);
+    let listener = scheduler::bind(scheduler, PORT).await?;
+    check_exposure(plan, &listener)?;
+    let port = Port::Tcp(listener);
     let (mut members, security) = (Vec::new(), Security::default());
     for (mut config, number) in plan.stores.iter().cloned().zip(1..) {
         config.server.scheduler_addr = from_here(&scheduler.addr);
@@ -261,6 +266,25 @@ async fn connect(
         members.push(member(number, config, Link::Ports(listeners)));
     }
     Ok((port, members))
+}
+
+/// Refuses to serve a new database to a network unless `insecure` is set. An existing one gets a warning, so that an
+/// upgrade stops no application. All ports are on the host of `listener`.
+pub(super) fn check_exposure(plan: &Plan, listener: &TcpListener) -> skerry_server::Result<()> {
+    let Ok(address) = listener.local_addr() else { return Ok(()) };
+    if address.ip().to_canonical().is_loopback() || plan.stores[0].security.insecure {
+        return Ok(());
+    }
+
+    let danger = format!(
+        "{address} is open to the network without TLS, so any machine there can read and destroy all data; listen on \
+         127.0.0.1, or set `insecure: true`"
+    );
+    if !plan.path.join(data_dir::SCHEDULER).join(MANIFEST).exists() {
+        return Err(ServerError::Startup(danger));
+    }
+    slog::warn!(plan.logger, "{danger}");
+    Ok(())
 }
 
 /// Starts the stores and waits for replication. Started stores are left in `nodes`, even on an error.

@@ -1,10 +1,11 @@
-//! The YAML file of [`Db::from_config`](super::Db::from_config): seven keys, of which all but `mode` have a default.
+//! The YAML file of [`Db::from_config`](super::Db::from_config): eight keys, of which all but `mode` have a default.
 //!
 //! ```yaml
 //! mode: config              # default: the built-in values; config: those of this file
 //! serversNum: 3             # 1, 3 or 5
 //! address: 127.0.0.1        # where the servers listen, if there are several
 //! port: 20160               # of the first server; 0: any free ports
+//! insecure: false           # whether a new database may listen beyond loopback, where it has no TLS
 //! persistPath: ./data       # made if it is not there
 //! debug: false              # whether every change of state is logged on stderr
 //! gcLifeTimeMs: 600000      # for how long old versions can be read: the longest life of a transaction
@@ -49,6 +50,9 @@ pub struct Settings {
     /// The first server's port. The other servers' ports follow, then the scheduler's, then each server's status port.
     /// 0 picks free ports.
     pub port: u16,
+    /// Lets a new database listen beyond loopback. The servers have no TLS, so any machine that reaches them can read
+    /// and destroy all data.
+    pub insecure: bool,
     /// The data directory.
     pub path: PathBuf,
     /// Whether changes of state are logged on stderr.
@@ -63,6 +67,7 @@ impl Default for Settings {
             servers: 1,
             address: "127.0.0.1".to_string(),
             port: 20_160,
+            insecure: false,
             path: PathBuf::from("./data"),
             debug: false,
             gc_life_time_ms: SchedulerConfig::default().gc_life_time_ms,
@@ -78,6 +83,7 @@ struct File {
     servers_num: Option<u16>,
     address: Option<String>,
     port: Option<u16>,
+    insecure: Option<bool>,
     persist_path: Option<PathBuf>,
     debug: Option<bool>,
     gc_life_time_ms: Option<u64>,
@@ -106,6 +112,7 @@ impl Settings {
             servers: file.servers_num.unwrap_or(built_in.servers),
             address: file.address.map_or(built_in.address, |address| plain(&address)),
             port: file.port.unwrap_or(built_in.port),
+            insecure: file.insecure.unwrap_or(built_in.insecure),
             path: file.persist_path.unwrap_or(built_in.path),
             debug: file.debug.unwrap_or(built_in.debug),
             gc_life_time_ms: file.gc_life_time_ms.unwrap_or(built_in.gc_life_time_ms),
@@ -173,6 +180,7 @@ mod tests {
         let text = "mode: config\nserversNum: 3\naddress: 10.0.0.1\nport: 4000\npersistPath: /d\ndebug: true\n\
             gcLifeTimeMs: 5000\n";
         let expected = Settings {
+            insecure: false,
             servers: 3,
             address: "10.0.0.1".to_string(),
             port: 4_000,

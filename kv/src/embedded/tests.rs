@@ -387,3 +387,37 @@ fn a_missing_store_is_refused_until_it_is_put_back() {
     std::fs::remove_dir_all(&store).and_then(|()| std::fs::rename(&aside, &store)).unwrap();
     assert_eq!(open(&home).get("raw"), Ok(value("old")));
 }
+
+#[test]
+fn no_empty_database_is_created_around_an_old_one() {
+    let home = home();
+    open(&home).close().unwrap();
+    for path in ["", "db/child", "db/store-1"] {
+        let opened = Db::open(home.path().join(path));
+        assert!(
+            matches!(opened, Err(Error::Open(text)) if text.contains("existing cluster")),
+            "{path}"
+        );
+    }
+}
+
+#[test]
+fn a_new_database_listens_beyond_loopback_only_if_it_is_declared_insecure() {
+    let home = home();
+    // The system resolves this host to all interfaces.
+    let address = "0".to_string();
+    let settings =
+        Settings { servers: 3, address, port: 0, ..Settings::at(home.path().join("db")) };
+    assert!(matches!(Db::with(&settings), Err(Error::Open(text)) if text.contains("without TLS")));
+
+    // A scheduler cannot advertise that host, so the permitted cases start no servers on it.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build().unwrap();
+    let listener = runtime.block_on(tokio::net::TcpListener::bind("0.0.0.0:0")).unwrap();
+    let check = |settings: &Settings| {
+        let logger = slog::Logger::root(slog::Discard, slog::o!());
+        super::fleet::check_exposure(&super::Plan::of(settings, logger).unwrap(), &listener)
+    };
+    check(&Settings { insecure: true, ..settings.clone() }).unwrap();
+    open(&home).close().unwrap();
+    check(&settings).expect("an existing database only gets a warning");
+}
