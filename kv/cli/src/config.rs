@@ -1,19 +1,29 @@
 //! `skerry config`: validates configuration files, and prints the keys with their meanings and defaults.
 
-use std::path::PathBuf;
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
-use skerry_server::config::{load, reference};
+use skerry_security::{Mode, Security};
+use skerry_server::config::address::{is_loopback, port_of};
+use skerry_server::config::load::Loaded;
+use skerry_server::config::{Config, load, reference};
+use skerry_server::node::data_dir::Process;
+use slog::{Discard, Logger, o};
 
+use crate::cert::bare_host;
 use crate::error::{Error, Result};
+use crate::flags::{ServerFlags, locate_data};
 use crate::process::say;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Command {
-    /// Validate FILE and print every problem, one per line
+    /// Validate FILE, its certificates and its data directory as a start on this machine would; print every problem
     Check {
         /// The TOML file
         file: PathBuf,
+        #[command(flatten)]
+        flags: ServerFlags,
     },
     /// Explain keys, and whether they can be changed while the cluster runs
     Explain {
@@ -29,8 +39,9 @@ pub(super) enum Command {
 
 pub(super) fn run(command: Command) -> Result<()> {
     match command {
-        Command::Check { file } => {
-            let (name, problems) = (file.display(), load::check(&file)?);
+        Command::Check { file, flags } => {
+            let name = file.display();
+            let problems = check(&file, &flags)?;
             problems.iter().for_each(|problem| say(&format!("{problem}\n")));
             match problems.len() {
                 0 => say(&format!("{name}: ok\n")),
@@ -48,4 +59,101 @@ pub(super) fn run(command: Command) -> Result<()> {
         Command::Default => say(&reference::default_toml()),
     }
     Ok(())
+}
+
+/// Returns the problems for which a server with this file and these flags would not start.
+fn check(file: &Path, flags: &ServerFlags) -> Result<Vec<String>> {
+    let with_lines = load::check(file)?;
+    let Ok(mut loaded) = load::read(Some(file)) else { return Ok(with_lines) };
+
+    // Flags can supply the paths that the file lacks.
+    let in_file = loaded.config.problems();
+    flags.apply(&mut loaded.config.security)?;
+    let mut problems = loaded.config.problems();
+    if problems == in_file && !with_lines.is_empty() {
+        return Ok(with_lines);
+    }
+
+    if problems.is_empty() {
+        let logger = Logger::root(Discard, o!());
+        problems.extend(certificate_problem(&loaded, &logger));
+        problems.extend(directory_problem(&loaded, &logger));
+    }
+    Ok(problems.iter().map(|problem| format!("{}: {problem}", file.display())).collect())
+}
+
+/// Returns the advertised addresses that the file sets.
+fn configured_addresses(Loaded { config, given, .. }: &Loaded) -> Vec<&str> {
+    let mut addresses = Vec::new();
+    if given.contains("server.addr") || given.contains("server.advertise-addr") {
+        addresses.push(config.server.advertised());
+    }
+    if given.contains("scheduler.addr") || given.contains("scheduler.advertise-addr") {
+        addresses.push(config.scheduler.advertised());
+    }
+    addresses
+}
+
+/// Returns the entries of `scheduler.join` that a node could take for its own: those of this machine, or all of them
+/// if the file is checked elsewhere. Returns none if the file sets the scheduler's address.
+fn own_join_entries(Loaded { config, given, .. }: &Loaded) -> Vec<&String> {
+    if given.contains("scheduler.addr") {
+        return Vec::new();
+    }
+    let join = &config.scheduler.join;
+    let local: Vec<_> =
+        join.iter().filter(|entry| TcpListener::bind((bare_host(entry), 0)).is_ok()).collect();
+    // A machine that runs only a store is not in the list.
+    if local.is_empty() && !given.contains("server.scheduler-addr") {
+        join.iter().collect()
+    } else {
+        local
+    }
+}
+
+fn certificate_problem(loaded: &Loaded, logger: &Logger) -> Option<String> {
+    let problem_with = |join_entry: Option<&str>| {
+        let addresses = configured_addresses(loaded).into_iter().chain(join_entry);
+        let hosts = Vec::from_iter(addresses.map(bare_host));
+        Security::open(&loaded.config.security, &hosts, logger.clone()).err()
+    };
+
+    // A node takes one entry, so there is a problem only if the certificate suits none.
+    let entries = own_join_entries(loaded);
+    if entries.iter().any(|entry| problem_with(Some(entry.as_str())).is_none()) {
+        return None;
+    }
+    problem_with(entries.first().map(|entry| entry.as_str())).map(|error| error.to_string())
+}
+
+/// Checks only a directory that the file names, because a flag usually replaces the default.
+fn directory_problem(loaded: &Loaded, logger: &Logger) -> Option<String> {
+    if !loaded.given.contains("storage.data-dir") {
+        return None;
+    }
+    let Config { storage, scheduler, security, .. } = &loaded.config;
+    let root = Path::new(&storage.data_dir);
+    if let Some(file) = root.ancestors().find(|path| path.is_file()) {
+        return Some(format!("storage.data-dir: {} is not a directory", file.display()));
+    }
+
+    let entries = own_join_entries(loaded);
+    let is_scheduler = locate_data(None, storage, Process::Scheduler, logger).has_cluster();
+    if let Some(own) = entries.first().filter(|_| !is_scheduler) {
+        let node = locate_data(None, storage, Process::Node { port: port_of(own) }, logger);
+        if let Err(error) = node.check_start(&scheduler.join, own) {
+            return Some(error.to_string());
+        }
+    }
+
+    let is_new = !std::fs::read_dir(root).is_ok_and(|mut children| children.next().is_some());
+    if !is_new || security.insecure || security.tls() == Some(Mode::Require) {
+        return None;
+    }
+    let mut listening = entries.into_iter().chain([&loaded.config.server.addr, &scheduler.addr]);
+    let open = listening.find(|address| !is_loopback(&bare_host(address)))?;
+    Some(format!(
+        "{open} would be open to the network without TLS; set the paths in [security], or repeat here the --certs or \
+         --insecure that the server gets"
+    ))
 }

@@ -11,7 +11,7 @@
 //!
 //! What it does not do: find data at an unrelated path, or on a volume that is not mounted.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -155,8 +155,12 @@ impl DataDir {
             return Ok(());
         }
 
-        let running: Vec<u64> = nearby
-            .iter()
+        // The scheduler of a store may lie beside it under any name.
+        let parents: BTreeSet<&Path> =
+            nearby.iter().filter_map(|(path, _)| path.parent()).collect();
+        let running: Vec<u64> = parents
+            .into_iter()
+            .flat_map(|parent| search(parent, 1))
             .filter(|(path, contents)| contents.kind == Some(Kind::Scheduler) && is_locked(path))
             .filter_map(|(_, contents)| contents.cluster_id)
             .collect();
@@ -173,7 +177,7 @@ impl DataDir {
     }
 
     /// Whether the process's own data already decides its cluster.
-    fn has_cluster(&self) -> bool {
+    pub fn has_cluster(&self) -> bool {
         let is_used = |name| inspect(&self.path.join(name)).is_some();
         match self.process {
             Process::Store | Process::Scheduler => inspect(&self.path).is_some(),
@@ -215,6 +219,15 @@ impl DataDir {
             found.extend(search(ancestor, 0));
         }
 
+        // The directory of a node or a playground has no manifest of its own, only its parts have.
+        for ancestor in root.ancestors().skip(1).take(SEARCH_DEPTH) {
+            let has_store =
+                [STORE, FIRST_STORE].iter().any(|name| inspect(&ancestor.join(name)).is_some());
+            if has_store {
+                found.extend(search(&ancestor.join(SCHEDULER), 0));
+            }
+        }
+
         // Siblings usually belong to other processes. They count only if this process would use them, given the parent.
         let is_single = matches!(self.process, Process::Store | Process::Scheduler);
         let layouts =
@@ -240,7 +253,7 @@ impl DataDir {
         let advice = if is_own_store {
             format!(
                 "put {path}/{SCHEDULER} back, join a running scheduler of its cluster, or \
-                 rebuild one with `skerry scheduler --recover`"
+                 rebuild one with `skerry scheduler --recover ADDRESSES`"
             )
         } else {
             "start it with the command, port and directory that it had, or name its directory with --data-dir".to_string()
