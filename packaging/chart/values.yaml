@@ -60,8 +60,7 @@ tls:
   # For `cert-manager`, such as {kind: ClusterIssuer, name: vault}. Default: an authority for this release alone.
   # Any certificate of this issuer with the name skerry-node or skerry-admin controls the cluster.
   issuerRef: {}
-  # For `cert-manager`: how long certificates last, in hours. They are renewed after half of that time. Skerry's alert
-  # fires 30 days before one expires, so with 1440h or less it fires before each renewal.
+  # For `cert-manager`: how long certificates last, in hours. They are renewed after half of that time.
   duration: 2160h
   # For `cert-manager`: more names for the servers' certificate, such as that of a load balancer.
   extraDnsNames: []

@@ -16,6 +16,31 @@ const MOVE_TO_DB4: &str = r#"
     first=$(grep -o '"id": *[0-9]*' <<< "$regions" | head -n 1 | tr -dc 0-9)
     skerry ctl store list | awk '/db4/ && $6 > 0' | grep . || skerry ctl operator add transfer-peer $first db3 db4"#;
 
+/// The section that takes the place of steps 2 and 3.
+const OWN_AUTHORITY: &str = "With your own certificate authority";
+
+/// Stands in for a company's issuer: a root, an intermediate authority, and certificates for one day.
+const ISSUER: &str = r#"
+    request() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes "$@" 2> /dev/null; }
+    if [ ! -e root.crt ]; then
+      request -subj /CN=root -days 3650 -keyout root.key -out root.crt -addext basicConstraints=CA:true
+      request -subj /CN=issuing -days 30 -keyout issuing.key -out issuing.crt -CA root.crt -CAkey root.key \
+        -addext basicConstraints=CA:true
+    fi
+    issue() {
+      mkdir -p $1
+      request -subj /O=Example -days 1 -keyout $1/tls.key -out $1/tls.crt -CA issuing.crt -CAkey issuing.key \
+        -addext basicConstraints=CA:false -addext extendedKeyUsage=serverAuth,clientAuth -addext subjectAltName=$2
+      cat issuing.crt >> $1/tls.crt
+      cp root.crt $1/ca.crt
+    }
+    issue alice URI:spiffe://example.com/operators/alice
+    issue shop DNS:web1.shop.example.com
+    for host in db1 db2 db3; do
+      issue $host DNS:$host,URI:spiffe://example.com/skerry/$host
+      scp $host/* $host:/etc/skerry/certs/
+    done"#;
+
 struct Operator {
     machines: Machines,
     /// The sections that have blocks, and are not typed yet.
@@ -149,19 +174,52 @@ impl Operator {
     }
 }
 
+fn sections_with_blocks() -> VecDeque<String> {
+    let page = skerry_tests::snippets::read("docs/operate/deploy.md");
+    page.split("\n## ").filter(|section| section.contains("```")).map(String::from).collect()
+}
+
 #[test]
 fn the_production_page_works_as_written() {
     if !skerry_tests::root::goes_on_as_root() {
         return;
     }
     let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3", "db4"]) else { return };
-    let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/operate/deploy.md");
-    let page = std::fs::read_to_string(page).expect("the page is there");
-    let sections = page.split("\n## ").filter(|it| it.contains("```")).map(String::from).collect();
+    let mut sections = sections_with_blocks();
+    sections.retain(|section| !section.starts_with(OWN_AUTHORITY));
     let mut operator = Operator { machines, sections };
     operator.installs();
     operator.monitors();
     operator.backs_up();
     operator.grows_and_shrinks();
     assert!(operator.sections.is_empty(), "not typed: {:?}", operator.sections);
+}
+
+#[test]
+fn the_variant_with_an_own_authority_works_as_written() {
+    if !skerry_tests::root::goes_on_as_root() {
+        return;
+    }
+    let Some(machines) = Machines::boot(&["admin", "db1", "db2", "db3"]) else { return };
+    let mut sections = sections_with_blocks();
+    sections
+        .retain(|section| section.starts_with("1. Install") || section.starts_with(OWN_AUTHORITY));
+    let mut operator = Operator { machines, sections };
+    operator.follow("1. Install");
+    operator.machines.run("admin", ISSUER);
+    assert!(operator.follow(OWN_AUTHORITY).ends_with("world\n"));
+
+    operator.machines.run("admin", ISSUER);
+    for host in ["db1", "db2", "db3"] {
+        let served = format!(
+            "openssl s_client -connect {host}:2379 < /dev/null 2> /dev/null | openssl x509"
+        );
+        operator.until(
+            &format!(
+                "[ \"$({served})\" = \"$(openssl x509 -in {host}/tls.crt)\" ] && echo renewed"
+            ),
+            "renewed",
+        );
+    }
+    operator.until("skerry ctl health | grep -x healthy && echo passed", "passed");
 }
