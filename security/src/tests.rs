@@ -2,7 +2,10 @@
 
 mod handshakes;
 mod impersonation;
+mod own_authority;
+mod patterns;
 mod rights;
+mod role_reloads;
 
 use std::io;
 use std::pin::Pin;

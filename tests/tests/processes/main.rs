@@ -14,6 +14,7 @@ mod clients;
 mod connect;
 mod corruption;
 mod crashes;
+mod data_dir;
 mod deadlocks;
 mod demo;
 mod embedded;

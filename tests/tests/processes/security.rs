@@ -11,6 +11,7 @@ mod isolation;
 mod leaks;
 #[cfg(target_os = "linux")]
 mod overload;
+mod own_authority;
 mod quotas;
 mod refusals;
 mod roles;

@@ -114,7 +114,7 @@ impl Source {
             (Some(ca), Some(cert), Some(key)) => Dialer::with_files(ca, cert, key)?,
             (Some(ca), _, _) => Dialer::with_authority(ca)?,
             _ if source.starts_with("https:") => {
-                return Err(Error("a source with TLS needs --cacert, --cert and --key".into()));
+                return Err(Error("a source with TLS needs --cacert".into()));
             }
             _ => Dialer::default(),
         };
@@ -144,7 +144,7 @@ impl Source {
         Ok(client.range(self.request(request)).await?.into_inner())
     }
 
-    /// Whether the source has authentication enabled. A certificate can name a user too, so a token is not the only sign.
+    /// Whether the source has authentication enabled. A client that a certificate names has no token.
     async fn has_users(&self) -> bool {
         if self.metadata.contains_key("token") {
             return true;

@@ -1,0 +1,115 @@
+//! Chains and bundles as other authorities make them. `tests/tests/processes/security/own_authority.rs` has the kinds
+//! of certificate that only OpenSSL can make.
+
+use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, date_time_ymd};
+
+use super::*;
+
+struct Certified {
+    params: CertificateParams,
+    key: KeyPair,
+    pem: String,
+}
+
+/// Makes a certificate that ends when `end_year` begins. Any name but that of a node gives an authority.
+fn certify(name: &str, end_year: i32, issuer: Option<&Certified>) -> Certified {
+    let mut params = CertificateParams::new(["127.0.0.1".to_string()]).unwrap();
+    params.distinguished_name.push(DnType::CommonName, name);
+    params.not_after = date_time_ymd(end_year, 1, 1);
+    if name != NODE.name {
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    }
+
+    let key = KeyPair::generate().unwrap();
+    let certificate = match issuer {
+        Some(issuer) => params.signed_by(&key, &Issuer::from_params(&issuer.params, &issuer.key)),
+        None => params.self_signed(&key),
+    };
+    Certified { pem: certificate.unwrap().pem(), params, key }
+}
+
+fn site_with(roots: &[&str], chain: &[&Certified]) -> Site {
+    let site = Site::new();
+    let chain_pem = String::from_iter(chain.iter().map(|certified| &certified.pem[..]));
+    std::fs::write(site.folder.ca(), roots.concat()).unwrap();
+    std::fs::write(site.folder.cert("node"), chain_pem).unwrap();
+    std::fs::write(site.folder.key("node"), chain[0].key.serialize_pem()).unwrap();
+    site
+}
+
+#[track_caller]
+fn assert_authority_ends(site: &Site, year: i32) {
+    let validity = site.open().unwrap().dialer().validity().unwrap();
+    assert_eq!(validity.authority.expiry_s as i64, date_time_ymd(year, 1, 1).unix_timestamp());
+}
+
+#[test]
+fn only_the_chain_in_use_is_judged() {
+    let root = certify("root", 2300, None);
+    let intermediate = certify("intermediate", 2200, Some(&root));
+    let node = certify(NODE.name, 2100, Some(&root));
+    let retired = certify("retired", 2001, None);
+    let same_name = certify("root", 2400, None);
+    let mut before_renewal = root.params.clone();
+    before_renewal.not_after = date_time_ymd(2001, 1, 1);
+    let before_renewal = before_renewal.self_signed(&root.key).unwrap().pem();
+    let malformed = "-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n";
+    let bundle = [malformed, &retired.pem, &same_name.pem, &root.pem, &before_renewal];
+
+    assert_authority_ends(&site_with(&bundle, &[&node]), 2300);
+    assert_authority_ends(&site_with(&bundle, &[&node, &retired, &intermediate]), 2300);
+    assert_authority_ends(&site_with(&[&before_renewal], &[&node]), 2001);
+
+    let below = certify(NODE.name, 2100, Some(&intermediate));
+    assert_authority_ends(&site_with(&bundle, &[&below, &intermediate, &root]), 2200);
+}
+
+#[tokio::test]
+async fn an_expired_root_of_the_bundle_is_not_trusted() {
+    let root = certify("root", 2300, None);
+    let retired = certify("retired", 2001, None);
+    let bundle = [&root.pem[..], &retired.pem];
+    let site = site_with(&bundle, &[&certify(NODE.name, 2100, Some(&root))]);
+    let stranger = site_with(&bundle, &[&certify(NODE.name, 2100, Some(&retired))]);
+
+    let mut port = site.port().await;
+    port.pair(&site.dialer("node")).await;
+    port.assert_refuses(&stranger.dialer("node")).await;
+
+    let trust = port.security.0.credentials.as_ref().unwrap().current();
+    assert!(!trust.is_outdated(now_s()));
+    assert!(trust.is_outdated(u64::MAX));
+}
+
+#[test]
+fn an_error_names_the_certificate_whose_dates_are_wrong() {
+    let root = certify("root", 2300, None);
+    let intermediate = certify("issuing", 2001, Some(&root));
+    let site =
+        site_with(&[&root.pem], &[&certify(NODE.name, 2100, Some(&intermediate)), &intermediate]);
+    let error = site.open().err().unwrap().to_string();
+    assert!(error.contains("\"CN=issuing\" has expired, on Jan"), "{error}");
+
+    let site = Site::new();
+    let early = Subject {
+        valid_s: 2 * now_s()..3 * now_s(),
+        hosts: vec!["a".into()],
+        ..Subject::client(NODE.name, 1)
+    };
+    site.authority.issue(NODE.file, &early).unwrap();
+    for error in [site.open().err(), site.dialer("node").check_certificate().err()] {
+        assert!(error.unwrap().to_string().contains("is not valid yet, only from"));
+    }
+}
+
+#[tokio::test]
+async fn a_dialer_without_a_certificate_still_checks_the_server() {
+    let site = Site::new();
+    let mut port = site.port().await;
+    for (trusted, words) in [(&site, "none was given"), (&Site::new(), "the server is not trusted")]
+    {
+        let dialer = Dialer::with_authority(trusted.folder.ca()).unwrap();
+        port.assert_refuses(&dialer).await;
+        assert!(dialer.recent_refusals()[&port.address].contains(words));
+    }
+}

@@ -1,0 +1,118 @@
+//! Changes of the roles while connections are open.
+
+use hyper::HeaderMap;
+use tonic::transport::server::Connected as _;
+
+use super::rights::limit;
+use super::*;
+
+/// Stands in for TOML. The text is the end of the range of the limited client `shop`, or empty for no such client.
+fn parse(_name: &str, text: &str) -> Result<SecurityConfig, Vec<String>> {
+    let mut config = SecurityConfig::default();
+    match text {
+        "" | "defaults" => {}
+        "malformed" => return Err(vec!["it is malformed".to_string()]),
+        "no nodes" => config.node_names.clear(),
+        end => config.limited_clients.push(limit("shop", None, "b", end)),
+    }
+    Ok(config)
+}
+
+async fn start() -> (Site, Port) {
+    let site = Site::new();
+    site.authority.issue("shop", &Subject::client("shop", 1)).unwrap();
+    let port = site.port().await;
+    port.security.reload_roles_from(&site.folder.path().join("roles"), parse);
+    (site, port)
+}
+
+/// Writes the file, and reloads until it is in use or its failure is reported.
+fn set_roles(site: &Site, port: &Port, text: &str) {
+    std::fs::write(site.folder.path().join("roles"), text).unwrap();
+    (0..3).for_each(|_| reload(&port.security));
+}
+
+async fn is_open(connection: &mut Connection) -> bool {
+    connection.write_all(b"x").await.is_ok()
+}
+
+#[tokio::test]
+async fn a_change_of_roles_cuts_the_connections_concerned_and_no_others() {
+    let (site, mut port) = start().await;
+    let scopes = port.security.scopes();
+    let shop = site.dialer("shop");
+    let (_admin, mut of_admin) = port.pair(&site.dialer("admin")).await;
+    port.assert_refuses(&shop).await;
+    assert!(shop.recent_refusals()[&port.address].contains("no role"));
+
+    set_roles(&site, &port, "z");
+    let (_wide, mut of_wide) = port.pair(&shop).await;
+    assert_eq!(scopes.clients_of(b"x"), [0]);
+
+    set_roles(&site, &port, "d");
+    assert!(!is_open(&mut of_wide).await);
+    let (_narrow, mut of_narrow) = port.pair(&shop).await;
+    assert!(!of_narrow.connect_info().scope().unwrap().has_key(b"x"));
+
+    set_roles(&site, &port, "defaults");
+    assert!(!is_open(&mut of_narrow).await);
+    port.assert_refuses(&shop).await;
+    assert!(scopes.current().is_empty());
+    assert_eq!(scopes.count(), 1, "its locks may remain");
+    assert!(is_open(&mut of_admin).await);
+}
+
+#[tokio::test]
+async fn a_forwarded_caller_does_not_keep_its_old_roles() {
+    let (site, mut port) = start().await;
+    set_roles(&site, &port, "z");
+    let identity = port.pair(&site.dialer("shop")).await.1.connect_info().identity();
+    let (_forwarder, mut of_forwarder) = port.pair(&site.dialer("node")).await;
+    let (_other, mut of_other) = port.pair(&site.dialer("node")).await;
+    let forward = |connection: &Connection| {
+        let mut headers = HeaderMap::new();
+        headers.insert(CALLER_HEADER, identity.as_bytes().try_into().unwrap());
+        port.security.caller(&connection.connect_info(), &mut headers).is_ok()
+    };
+    assert!(forward(&of_forwarder));
+
+    set_roles(&site, &port, "defaults");
+    assert!(!is_open(&mut of_forwarder).await);
+    assert!(is_open(&mut of_other).await);
+    assert!(!forward(&of_other));
+}
+
+#[tokio::test]
+async fn a_half_written_file_changes_no_role() {
+    let (site, mut port) = start().await;
+    set_roles(&site, &port, "z");
+    let (_shop, mut of_shop) = port.pair(&site.dialer("shop")).await;
+
+    std::fs::write(site.folder.path().join("roles"), "").unwrap();
+    reload(&port.security);
+    set_roles(&site, &port, "z");
+    assert!(is_open(&mut of_shop).await);
+}
+
+#[tokio::test]
+async fn bad_roles_and_bad_certificates_do_not_hold_each_other_up() {
+    let (site, mut port) = start().await;
+    set_roles(&site, &port, "z");
+    let (_shop, mut of_shop) = port.pair(&site.dialer("shop")).await;
+
+    for (days, text, words) in
+        [(20, "malformed", "malformed"), (30, "a", "not above"), (40, "no nodes", "node-names")]
+    {
+        set_roles(&site, &port, text);
+        let before = reading(&port.security, "own");
+        site.authority.issue_roles(&[], days).unwrap();
+        reload(&port.security);
+        assert!(reading(&port.security, "own") > before, "{text}");
+        assert!(port.security.dialer().reload_error().unwrap().contains(words), "{text}");
+        assert!(is_open(&mut of_shop).await);
+    }
+
+    std::fs::write(site.folder.key("node"), "").unwrap();
+    set_roles(&site, &port, "defaults");
+    assert!(!is_open(&mut of_shop).await);
+}
