@@ -107,6 +107,7 @@ impl Client {
         fn delete_many(keys: impl IntoIterator<Item: AsRef<[u8]>>) -> ();
         fn delete_range(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>) -> usize;
         fn compare_and_swap(key: impl AsRef<[u8]>, old: Option<&[u8]>, new: Option<&[u8]>, ttl_seconds: u64) -> Swapped;
+        fn compare_and_swap_keeping_ttl(key: impl AsRef<[u8]>, old: Option<&[u8]>, new: Option<&[u8]>) -> Swapped;
         fn scan(start: impl AsRef<[u8]>, end: impl AsRef<[u8]>, limit: usize) -> Vec<Pair>;
         fn timestamp() -> Ts;
         fn remove_watch(name: &str) -> ();

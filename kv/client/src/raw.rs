@@ -46,7 +46,7 @@ impl Client {
         pairs.map(|pair| self.raw_pair(pair)).collect()
     }
 
-    /// Sets the value of a raw key.
+    /// Sets the value of a raw key. The key does not expire, even if it had a TTL; [`Client::update`] keeps that.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<()> {
         self.put_with_ttl(key, value, 0).await
     }
@@ -154,6 +154,7 @@ impl Client {
     }
 
     /// Replaces the value of a raw key if it is `expected`. `None` stands for a key that does not exist.
+    /// The new value expires after `ttl_seconds`, or never if that is 0.
     pub async fn compare_and_swap(
         &self,
         key: impl AsRef<[u8]>,
@@ -161,22 +162,52 @@ impl Client {
         new: Option<&[u8]>,
         ttl_seconds: u64,
     ) -> Result<Swapped> {
-        let request = RawCasRequest {
-            key: self.raw_keys().wire(key.as_ref()),
+        let request = self.swap_request(key.as_ref(), expected, new);
+        self.swap(RawCasRequest { ttl: ttl_seconds, ..request }).await
+    }
+
+    /// Like [`Client::compare_and_swap`], but the key expires when it would have without the swap.
+    pub async fn compare_and_swap_keeping_ttl(
+        &self,
+        key: impl AsRef<[u8]>,
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> Result<Swapped> {
+        let key = key.as_ref();
+        let mut request = self.swap_request(key, expected, new);
+        if expected.is_some() && new.is_some() {
+            request.keep_ttl = true;
+            // A store of version 0.1.0 ignores `keep_ttl`, and uses this instead.
+            let Some(seconds_left) = self.ttl(key).await? else { return Ok(Swapped::No(None)) };
+            request.ttl = seconds_left;
+        }
+        self.swap(request).await
+    }
+
+    fn swap_request(
+        &self,
+        key: &[u8],
+        expected: Option<&[u8]>,
+        new: Option<&[u8]>,
+    ) -> RawCasRequest {
+        RawCasRequest {
+            key: self.raw_keys().wire(key),
             previous_not_exist: expected.is_none(),
             previous_value: Bytes::copy_from_slice(expected.unwrap_or_default()),
             delete: new.is_none(),
             value: Bytes::copy_from_slice(new.unwrap_or_default()),
-            ttl: ttl_seconds,
             ..Default::default()
-        };
+        }
+    }
+
+    async fn swap(&self, request: RawCasRequest) -> Result<Swapped> {
         let response = self.call_at(self.raw_keys(), &request.key, &request).await?;
         check(response.error)?;
         let found = (!response.previous_not_exist).then(|| response.previous_value.into());
         Ok(if response.succeed { Swapped::Yes } else { Swapped::No(found) })
     }
 
-    /// Sets the value of a raw key if it exists. Returns whether it did.
+    /// Sets the value of a raw key if it exists, and keeps its expiry. Returns whether it existed.
     pub async fn update(&self, key: impl AsRef<[u8]>, value: impl Into<Vec<u8>>) -> Result<bool> {
         self.replace_existing(key.as_ref(), Some(&value.into())).await
     }
@@ -204,7 +235,7 @@ impl Client {
     async fn replace_existing(&self, key: &[u8], new: Option<&[u8]>) -> Result<bool> {
         let mut current = self.get(key).await?;
         while let Some(value) = current {
-            match self.compare_and_swap(key, Some(&value), new, 0).await? {
+            match self.compare_and_swap_keeping_ttl(key, Some(&value), new).await? {
                 Swapped::Yes => return Ok(true),
                 Swapped::No(found) => current = found,
             }

@@ -34,6 +34,19 @@ fn value(text: &str) -> Option<Vec<u8>> {
 }
 
 #[test]
+fn an_update_keeps_the_expiry() {
+    let home = home();
+    let db = open(&home);
+    db.put_with_ttl("session", "one", 9_000).expect("a put");
+    assert_eq!(db.update("session", "two"), Ok(true));
+    assert!(matches!(db.ttl("session"), Ok(Some(1..=9_000))));
+
+    db.put("session", "three").expect("a put");
+    assert_eq!(db.update("session", "four"), Ok(true));
+    assert_eq!(db.ttl("session"), Ok(Some(0)));
+}
+
+#[test]
 fn a_pair_is_put_updated_and_removed_and_what_is_missing_stays_missing() {
     let home = home();
     let db = open(&home);

@@ -153,6 +153,7 @@ async fn preconditions_decide_and_raw_keys_expire() {
         }
     }
     http.must(204, "PUT /kv/raw/k?ttl=9000\nIf-None-Match: *", "").await;
+    http.must(204, "PUT /kv/raw/k\nIf-Match: *", "keeps the expiry").await;
     let left = http.must(200, "GET /kv/raw/k?with_ttl=true", "").await;
     assert!((8_000..=9_001).contains(&left.header("skerry-ttl").parse::<u32>().unwrap()));
     http.must(204, "PUT /kv/raw/k?ttl=1", "").await;

@@ -310,7 +310,10 @@ fn changes_on_condition_and_in_bulk(scheduler: SocketAddr, file: &Path) {
     ctl(scheduler, "raw cas nothing x --old y").assert_failed(&["not set", "does not exist"]);
     assert_eq!(ctl(scheduler, "raw get lock").stdout, "yours");
     ctl(scheduler, "raw cas lock ours --old yours --ttl 1000").assert_clean();
+    ctl(scheduler, "raw cas lock theirs --old ours").assert_clean();
     assert_ne!(ctl(scheduler, "raw ttl lock").stdout, "0");
+    ctl(scheduler, "raw cas lock ours --old theirs --ttl 0").assert_clean();
+    assert_eq!(ctl(scheduler, "raw ttl lock").stdout, "0");
 
     let lines: String = (0..3_000).map(|it| format!("load{it:04}\t{it}\\x00\n")).collect();
     std::fs::write(file, &lines).expect("a file");

@@ -59,9 +59,9 @@ pub(super) enum Command {
         /// The value that it must have
         #[arg(long, allow_negative_numbers = true, value_name = "VALUE")]
         old: Option<String>,
-        /// Remove it after so many seconds; without this it is there for ever, whatever it was before
-        #[arg(long, default_value_t = 0, value_name = "SECONDS", value_parser = seconds)]
-        ttl: u64,
+        /// Remove it after so many seconds, or never with 0; without this, the key keeps its expiry
+        #[arg(long, value_name = "SECONDS", value_parser = seconds)]
+        ttl: Option<u64>,
     },
     /// Set many keys, each on a line as `scan` prints it: KEY, a tab, VALUE
     Load {
@@ -117,7 +117,14 @@ pub(super) async fn run(command: Command, client: &Client) -> Result<Answer> {
         }
         Command::Cas { key, value, old, ttl } => {
             let (old, new) = (old.as_deref().map(unescape), unescape(&value));
-            match client.compare_and_swap(unescape(&key), old.as_deref(), Some(&new), ttl).await? {
+            let key = unescape(&key);
+            let swapped = match ttl {
+                Some(ttl) => client.compare_and_swap(key, old.as_deref(), Some(&new), ttl).await?,
+                None => {
+                    client.compare_and_swap_keeping_ttl(key, old.as_deref(), Some(&new)).await?
+                }
+            };
+            match swapped {
                 Swapped::Yes => Ok(done()),
                 Swapped::No(None) => Err(Error("not set: the key does not exist".to_string())),
                 Swapped::No(Some(found)) => {

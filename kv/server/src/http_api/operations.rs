@@ -175,15 +175,17 @@ pub(super) struct Write {
     /// `None` deletes the key.
     pub(super) value: Option<Bytes>,
     pub(super) conditions: Preconditions,
-    /// 0 for never.
-    pub(super) ttl_s: u64,
+    /// 0 for never. Without it, a conditional put keeps the expiry of the key, and a plain put removes it.
+    pub(super) ttl_s: Option<u64>,
 }
 
 impl Write {
     async fn raw(&self, client: &Client) -> Result<Reply> {
         match &self.value {
             _ if !self.conditions.is_empty() => Box::pin(self.swap(client)).await?,
-            Some(value) => client.put_with_ttl(&self.key, value.to_vec(), self.ttl_s).await?,
+            Some(value) => {
+                client.put_with_ttl(&self.key, value.to_vec(), self.ttl_s.unwrap_or(0)).await?
+            }
             None => Box::pin(client.delete_many([self.key.clone()])).await?,
         }
         Ok(self.done())
@@ -194,9 +196,12 @@ impl Write {
         let mut swapped = Swapped::No(client.get(&self.key).await?);
         while let Swapped::No(found) = swapped {
             self.conditions.check(found.as_deref())?;
-            swapped = client
-                .compare_and_swap(&self.key, found.as_deref(), self.value.as_deref(), self.ttl_s)
-                .await?;
+            let old = found.as_deref();
+            let new = self.value.as_deref();
+            swapped = match self.ttl_s {
+                Some(ttl_s) => client.compare_and_swap(&self.key, old, new, ttl_s).await?,
+                None => client.compare_and_swap_keeping_ttl(&self.key, old, new).await?,
+            };
         }
         Ok(())
     }

@@ -113,8 +113,8 @@ impl Request {
             }
             Route::Put(mode) | Route::Delete(mode) => {
                 let ttl_s = match route {
-                    Route::Put(Raw) => query.number("ttl", 1..=u32::MAX.into())?.unwrap_or(0),
-                    _ => 0,
+                    Route::Put(Raw) => query.number("ttl", 0..=u32::MAX.into())?,
+                    _ => None,
                 };
                 let value = (route == Route::Put(mode)).then(Bytes::new);
                 Operation::Write(

@@ -266,8 +266,13 @@ impl Tikv for KvService {
         let RawCasRequest { key, value, cf, ttl, .. } = request;
         let bytes = key.len() + value.len();
         let expected = (!request.previous_not_exist).then_some(request.previous_value);
-        let put = Swap::Put { value, ttl_seconds: ttl };
-        let swap = if request.delete { Swap::Delete } else { put };
+        let swap = if request.delete {
+            Swap::Delete
+        } else if request.keep_ttl {
+            Swap::PutKeepingTtl { value }
+        } else {
+            Swap::Put { value, ttl_seconds: ttl }
+        };
         let swap = CompareAndSwap { key, expected, swap };
         let write = |permit| self.raw.compare_and_swap(&call.context, &cf, swap, permit);
         finish(

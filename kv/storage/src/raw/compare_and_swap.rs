@@ -35,6 +35,8 @@ pub enum Swap {
         /// Seconds until it expires; 0 for never.
         ttl_seconds: u64,
     },
+    /// Writes a value that expires when the previous one would have. A new key never expires.
+    PutKeepingTtl { value: Bytes },
     /// Removes the key.
     Delete,
 }
@@ -64,22 +66,30 @@ impl RawStore {
         let now_seconds = self.now_seconds();
         let stored = self.read_stored(view, key.clone()).await?;
         let value = stored.map(StoredValue::decode).transpose()?;
-        let previous =
-            value.map_or(Ok(None), |value| value.live_at(now_seconds))?.map(|value| value.user);
+        let live = value.map_or(Ok(None), |value| value.live_at(now_seconds))?;
+        let expiry = live.as_ref().and_then(|value| value.expiry);
+        let previous = live.map(|value| value.user);
         if previous != request.expected {
             return Ok(Swapped { succeeded: false, previous });
         }
-        let mut batch = WriteBatch::new();
-        match request.swap {
+
+        let new = match request.swap {
             Swap::Put { value, ttl_seconds } => {
+                Some(StoredValue::new(value, ttl_seconds, now_seconds))
+            }
+            Swap::PutKeepingTtl { value } => Some(StoredValue { user: value, expiry }),
+            Swap::Delete => None,
+        };
+        let mut batch = WriteBatch::new();
+        match new {
+            Some(value) => {
                 permit.check_quota()?;
                 check_not_reserved(&key)?;
                 self.storage.check_disk_space(context)?;
-                check_time(ttl_seconds > 0, now_seconds)?;
-                let value = StoredValue::new(value, ttl_seconds, now_seconds).encode();
-                batch.put(ColumnFamily::Raw, key, value);
+                check_time(value.expiry.is_some(), now_seconds)?;
+                batch.put(ColumnFamily::Raw, key, value.encode());
             }
-            Swap::Delete => batch.delete(ColumnFamily::Raw, key),
+            None => batch.delete(ColumnFamily::Raw, key),
         }
         let context = RequestContext { term, ..*context };
         self.storage.async_write(&context, batch, permit.holding(latch)).await?;

@@ -603,3 +603,24 @@ fn on_a_full_disk_pairs_are_refused_and_deletes_and_reads_are_not() {
     space.set_own(metapb::DiskUsage::Short);
     put("c").expect("there is space again");
 }
+
+#[test]
+fn a_swap_that_keeps_the_ttl_neither_drops_nor_moves_the_expiry() {
+    let world = World::new(ApiVersion::V1, RawLimits::default());
+    let context = world.context(1);
+    let get = || block_on(world.raw.get(&context, "", b"a")).unwrap();
+    let swap = |swap| {
+        let request = CompareAndSwap { key: "a".into(), expected: get(), swap };
+        block_on(world.raw.compare_and_swap(&context, "", request, world.permit())).unwrap();
+    };
+
+    swap(Swap::Put { value: "first".into(), ttl_seconds: 10 });
+    world.clock.advance_ms(9_000);
+    swap(Swap::PutKeepingTtl { value: "second".into() });
+    assert_eq!(get().unwrap(), "second");
+    world.clock.advance_ms(1_000);
+    assert_eq!(get(), None);
+
+    swap(Swap::PutKeepingTtl { value: "third".into() });
+    assert_eq!(get().unwrap(), "third", "an expired value passes on no expiry");
+}
