@@ -177,6 +177,65 @@ async fn a_misled_client_resolves_each_lock_by_its_own_primary_key() {
 }
 
 #[tokio::test]
+async fn a_misled_client_releases_no_pessimistic_lock_of_a_live_transaction() {
+    let cluster = Cluster::start(LIMITS).await;
+    let unlimited = &cluster.unlimited;
+    let start_version = cluster.now().await;
+    let release = async |key: &'static str, for_update_ts| {
+        let keys = vec![key.into()];
+        let response = send!(
+            unlimited,
+            kv_pessimistic_rollback,
+            PessimisticRollbackRequest { keys, start_version, for_update_ts }
+        );
+        assert_eq!(response.errors, []);
+    };
+    assert_eq!(unlimited.lock("b/1", start_version, 1).await, None);
+    send!(
+        unlimited,
+        kv_pessimistic_lock,
+        PessimisticLockRequest {
+            mutations: vec![mutation(Op::PessimisticLock, "b/2")],
+            primary_lock: "b/1".into(),
+            start_version,
+            for_update_ts: start_version
+        }
+    );
+
+    // There are three ways to meet the lock. The Go client repeats what it was told.
+    let later = cluster.now().await;
+    let mut prewritten = send!(
+        unlimited,
+        kv_prewrite,
+        PrewriteRequest {
+            mutations: vec![mutation(Op::Put, "b/2")],
+            primary_lock: "b/2".into(),
+            start_version: later
+        }
+    );
+    let reported = [
+        prewritten.errors.remove(0).locked,
+        unlimited.lock("b/2", later, 1).await.expect("it is blocked").locked,
+        cluster.locks().await.pop(),
+    ];
+    let reported = reported.map(|lock| lock.expect("a lock").lock_for_update_ts);
+    for for_update_ts in reported {
+        release("b/2", for_update_ts).await;
+        assert_eq!(cluster.locks().await.len(), 2, "their transaction is alive");
+    }
+
+    release("b/1", u64::MAX).await;
+    assert_eq!(cluster.locks().await.len(), 1, "the owner releases its lock");
+    send!(
+        unlimited,
+        kv_batch_rollback,
+        BatchRollbackRequest { keys: vec!["b/1".into()], start_version }
+    );
+    release("b/2", reported[0]).await;
+    assert_eq!(cluster.locks().await, [], "the transaction has ended");
+}
+
+#[tokio::test]
 async fn a_forged_lock_hides_no_commit_from_reads_and_backups() {
     let cluster = Cluster::start(LIMITS).await;
     let start_ts = cluster.commit_half().await;

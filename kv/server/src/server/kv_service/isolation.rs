@@ -4,12 +4,14 @@
 //! | --- | --- | --- |
 //! | a future timestamp | raise `max_ts`, and hide the commits of others | the scheduler must have reached it |
 //! | another's start timestamp | mislead a client of all keys | that client's outcomes are checked ([`Resolver`]) |
+//! | the same | have that client release a pessimistic lock | that request is checked too ([`NOT_THE_OWNER`]) |
 //! | the same, in lock waits | forge a deadlock | such cycles do not count ([`skerry_storage::txn::lock_waits`]) |
 //! | a huge TTL | block backups long after the client has gone | it is shortened |
 //!
 //! What it does not do: it does not separate clients that may write the same keys. So the outcomes that a limited
 //! client names for its keys are believed: it has met only locks in its own scope.
 
+use skerry_proto::kvrpcpb::{LockInfo, Op};
 use skerry_proto::types::Ts;
 use skerry_storage::mvcc::rules::PassedLocks;
 use skerry_storage::mvcc::{Key, ReadRules};
@@ -22,7 +24,25 @@ use super::call::Call;
 /// How long a limited client's lock may outlive its request. TiKV's clients ask for no more, and then send heartbeats.
 const TTL_LEFT_MS_MAX: u64 = 120_000;
 
+/// The `for_update_ts` that a client of all keys is told for the pessimistic locks of other transactions.
+///
+/// A PessimisticRollback does not say whether it comes from the lock's owner, or from a client that takes the owner for
+/// dead. But the owner sends its own `for_update_ts`, and other clients repeat the one that the store has reported.
+/// It is above that of any lock, but is not [`Ts::MAX`], with which our own client releases its locks.
+pub(super) const NOT_THE_OWNER: Ts = Ts::compose(Ts::MAX.physical_ms(), 0);
+
 impl Call<'_> {
+    /// Marks the pessimistic `locks` of a response with [`NOT_THE_OWNER`], if forged locks may have misled the caller.
+    pub(super) fn mark_locks<'a>(
+        &self,
+        store: &TxnStore,
+        locks: impl IntoIterator<Item = &'a mut LockInfo>,
+    ) {
+        if self.resolver(store).is_some() {
+            locks.into_iter().for_each(mark_lock);
+        }
+    }
+
     /// Checks a timestamp that may raise `max_ts`. [`Ts::MAX`] never does.
     pub(super) async fn check_ts(&self, store: &TxnStore, ts: Ts) -> Result<()> {
         if self.limited.is_none() || ts == Ts::MAX {
@@ -107,4 +127,11 @@ impl Call<'_> {
             None => Ok(()),
         }
     }
+}
+
+fn mark_lock(lock: &mut LockInfo) {
+    if matches!(lock.lock_type(), Op::PessimisticLock | Op::SharedPessimisticLock) {
+        lock.lock_for_update_ts = NOT_THE_OWNER.get();
+    }
+    lock.shared_lock_infos.iter_mut().for_each(mark_lock);
 }

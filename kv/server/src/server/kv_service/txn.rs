@@ -39,6 +39,7 @@ use skerry_storage::txn::{TxnStore, WriteCommand};
 use tonic::{Request, Response};
 
 use super::call::{Call, CallSetup, finish_encoded, finish_txn};
+use super::isolation::NOT_THE_OWNER;
 use super::past_waits::PastWaits;
 use super::scope::InScope;
 use super::{Reply, txn_wire as wire};
@@ -176,15 +177,22 @@ impl TxnCalls {
             ..it
         });
         let written = async { self.prewrite_in_turn(call, bytes, &command?).await }.await;
-        finish_txn(
+        let mut reply = finish_txn(
             written.and_then(|it| prewritten_to_wire(self.store.keys(), it)),
             |response| response,
             |region_error, error| {
                 let errors = error.into_iter().collect();
                 PrewriteResponse { region_error, errors, ..Default::default() }
             },
-        )
-        .inspect(|reply| self.setup.metrics.count_conflict(&reply.get_ref().errors))
+        )?;
+        self.report_conflicts(call, &mut reply.get_mut().errors);
+        Ok(reply)
+    }
+
+    /// Counts the conflicts of a request that takes locks, and prepares them for its caller.
+    fn report_conflicts(&self, call: &Call<'_>, errors: &mut [KeyError]) {
+        self.setup.metrics.count_conflict(errors);
+        call.mark_locks(&self.store, errors.iter_mut().filter_map(|error| error.locked.as_mut()));
     }
 
     /// Runs a prewrite with the waits of [`skerry_storage::txn::contention`].
@@ -230,7 +238,7 @@ impl TxnCalls {
             }
             Err(error) => call.region_first(Err(error)).await,
         };
-        finish_txn(
+        let mut reply = finish_txn(
             locked,
             |response| response,
             |region_error, error| {
@@ -239,8 +247,9 @@ impl TxnCalls {
                 let errors = error.into_iter().map(|error| lock_age.add_to(error)).collect();
                 PessimisticLockResponse { region_error, errors, results, ..Default::default() }
             },
-        )
-        .inspect(|reply| self.setup.metrics.count_conflict(&reply.get_ref().errors))
+        )?;
+        self.report_conflicts(&call, &mut reply.get_mut().errors);
+        Ok(reply)
     }
 
     /// Retries a lock request until it succeeds or the wait times out.
@@ -278,14 +287,13 @@ impl TxnCalls {
         let (call, request) = Call::open(&self.setup, request)?;
         let (start_ts, for_update_ts) =
             (Ts::from(request.start_version), Ts::from(request.for_update_ts));
-        // A transaction that releases its own locks names their keys.
-        let resolver = call.resolver(&self.store).filter(|_| request.keys.is_empty());
+        // A transaction that releases its own locks names their keys, and its own `for_update_ts`.
+        let is_owner = !request.keys.is_empty() && for_update_ts != NOT_THE_OWNER;
+        let resolver = call.resolver(&self.store).filter(|_| !is_owner);
         let done = if let Some(resolver) = resolver {
             let command = PessimisticRollback { keys: Vec::new(), start_ts, for_update_ts };
-            call.resolve_checked(resolver, Ok(Vec::new()), move |lock: &Lock| {
-                command.releases(lock)
-            })
-            .await
+            let keys = self.store.keys().keys(&request.keys);
+            call.resolve_checked(resolver, keys, move |lock: &Lock| command.releases(lock)).await
         } else if request.keys.is_empty() {
             let search = PessimisticRollbackRegion::new(start_ts, for_update_ts);
             let steps =
@@ -397,7 +405,9 @@ impl TxnCalls {
         let read = async {
             call.check_ts(&self.store, max_ts).await?;
             let found = self.store.read_long(&call.context, command).await?;
-            lock_infos(&found)
+            let mut locks = lock_infos(&found)?;
+            call.mark_locks(&self.store, &mut locks);
+            Ok(locks)
         };
         finish_txn(
             call.read(read).await,
