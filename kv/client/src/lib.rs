@@ -41,6 +41,7 @@
 // | `range_locks` | resolves or lists all locks of a range, for watches, backups and operators |
 // | `commit` | Percolator's two phases, one-phase commit and async commit |
 // | `raw`, `transaction` | the operations that applications call |
+// | `delete_range` | deletes a range of transactional keys, for stores |
 // | `bulk` | the calls of backups and restores |
 // | `watch` | the changes of a range, in order |
 // | `grpc` | the transport for a cluster on the network |
@@ -55,6 +56,7 @@ mod bulk;
 mod call;
 mod client;
 mod commit;
+mod delete_range;
 mod error;
 mod forwarding;
 #[doc(hidden)]

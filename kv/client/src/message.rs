@@ -193,6 +193,7 @@ messages! {
     Secondaries Harmless kv_check_secondary_locks CheckSecondaryLocksRequest CheckSecondaryLocksResponse
         CheckSecondaryLocks;
     Resolve Harmless kv_resolve_lock ResolveLockRequest ResolveLockResponse ResolveLock;
+    DeleteRange Overwrites kv_delete_range DeleteRangeRequest DeleteRangeResponse;
     ScanLock Harmless kv_scan_lock ScanLockRequest ScanLockResponse;
     Export Harmless export ExportRequest ExportResponse;
     Cut Harmless cut CutRequest CutResponse;

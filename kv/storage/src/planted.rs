@@ -83,4 +83,8 @@ pub enum Planted {
     EntryAfterPageSkipped,
     /// A resolved timestamp passes a range deletion that is not applied yet.
     ResolvedPastDeletion,
+    /// A range deletion removes the records that decide the locks outside its range.
+    DeletionDropsOutcomes,
+    /// A range deletion removes the locks of transactions that race with it.
+    DeletionDropsLocks,
 }

@@ -10,6 +10,7 @@ use skerry_tests::client::{self, ApiVersion, RawClient};
 use skerry_tests::process::{Ground, Process};
 use skerry_tests::wait::until_async;
 
+mod range_deletions;
 mod store_calls;
 mod streams;
 

@@ -224,12 +224,8 @@ impl Node {
     ) -> Result<Option<(Node, Startup)>> {
         let metrics = Metrics::new(slow_log(&config.server, &logger));
         let scheduler = observed(link.scheduler(&config)?, Arc::clone(&metrics));
-        let fence_file = FenceFile::load(
-            opened.directory.path(),
-            scheduler.fence(),
-            &opened.sources.quotas,
-            &logger,
-        );
+        let quotas = &opened.sources.quotas;
+        let fence = FenceFile::load(opened.directory.path(), scheduler.fence(), quotas, &logger);
         let (stopping, _) = watch::channel(false);
         let joining = join(&opened, &link, &scheduler, &config, wanted, &logger);
         let Some(identity) = unless_halted(halted, joining).await.transpose()? else {
@@ -280,7 +276,7 @@ impl Node {
             logger,
             _directory: directory,
         };
-        node.start_tasks(&link, &txn, fence_file);
+        node.start_tasks(&link, &txn, fence);
         if let Link::Ports(listeners) = link {
             node.start_background(listeners.security.scopes());
             node.start_servers(&config, listeners, &stats_source);
@@ -312,6 +308,7 @@ impl Node {
         let client = Arc::new(client.with_options(options).with_forwarding());
         if let Link::Ports(listeners) = link {
             txn.set_status_client(client.clone());
+            self.service().set_client(&client);
             txn.set_limited_clients(listeners.security.scopes());
         }
         let advancer = Advancer {

@@ -38,6 +38,7 @@ mod backup;
 pub(super) mod batch;
 mod call;
 mod commands;
+mod destroy_range;
 mod isolation;
 mod past_waits;
 mod scope;

@@ -134,6 +134,7 @@ impl GcWorker {
         lease: Option<Duration>,
     ) -> bool {
         self.deps.txn.safe_points().update(Ts::from(order.safe_point), asked_at, lease);
+        self.deps.txn.safe_points().raise_collectable(Ts::from(order.collect_to));
         let mut progress = self.progress();
         if progress.order.resolve_to != order.resolve_to {
             // Progress counts for one order only. A restarted scheduler may order the same safe point again later,

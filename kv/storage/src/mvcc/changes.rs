@@ -15,7 +15,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 
 use super::{Key, Lock, Reader, WriteRecord};
 use crate::error::Result;
@@ -140,12 +140,5 @@ impl Changes {
     /// Deletes a long value.
     pub fn delete_value(&mut self, key: &Key, start_ts: Ts) {
         self.batch.delete(ColumnFamily::Default, key.at(start_ts));
-    }
-
-    /// Removes every lock, record and value in a range of data keys.
-    pub fn delete_range(&mut self, range: &KeyRange) {
-        for family in [ColumnFamily::Lock, ColumnFamily::Write, ColumnFamily::Default] {
-            self.batch.delete_range(family, range.clone());
-        }
     }
 }

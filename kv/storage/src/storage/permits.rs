@@ -214,13 +214,24 @@ impl Permit {
         if let Some(output) = wait.as_mut().now_or_never() {
             return (self, output);
         }
-        let (permits, bytes) = (self.permits.clone(), self.bytes);
-        let marks = (self.submitted.clone(), self.exceeded_quota);
+        let successor = self.successor();
         drop(self);
         let output = wait.await;
-        let mut permit = permits.acquire(bytes).await;
-        (permit.submitted, permit.exceeded_quota) = marks;
-        (permit, output)
+        (successor.await, output)
+    }
+
+    /// Returns a future that acquires a permit like this one, for the next write of the same request.
+    pub fn successor(&self) -> impl Future<Output = Permit> + use<> {
+        let permits = self.permits.clone();
+        let bytes = self.bytes;
+        let submitted = self.submitted.clone();
+        let exceeded_quota = self.exceeded_quota;
+        async move {
+            let mut permit = permits.acquire(bytes).await;
+            permit.submitted = submitted;
+            permit.exceeded_quota = exceeded_quota;
+            permit
+        }
     }
 
     /// Records the result of [`super::Quotas::exceeded`].

@@ -88,7 +88,16 @@ impl<'a> Resolver<'a> {
         context: &RequestContext,
         wanted: impl Wanted,
     ) -> Result<()> {
-        let mut search = LockSearch::default();
+        self.resolve_found(context, LockSearch::default(), wanted).await
+    }
+
+    /// Resolves the `wanted` locks that `search` finds.
+    pub(crate) async fn resolve_found(
+        &mut self,
+        context: &RequestContext,
+        mut search: LockSearch,
+        wanted: impl Wanted,
+    ) -> Result<()> {
         while self.failures.len() < FAILED_LOOKUPS_MAX {
             let (view, wanted) = (self.store.view(context).await?, wanted.clone());
             let find = move || -> Result<_> {

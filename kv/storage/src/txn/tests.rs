@@ -22,6 +22,7 @@ use crate::txn::commands::check_secondary_locks::{CheckSecondaryLocks, Secondary
 use crate::txn::commands::check_txn_status::{CheckTxnStatus, TxnStatus};
 use crate::txn::commands::commit::Commit;
 use crate::txn::commands::delete_range::DeleteRange;
+use crate::txn::commands::delete_range::step::Planner;
 use crate::txn::commands::garbage::CollectRegion;
 use crate::txn::commands::get::{BatchGet, Get};
 use crate::txn::commands::heartbeat::HeartBeat;
@@ -85,6 +86,15 @@ impl World {
 
     fn apply(&self, batch: WriteBatch) {
         self.engine.write(batch, Durability::Buffered).expect("memory takes it");
+    }
+
+    fn delete_range(&mut self, command: &DeleteRange) -> Result<()> {
+        let view = self.view();
+        if let Some(range) = command.range(&view)? {
+            let planner = Planner { view: &*view.view, collectable: Ts::ZERO, bytes_max: 1 << 20 };
+            self.apply(planner.step(&Key::of(&command.start), range)?.batch);
+        }
+        Ok(())
     }
 
     fn write<C: WriteCommand>(&self, command: &C) -> Result<(C::Answer, Vec<Released>)> {
@@ -271,7 +281,7 @@ impl World {
             }
             Command::DeleteRange(range) => {
                 let (start, end) = ends(range);
-                self.apply(DeleteRange { start, end }.run(&self.view())?);
+                self.delete_range(&DeleteRange { start, end })?;
                 Ok(String::new())
             }
             Command::History(user) => {

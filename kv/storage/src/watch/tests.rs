@@ -5,6 +5,7 @@ use std::sync::Arc;
 use skerry_proto::types::RegionId;
 use skerry_proto::watchpb::log_request::Read;
 use skerry_proto::watchpb::{Cursor, LocksRequest, LogRequest, PageRequest, Position};
+use skerry_raftstore::engine::{ColumnFamily, WriteBatch};
 use skerry_raftstore::store::stored::{StoredReplica, StoredReplicas};
 
 use super::*;
@@ -132,10 +133,11 @@ fn a_page_may_end_within_a_key_and_the_next_has_what_was_committed_meanwhile() {
 
 #[test]
 fn a_deleted_value_is_taken_from_the_log_and_only_a_leader_gives_a_position_up() {
-    let (store, range, mut changes) = (Store::new(), range_of(b"a", b"c"), Changes::new());
+    let store = Store::new();
+    let range = range_of(b"a", b"c");
     store.commit("b", 20);
-    changes.delete_range(&range);
-    let mut batch = changes.into_batch();
+    let mut batch = WriteBatch::new();
+    batch.delete_range(ColumnFamily::Default, range.clone());
     put_timestamp(&mut batch, &range, &Key::of(b"a"), 30.into());
     store.0.apply(9, batch);
     let prewritten = Position { index: 11, ..BEGINNING };
@@ -149,10 +151,10 @@ fn a_deleted_value_is_taken_from_the_log_and_only_a_leader_gives_a_position_up()
 #[test]
 fn the_next_write_of_an_entry_is_not_taken_for_the_timestamp_of_a_deletion() {
     let store = Store::new();
-    store.apply("b", |changes, key| {
-        changes.delete_range(&range_of(b"b", b"c"));
-        changes.delete_lock(key, &Lock::new(LockKind::Put, "b".into(), 5.into(), 0));
-    });
+    let mut batch = WriteBatch::new();
+    batch.delete_range(ColumnFamily::Default, range_of(b"b", b"c"));
+    batch.delete(ColumnFamily::Lock, Key::of(b"b").to_bytes());
+    store.0.apply(9, batch);
     assert_eq!(store.log(BEGINNING, u64::MAX).0, "bc0");
 }
 

@@ -233,6 +233,7 @@ const BACKUP: Kind = Kind {
         "backup: expired",
         "backup: moment restored",
         "backup: range deleted",
+        "backup: commit across a deleted range",
         "backup: moment with a gap",
         "backup: lost file replaced",
         "log: moment restored",

@@ -255,6 +255,8 @@ fn bugs_planted_in_executors_are_found() {
         (Executor(ResolvedUnconfirmed), WITH_STALE_READS, 4),
         (Executor(ResolvedUnapplied), TRANSACTIONAL.settings, 3),
         (Executor(ExportIgnoresLocks), BACKUP.settings, 17),
+        (Executor(DeletionDropsOutcomes), BACKUP.settings, 2),
+        (Executor(DeletionDropsLocks), BACKUP.settings, 2),
         (Executor(NewerVersionSkipped), BACKUP.settings, 2),
         (Executor(CutTakesLateView), BACKUP.settings, 29),
         (Executor(ResolvedAcrossMerge), STALE_READS_WITH_MERGES, 1),

@@ -93,9 +93,9 @@ impl World {
     fn destroy_range(&mut self, node: usize) {
         self.trace.count("etcd: range destroyed around tenants");
         let command = UnsafeDestroyRange { start: cut(KEYS), end: vec![0xff; 32].into() };
-        for (family, range) in command.ranges(ApiVersion::V1).expect("it has both ends") {
+        for range in command.raw_ranges(ApiVersion::V1).expect("it has both ends") {
             // The store notices a loss of power at its next turn.
-            let _ = self.nodes[node].disk().engine().destroy_range(family, &range);
+            let _ = self.nodes[node].disk().engine().destroy_range(ColumnFamily::Raw, &range);
         }
     }
 

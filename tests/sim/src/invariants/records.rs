@@ -176,7 +176,11 @@ impl Records {
     /// Checks a dropped record. A commit may be dropped only if no read at or above the safe point sees it.
     fn dropped(&self, key: &Key, ts: Ts) -> Result<(), Broken> {
         // Range deletions remove these key by key, and have a model of their own.
-        if deletions::KEYS.iter().any(|user| *key == Key::of(user.as_bytes())) {
+        if deletions::KEYS
+            .iter()
+            .chain(&deletions::INSIDE)
+            .any(|user| *key == Key::of(user.as_bytes()))
+        {
             return Ok(());
         }
         let Some(of_key) = self.keys.get(key) else { return Ok(()) };

@@ -1,29 +1,39 @@
 //! Range deletions beside [backups](super::backups) and watches, and the model against which their copies are checked.
 //!
-//! Two clients write and delete keys that lie between those of the workloads. They send each request once: after
-//! a deletion, a store could not recognize a repeated one.
+//! Two clients write and delete keys that lie between those of the workloads. They send each request once. One
+//! also deletes a key of a transaction whose other key lies outside the range, and is left locked.
 //!
 //! **Invariant.** Outside its gaps, a moment has a key's newest commit, unless a deletion lies between the two.
+//!
+//! **Invariant.** An acknowledged transaction commits its key outside the range.
 
 use bytes::Bytes;
 use skerry_base::time::splitmix64;
 use skerry_client::message::Response;
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::gcpb::RangeDeletion;
-use skerry_proto::kvrpcpb::{Context, DeleteRangeRequest, Mutation, PrewriteRequest};
+use skerry_proto::kvrpcpb::{
+    CommitRequest, Context, DeleteRangeRequest, Mutation, PrewriteRequest,
+};
 use skerry_proto::metapb::Region;
 use skerry_proto::types::Ts;
+use skerry_storage::mvcc::Key;
 
 use super::client::App;
 use super::mailbox::{Effect, Slot};
 use super::server::{Message, context_of};
+use super::watches::send;
 use crate::checker::isolation::Read;
 use crate::invariants::records::Records;
-use crate::invariants::{Broken, RESTORED_TRULY, hold};
+use crate::invariants::{Broken, RESTORED_TRULY, TOLD_STAYS, hold};
 use crate::trace::MILLISECOND;
 
 /// A deletion reaches from one of them to the end of its letter, or of its region.
 pub(crate) const KEYS: [&str; 5] = ["c/r1", "c/r2", "c/r3", "p/r1", "p/r2"];
+
+/// The keys of the transactions that cross the bound of a deleted range.
+pub(crate) const INSIDE: [&str; 2] = ["c/rx", "p/rx"];
+const OUTSIDE: [&str; 4] = ["b/n", "c/s", "j/n", "t/n"];
 
 /// The most requests in a row, and the percentage of them that are deletions.
 const REQUESTS_MAX: u64 = 6;
@@ -32,6 +42,8 @@ const DELETIONS: u64 = 35;
 #[derive(Default)]
 pub(super) struct Model {
     writes: Vec<Write>,
+    /// The acknowledged writes of [`OUTSIDE`], with their start timestamps.
+    outside: Vec<(&'static str, Ts)>,
     /// The deletions that stores have asked the scheduler to record. Each may have taken place.
     pub(super) announced: Vec<RangeDeletion>,
     /// The keys as backups have them.
@@ -49,8 +61,15 @@ struct Write {
 }
 
 impl Model {
-    /// Checks the invariant, once all outcomes are known.
+    /// Checks the invariants, once all outcomes are known.
     pub(super) fn check(&self, records: &Records) -> Result<(), Broken> {
+        for (key, start_ts) in &self.outside {
+            let changes = records.changes_of(&Key::of(key.as_bytes()));
+            let is_committed = changes.iter().any(|(_, writer)| writer == start_ts);
+            hold(is_committed, TOLD_STAYS, || {
+                format!("{start_ts} has lost {key} beside a deleted range")
+            })?;
+        }
         self.restored.iter().try_for_each(|read| self.check_read(read, records, RESTORED_TRULY))
     }
 
@@ -76,6 +95,11 @@ impl Model {
         };
         hold(is_true, invariant, || format!("{key:?} at {at} is {found:?}, after {newest:?}"))
     }
+}
+
+/// Whether only [`delete_under_transaction`] writes this key.
+pub(super) fn owns(user: &[u8]) -> bool {
+    INSIDE.iter().chain(&OUTSIDE).any(|key| key.as_bytes() == user)
 }
 
 /// Some are long, and so are stored apart from their records.
@@ -106,6 +130,75 @@ pub(super) async fn delete_much_later(app: &App, key: &'static str) {
     write(app, key, context_of(&region, leader)).await;
     app.link.outbox.pause(6_000 * MILLISECOND).await;
     delete(app, key, context_of(&region, leader), &region).await;
+}
+
+/// Deletes one of the two keys of a transaction, while that commits or just afterwards.
+pub(super) async fn delete_under_transaction(app: &mut App) {
+    let inside = app.rng.pick(&INSIDE).expect("there are several");
+    let outside = app.rng.pick(&OUTSIDE).expect("there are several");
+    let mut keys = [inside, outside];
+    app.rng.shuffle(&mut keys);
+    let is_async = app.rng.percent(50);
+    let is_racing = app.rng.percent(60);
+    let delay = app.rng.below(10 * MILLISECOND);
+
+    let commit = async {
+        if let Some(start_ts) = commit_leaving_locks(app, keys, is_async).await {
+            app.link.shared.deletions.borrow_mut().outside.push((outside, start_ts));
+            app.link.count("backup: commit across a deleted range");
+        }
+    };
+    let deletion = async {
+        app.link.outbox.pause(delay).await;
+        let slot = Slot::new();
+        app.link.outbox.push(Effect::LookUp(encode_bytes(inside.as_bytes()), slot.clone()));
+        if let Some((region, Some(leader))) = slot.take().await {
+            delete(app, inside, context_of(&region, leader), &region).await;
+        }
+    };
+    if is_racing {
+        futures_util::future::join(commit, deletion).await;
+    } else {
+        commit.await;
+        deletion.await;
+    }
+}
+
+/// Runs a transaction up to the point at which clients acknowledge it. Returns its start timestamp if it got there.
+async fn commit_leaving_locks(app: &App, keys: [&'static str; 2], is_async: bool) -> Option<Ts> {
+    let [primary, secondary] = keys;
+    let start_ts = app.link.outbox.stamp().await;
+    for key in keys {
+        let put = Mutation { key: key.into(), value: value(start_ts), ..Mutation::default() };
+        let request = PrewriteRequest {
+            mutations: vec![put],
+            primary_lock: primary.into(),
+            start_version: start_ts.get(),
+            lock_ttl: 300,
+            use_async_commit: is_async,
+            secondaries: vec![secondary.into()],
+            ..PrewriteRequest::default()
+        };
+        match send(app, encode_bytes(key.as_bytes()), |_| request).await? {
+            Response::Prewrite(response)
+                if response.region_error.is_none() && response.errors.is_empty() => {}
+            _ => return None,
+        }
+    }
+    if is_async {
+        return Some(start_ts);
+    }
+
+    let request = CommitRequest {
+        keys: vec![primary.into()],
+        start_version: start_ts.get(),
+        commit_version: app.link.outbox.stamp().await.get(),
+        ..CommitRequest::default()
+    };
+    match send(app, encode_bytes(primary.as_bytes()), |_| request).await? {
+        Response::Commit(response) if response.commit_version != 0 => Some(start_ts),
+        _ => None,
+    }
 }
 
 async fn write(app: &App, key: &'static str, context: Context) {
@@ -141,8 +234,8 @@ async fn delete(app: &App, start: &'static str, context: Context, region: &Regio
     let end = format!("{}/s", &start[..1]);
     let (context, start_key, end_key) = (Some(context), start.into(), end.clone().into());
     let request = DeleteRangeRequest { context, start_key, end_key, notify_only: false };
-    let response = app.link.outbox.send(Message::DeleteRange(request.into())).await;
-    if !matches!(response, Ok(Response::RawDeleteRange(it)) if *it == Default::default()) {
+    let response = app.link.outbox.send(Message::Plain(request.into())).await;
+    if !matches!(response, Ok(Response::DeleteRange(it)) if *it == Default::default()) {
         return;
     }
     app.link.count("backup: range deleted");

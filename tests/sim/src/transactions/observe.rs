@@ -10,7 +10,7 @@ use skerry_storage::mvcc::Key;
 
 use super::server::{Message, Observation};
 use super::transport::Link;
-use super::{hostile, watches};
+use super::{deletions, hostile, watches};
 
 /// Returns what a store's response promises, whether or not it will reach its client.
 pub(super) fn promises(request: &Request, response: &mut Response) -> Vec<Observation> {
@@ -84,8 +84,9 @@ impl Link {
                 });
             }
             // A resolver commits the primary key of a forged async commit too, which says nothing about the victim.
+            // Nor are the transactions across deleted ranges in the history.
             (Request::Commit(request), Response::Commit(response))
-                if !hostile::owns(&request.keys[0]) =>
+                if !hostile::owns(&request.keys[0]) && !deletions::owns(&request.keys[0]) =>
             {
                 self.inspect_commit(request, response)
             }

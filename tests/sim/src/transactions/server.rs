@@ -85,8 +85,6 @@ pub(crate) enum Message {
     Plain(Request),
     /// Sent with the certificate of the [`hostile`] client.
     Hostile(Request),
-    /// The shipped client has none. Its response is that of a raw one.
-    DeleteRange(Box<kvrpcpb::DeleteRangeRequest>),
     /// Sent as a Get.
     Get(Box<BatchGetRequest>),
     /// Its response is that of a prewrite.
@@ -99,7 +97,6 @@ impl Message {
             Message::Plain(request) | Message::Hostile(request) => {
                 request.name().trim_start_matches("kv_")
             }
-            Message::DeleteRange(_) => "delete_range",
             Message::Get(_) => "get",
             Message::Flush(_) => "flush",
         }
@@ -108,7 +105,6 @@ impl Message {
     pub(super) fn context(&mut self) -> &kvrpcpb::Context {
         match self {
             Message::Plain(request) | Message::Hostile(request) => request.context(),
-            Message::DeleteRange(request) => request.context.get_or_insert_default(),
             Message::Get(request) => request.context.get_or_insert_default(),
             Message::Flush(request) => request.context.get_or_insert_default(),
         }
@@ -295,13 +291,6 @@ impl Server {
                 Message::Plain(request) => (request.clone(), request.serve(&service).await?),
                 Message::Hostile(request) => {
                     return hostile::serve(request, &service).await.map_err(lost);
-                }
-                Message::DeleteRange(request) => {
-                    let response = service.kv_delete_range(tonic::Request::new(*request)).await;
-                    let kvrpcpb::DeleteRangeResponse { region_error, error } =
-                        response.map_err(lost)?.into_inner();
-                    let response = kvrpcpb::RawDeleteRangeResponse { region_error, error };
-                    return Ok(Response::RawDeleteRange(response.into()));
                 }
                 Message::Get(request) => {
                     let get = tonic::Request::new(dialect::single_get(&request));

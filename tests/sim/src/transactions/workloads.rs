@@ -145,7 +145,8 @@ pub(super) async fn live(mut app: App, profile: Profile, has_backups: bool, has_
             match app.number {
                 0 if app.rng.percent(BACKUPS) => super::backups::back_up(&mut app, &profile).await,
                 1 if app.link.shared.is_dangerous.get() => {
-                    super::deletions::write_and_delete(&mut app).await
+                    super::deletions::write_and_delete(&mut app).await;
+                    super::deletions::delete_under_transaction(&mut app).await;
                 }
                 2 | 3 if has_log && (app.number == 2 || app.rng.percent(SECOND_RECORDER)) => {
                     super::backup_log::record_for_a_while(&mut app, &profile).await

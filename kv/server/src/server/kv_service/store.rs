@@ -1,7 +1,5 @@
 //! Calls about regions and the store itself, and the service's handles to its store.
 //!
-//! * UnsafeDestroyRange applies to the whole store and bypasses raft. It waits for local replicas to apply all
-//!   acknowledged writes, deletes from the data engine on a blocking thread, and responds when that is durable.
 //! * SplitRegion splits a region at the client's keys. This store must lead it; the new ids come from the scheduler.
 //! * GetStoreSafeTS returns, and CheckLeader advances, [resolved timestamps](skerry_storage::txn::resolved).
 //! * Health is reported as a [slow score](crate::metrics::slow_score).
@@ -11,21 +9,17 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, StreamExt};
 use skerry_proto::codec::encode_bytes;
 use skerry_proto::kvrpcpb::*;
-use skerry_proto::region::KeyBounds;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_proto::{boundary, errorpb, metapb, split_limits};
 use skerry_raftstore::config::RawBoundaries;
+use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::keys::data_key;
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, WriteBatch};
 use skerry_storage::error::{Error, Refusal, Result};
-use skerry_storage::raw::RawStore;
 use skerry_storage::storage::quotas::Quotas;
 use skerry_storage::storage::{ApiVersion, RequestContext, Storage, check_not_reserved};
 use skerry_storage::txn::TxnStore;
-use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
 use skerry_storage::txn::commands::read_index::ReadIndex;
 use skerry_storage::txn::lock_waits::Edge;
 use tokio::sync::watch;
@@ -42,11 +36,6 @@ use crate::transport::receiver::RaftReceiver;
 
 /// A region without a majority holds up the splits of others for no longer.
 const SPLIT_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long a replica may take to catch up before a range is destroyed. One without a leader would take forever.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Replicas that catch up concurrently.
-const CATCH_UP_TOGETHER: usize = 64;
 
 /// The store that a service belongs to.
 pub struct StoreContext {
@@ -104,6 +93,8 @@ pub(super) struct StoreCalls {
     /// The sequence number of the last health feedback.
     feedbacks: AtomicU64,
     pub(super) backup_worker: std::sync::OnceLock<super::BackupWorker>,
+    /// Reaches the leaders of this store's regions. Not set in a store without ports.
+    pub(super) client: std::sync::OnceLock<skerry_client::Client>,
     splitting: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -127,6 +118,7 @@ impl StoreCalls {
             stopping: context.stopping,
             feedbacks: AtomicU64::new(0),
             backup_worker: Default::default(),
+            client: Default::default(),
             splitting: Arc::default(),
         }
     }
@@ -148,69 +140,6 @@ impl StoreCalls {
             feedback_seq_no: 1 + self.feedbacks.fetch_add(1, Ordering::Relaxed),
             slow_score: i32::try_from(score).expect("at most a hundred"),
         }
-    }
-
-    pub(super) async fn unsafe_destroy_range(
-        &self,
-        request: Request<UnsafeDestroyRangeRequest>,
-        raw_store: &RawStore,
-    ) -> Reply<UnsafeDestroyRangeResponse> {
-        let (call, request) = Call::open(&self.setup, request)?;
-        let UnsafeDestroyRangeRequest { start_key: start, end_key: end, .. } = request;
-        let command = UnsafeDestroyRange { start, end };
-        let destroy = async {
-            let ranges = command.ranges(self.txn.keys().version)?;
-            // As text, because this call names no region, and its clients do not retry after a region error.
-            let allowed = call.until_deletions_allowed(raw_store).await;
-            allowed.map_err(|error| skerry_storage::txn::Error::Invalid(error.to_string()))?;
-            self.catch_up(&command).await;
-            let (_, locks) = ranges
-                .iter()
-                .find(|(family, _)| *family == ColumnFamily::Lock)
-                .expect("they are among the ranges");
-            // With API V1 the raw keys may lie in other regions than the transactional ones.
-            let (resolved, raw) =
-                (self.txn.resolved().cloned(), KeyBounds::new(&command.start, &command.end));
-            let hold = resolved.as_ref().map(|it| it.hold(raw));
-            let latches = (hold, self.txn.begin_deletion(locks).await?);
-            // Dropping whole files also takes them from older views. While a backup has some, tombstones must do.
-            let no_cuts = raw_store.cuts().exclude();
-            let engine = Arc::clone(&self.engine);
-            let destroyed = tokio::task::spawn_blocking(move || {
-                skerry_storage::storage::incremental::note_destruction(&*engine)?;
-                let (_latches, mut tombstones) = (latches, WriteBatch::new());
-                for (family, range) in ranges.into_iter().filter(|(_, range)| !range.is_empty()) {
-                    match family == ColumnFamily::Raw && no_cuts.is_none() {
-                        true => tombstones.delete_range(family, range),
-                        false => engine.destroy_range(family, &range)?,
-                    }
-                }
-                let written = engine.write(tombstones, Durability::Synced);
-                resolved.iter().for_each(|it| it.note_destruction());
-                written
-            });
-            let unknown = |_| Error::Unknown("the store stopped meanwhile".to_string());
-            Ok(destroyed.await.map_err(unknown)?.map_err(Error::from)?)
-        };
-        finish(
-            call.read(destroy).await.map_err(into_text),
-            |()| UnsafeDestroyRangeResponse::default(),
-            |region_error, error| UnsafeDestroyRangeResponse { region_error, error },
-        )
-    }
-
-    /// Waits until the range's local replicas have applied all writes acknowledged before this call.
-    async fn catch_up(&self, command: &UnsafeDestroyRange) {
-        let version = self.txn.keys().version;
-        let regions = self.storage.regions().into_iter().filter(|region| command.overlaps(region));
-        let views = regions.map(|region| {
-            let context = RequestContext::inside(&region, self.store_id, version);
-            let view =
-                self.storage.async_snapshot(&RequestContext { replica_read: true, ..context });
-            tokio::time::timeout(CATCH_UP_TIMEOUT, view)
-        });
-        // Skip replicas that fail or time out: the command is called unsafe for a reason.
-        stream::iter(views).buffer_unordered(CATCH_UP_TOGETHER).for_each(|_| async {}).await;
     }
 
     pub(super) async fn split_region(

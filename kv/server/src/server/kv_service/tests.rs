@@ -56,12 +56,21 @@ impl World {
 
     /// A world with `pending_commands_max` write permits.
     fn with(lock_wait: Duration, pending_commands_max: usize) -> World {
+        World::with_read_threads(lock_wait, pending_commands_max, RawLimits::default().read_threads)
+    }
+
+    /// Without read threads, the test drives the read pool.
+    fn with_read_threads(
+        lock_wait: Duration,
+        pending_commands_max: usize,
+        read_threads: usize,
+    ) -> World {
         let regions = two_regions(StoreId::new(1));
         let engine = Arc::new(MemoryEngine::new());
         let (storage, writer) =
             LocalStorage::by_hand(engine.clone(), regions, pending_commands_max);
         let clock = Arc::new(ManualClock::at(1_000_000));
-        let limits = RawLimits { reply_bytes_max: 10_000, ..RawLimits::default() };
+        let limits = RawLimits { reply_bytes_max: 10_000, read_threads, ..RawLimits::default() };
         let raw = RawStore::new(storage.clone(), ApiVersion::V1, clock, limits);
         let limits = TxnLimits { key_bytes_max: 100, reply_bytes_max: 10_000, lock_wait };
         let (version, reads) = (ApiVersion::V1, raw.read_pool().clone());
@@ -83,13 +92,15 @@ impl World {
     /// Runs a write, driving the writer once the write is accepted.
     async fn write<T>(&mut self, call: impl Future<Output = Reply<T>>) -> T {
         let mut call = std::pin::pin!(call);
-        tokio::select! {
-            biased;
-            reply = &mut call => return reply.expect("a reply").into_inner(),
-            () = async {} => {}
+        // The call may wait for the read pool before it writes.
+        loop {
+            tokio::select! {
+                biased;
+                reply = &mut call => return reply.expect("a reply").into_inner(),
+                () = tokio::task::yield_now() => {}
+            }
+            self.writer.flush();
         }
-        assert!(self.writer.flush());
-        call.await.expect("a reply").into_inner()
     }
 
     async fn put(&mut self, key: &'static str, value: &'static str) {

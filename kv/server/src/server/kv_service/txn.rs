@@ -424,14 +424,17 @@ impl TxnCalls {
         let (call, request) = Call::open(&self.setup, request)?;
         let (start, end) = (request.start_key, request.end_key);
         let (bytes, command) = (start.len() + end.len(), DeleteRange { start, end });
-        let done = if request.notify_only {
-            Ok(())
-        } else if let Err(delayed) = call.until_deletions_allowed(raw).await {
-            Err(delayed)
-        } else {
+        let delete = async {
+            call.until_deletions_allowed(raw).await?;
+
+            let caller = call.limited.clone();
+            let wanted = move |lock: &Lock| outcomes::may_end(caller.as_ref(), lock);
+            call.read(self.store.end_transactions_in(&call.context, &command, wanted)).await?;
+
             let write = |permit| self.store.delete_range(&call.context, &command, permit);
             call.write(self.store.permits(), bytes, write).await
         };
+        let done = if request.notify_only { Ok(()) } else { Box::pin(delete).await };
         finish_encoded(
             done.map_err(into_text),
             |()| DeleteRangeResponse::default(),

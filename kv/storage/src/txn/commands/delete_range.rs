@@ -1,28 +1,34 @@
-//! DeleteRange and UnsafeDestroyRange: remove all locks, records and values in a range, ignoring transactions.
+//! DeleteRange and UnsafeDestroyRange: remove the keys of a range with all their versions.
 //!
-//! DeleteRange is an ordinary replicated write to one region. UnsafeDestroyRange acts on all replicas of one store,
-//! bypasses raft, and frees the space at once. Clients send it to every store when they drop a table that will never be
-//! read again; SurrealDB sends it in the middle of its work. The store therefore first waits until the affected
-//! replicas ([`UnsafeDestroyRange::overlaps`]) have all acknowledged writes: one applied later would reappear after a
-//! leader change. Raw pairs in the range are removed too, as in TiKV, which stores both kinds together.
+//! DeleteRange is a replicated write to one region. It removes the data, but keeps the outcomes of recent transactions,
+//! which may have keys outside the range ([`step`]).
+//!
+//! Clients send UnsafeDestroyRange to every store. For transactional keys, the store turns it into a DeleteRange for
+//! each of its regions. Raw pairs in the range are removed too, as in TiKV, which stores both kinds together. That part
+//! bypasses raft, and frees the space at once. The store first waits until the affected replicas
+//! ([`UnsafeDestroyRange::overlaps`]) have all acknowledged writes: one applied later would reappear after a leader
+//! change.
 //!
 //! Both also change what a read of the past finds. So the scheduler first gives them a timestamp ([`DeletionLog`]), by
 //! which backups and exports know what they have missed. `scheduler/src/cluster/range_deletions.rs` has the steps.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
+use skerry_proto::codec::first_key_from;
 use skerry_proto::gcpb::RangeDeletion;
 use skerry_proto::metapb::Region;
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::keys::DataSpace;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
+use skerry_raftstore::engine::keys::{DataSpace, region_key};
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, View, WriteBatch};
 
+use crate::mvcc::Key;
 use crate::mvcc::key::split_version;
-use crate::mvcc::{Changes, Key};
-use crate::storage::{ApiVersion, RegionView};
+use crate::storage::{ApiVersion, RegionView, clamp};
 use crate::txn::error::{Error, Result};
 use crate::txn::{check_start, encode_bound, range_in, range_of};
+
+pub mod step;
 
 /// The scheduler's record of range deletions.
 pub trait DeletionLog: Send + Sync {
@@ -79,13 +85,6 @@ impl DeleteRange {
         check_start(view, &self.start)?;
         Ok(range_in(view, &self.start, &self.end).filter(|range| !range.is_empty()))
     }
-
-    /// Returns the batch that deletes the range.
-    pub fn run(&self, view: &RegionView) -> Result<WriteBatch> {
-        let mut changes = Changes::new();
-        self.range(view)?.iter().for_each(|range| changes.delete_range(range));
-        Ok(changes.into_batch())
-    }
 }
 
 /// Removes a range on a whole store.
@@ -107,9 +106,9 @@ impl UnsafeDestroyRange {
         region.overlaps(&transactional) || region.overlaps(&raw)
     }
 
-    /// Returns the ranges to destroy in each column family ([`skerry_raftstore::engine::Engine::destroy_range`]) before
+    /// Returns the ranges of raw pairs to destroy ([`skerry_raftstore::engine::Engine::destroy_range`]) before
     /// replying. Both ends are required: an open range would destroy unrelated data.
-    pub fn ranges(&self, version: ApiVersion) -> Result<Vec<(ColumnFamily, KeyRange)>> {
+    pub fn raw_ranges(&self, version: ApiVersion) -> Result<Vec<KeyRange>> {
         if self.start.is_empty() || self.end.is_empty() {
             let text = "a range to be destroyed must have a start and an end";
             return Err(Error::Invalid(text.to_string()));
@@ -118,22 +117,40 @@ impl UnsafeDestroyRange {
             let text = "a range to be destroyed must start before its end";
             return Err(Error::Invalid(text.to_string()));
         }
-        let range = range_of(&self.start, &self.end);
-        // Locks first, so that no request waits for a lock while the key's records are being removed.
-        let families = [ColumnFamily::Lock, ColumnFamily::Write, ColumnFamily::Default];
-        let transactional = families.map(|family| (family, range.clone()));
-        Ok(transactional.into_iter().chain(self.raw_ranges(version)).collect())
-    }
-
-    fn raw_ranges(&self, version: ApiVersion) -> impl Iterator<Item = (ColumnFamily, KeyRange)> {
         let (start, end) = match version {
             ApiVersion::V1 => (self.start.to_vec(), self.end.to_vec()),
             ApiVersion::V2 => (encode_bound(&self.start), encode_bound(&self.end)),
         };
-        DataSpace::RAW.into_iter().map(move |space| {
+        let ranges = DataSpace::RAW.into_iter().map(|space| {
             let (start, end) = space.range(&start, &end);
-            (ColumnFamily::Raw, KeyRange { start, end })
-        })
+            KeyRange { start, end }
+        });
+        Ok(ranges.filter(|range| !range.is_empty()).collect())
+    }
+
+    /// Returns the data keys of the transactional keys.
+    pub fn transactional_range(&self) -> KeyRange {
+        range_of(&self.start, &self.end)
+    }
+
+    /// Returns the deletion of the transactional keys in `region`, or `None` if `view` has none there.
+    pub fn deletion_for(&self, region: &Region, view: &dyn View) -> Result<Option<DeleteRange>> {
+        let start = encode_bound(&self.start);
+        let end = encode_bound(&self.end);
+        let range = clamp(region, DataSpace::Main, &KeyBounds::new(&start, &end));
+        let Some(range) = range.filter(|range| !range.is_empty()) else { return Ok(None) };
+
+        for family in [ColumnFamily::Lock, ColumnFamily::Write] {
+            if view.cursor(family, &range)?.seek_to_first()? {
+                let user_key =
+                    |key: &[u8]| first_key_from(region_key(key).unwrap_or_default()).into();
+                return Ok(Some(DeleteRange {
+                    start: user_key(&range.start),
+                    end: user_key(&range.end),
+                }));
+            }
+        }
+        Ok(None)
     }
 }
 
@@ -142,19 +159,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_destroyed_with_all_its_versions_and_none_of_its_end() {
+    fn a_destroyed_range_needs_both_ends_and_excludes_the_last() {
         let destroy = |start: &'static str, end: &'static str| {
-            UnsafeDestroyRange { start: start.into(), end: end.into() }.ranges(ApiVersion::V1)
+            UnsafeDestroyRange { start: start.into(), end: end.into() }.raw_ranges(ApiVersion::V1)
         };
         let ranges = destroy("b", "d").expect("both ends are given");
-        for (_, range) in &ranges[..3] {
-            let holds = |user: &[u8]| range.contains(&Key::of(user).at(5.into()));
-            assert!(holds(b"b") && holds(b"c") && holds(b"c\xff"));
-            assert!(!holds(b"a") && !holds(b"d"));
-        }
-        let families: Vec<_> = ranges.iter().map(|(family, _)| family.name()).collect();
-        assert_eq!(families, ["lock", "write", "default", "raw", "raw", "raw"]);
-        let raw = &ranges[3].1;
+        assert_eq!(ranges.len(), DataSpace::RAW.len());
+        let raw = &ranges[0];
         assert!(
             raw.contains(&DataSpace::Main.key(b"b")) && !raw.contains(&DataSpace::Main.key(b"d"))
         );

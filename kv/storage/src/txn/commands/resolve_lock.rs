@@ -199,19 +199,27 @@ impl Steps for ResolveRegion {
 /// Walks the locks of a region, a bounded number at a time.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LockSearch {
+    /// The user keys to search. By default, those of the whole region.
+    keys: KeyRange,
     /// The last key examined; `None` at the start.
     last_key: Option<Key>,
     is_done: bool,
 }
 
 impl LockSearch {
+    /// Searches only this range of user keys.
+    pub(crate) fn within(keys: KeyRange) -> LockSearch {
+        LockSearch { keys, ..LockSearch::default() }
+    }
+
     /// Returns the next keys with `wanted` locks, or `None` at the end. An empty list does not mean the end.
     pub(crate) fn next_keys(
         &mut self,
         view: &RegionView,
         wanted: impl Fn(&Lock) -> bool,
     ) -> Result<Option<Vec<Key>>> {
-        let region = if self.is_done { None } else { range_in(view, b"", b"") };
+        let region =
+            if self.is_done { None } else { range_in(view, &self.keys.start, &self.keys.end) };
         let Some(mut range) = region else { return Ok(None) };
         if let Some(last_key) = &self.last_key {
             // Resume just after that key.

@@ -8,11 +8,19 @@ use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::engine::keys::region_key;
 
 use super::TxnStore;
-use crate::mvcc::Key;
+use crate::error::Refusal;
+use crate::mvcc::{Key, Lock};
 use crate::planted::planted;
 use crate::storage::{Permit, RequestContext};
-use crate::txn::Result;
+use crate::txn::commands::delete_range::step::{Planner, Step};
 use crate::txn::commands::delete_range::{DeleteRange, DeletionLog, put_timestamp};
+use crate::txn::commands::resolve_lock::LockSearch;
+use crate::txn::resolver::Wanted;
+use crate::txn::{Error, Result};
+
+/// The size of a step. It shrinks down to the minimum if `storage.entry-size-max` is too small for it.
+const STEP_BYTES_MAX: usize = 1 << 20;
+const STEP_BYTES_MIN: usize = 64;
 
 impl TxnStore {
     /// Records every range deletion in `log` before it is carried out.
@@ -20,38 +28,96 @@ impl TxnStore {
         TxnStore { deletion_log: Some(log), ..self }
     }
 
-    /// Removes a range of the region.
+    /// Ends the transactions that have prewritten `wanted` locks in a range that is about to be deleted.
+    ///
+    /// The keys outside the range are safe without this. But this way watches and backups get all writes of a
+    /// transaction that has committed, and one that has not gets an error instead of committing a deleted value.
+    pub async fn end_transactions_in(
+        &self,
+        context: &RequestContext,
+        command: &DeleteRange,
+        wanted: impl Wanted,
+    ) -> Result<()> {
+        let Some(resolver) = self.resolver() else { return Ok(()) };
+        let search = LockSearch::within(KeyRange::new(command.start.clone(), command.end.clone()));
+        let wanted = move |lock: &Lock| lock.changes_data() && wanted(lock);
+        resolver.expiring_all().resolve_found(context, search, wanted).await
+    }
+
+    /// Refuses bounds that are longer than keys, because the scheduler stores them.
+    pub fn check_deletion_bounds(&self, start: &[u8], end: &[u8]) -> Result<()> {
+        // The bound just after a key has a zero byte more.
+        for bound in [start, end] {
+            self.keys.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
+        }
+        Ok(())
+    }
+
+    /// Removes a range of the region. After an error, its first keys may be gone.
     pub async fn delete_range(
         &self,
         context: &RequestContext,
         command: &DeleteRange,
-        permit: Permit,
+        mut permit: Permit,
     ) -> Result<()> {
-        // The scheduler stores the bounds. The one just after a key has a zero byte more.
-        for bound in [&command.start, &command.end] {
-            self.keys.check_size(bound.strip_suffix(&[0]).unwrap_or(bound))?;
+        self.check_deletion_bounds(&command.start, &command.end)?;
+
+        let mut rest = command.clone();
+        let mut bytes_max = STEP_BYTES_MAX;
+        loop {
+            let next_permit = permit.successor();
+            match self.delete_step(context, &rest, bytes_max, permit).await {
+                Ok(None) => return Ok(()),
+                Ok(Some(next)) => rest.start = next.user_key()?,
+                Err(Error::Other(error))
+                    if matches!(*error, crate::Error::Refused(Refusal::EntryTooLarge { .. }))
+                        && bytes_max > STEP_BYTES_MIN =>
+                {
+                    bytes_max /= 4;
+                }
+                Err(error) => return Err(error),
+            }
+            permit = next_permit.await;
         }
-        // The term is from before the timestamp. So no other leader can serve a later scan before this write.
+    }
+
+    /// Writes the first step of a deletion, under a timestamp of its own. Returns the key at which the next one starts.
+    async fn delete_step(
+        &self,
+        context: &RequestContext,
+        command: &DeleteRange,
+        bytes_max: usize,
+        permit: Permit,
+    ) -> Result<Option<Key>> {
+        let Some(range) = command.range(&self.view(context).await?)? else { return Ok(None) };
+        // The step rewrites locks and records, so it needs a view after which no command has changed them.
+        let latches = self.latches.acquire_range(range.clone()).await;
         let view = self.view(context).await?;
-        let Some(range) = command.range(&view)? else { return Ok(()) };
-        let (mut batch, term) = (command.run(&view)?, view.term);
-        drop(view);
+        // The term is from before the timestamp. So no other leader can serve a later scan before this write.
+        let term = view.term;
+
+        let collectable = self.safe_points.collectable();
+        let first = Key::of(&command.start);
+        let plan = move || {
+            Planner { view: &*view.view, collectable, bytes_max }.step(&first, range.clone())
+        };
+        let Step { mut batch, range, deletes_keys, next } = self.on_read_pool(plan).await?;
+
         let (ts, guards) = self.begin_deletion(&range).await?;
-        if ts > Ts::ZERO {
+        if deletes_keys && ts > Ts::ZERO {
             put_timestamp(&mut batch, &range, &Key::of(&command.start), ts);
         }
-        self.write_batch(context, batch, term, permit.holding(guards)).await
+        self.write_batch(context, batch, term, permit.holding((latches, guards))).await?;
+        Ok(next)
     }
 
     pub fn deletion_log(&self) -> Option<&dyn DeletionLog> {
         self.deletion_log.as_deref()
     }
 
-    /// Gives the deletion of these data keys a timestamp. Their writes, scans and resolved timestamps wait until the
+    /// Gives the deletion of these data keys a timestamp. Their scans and resolved timestamps wait until the
     /// guards are dropped.
     pub async fn begin_deletion(&self, range: &KeyRange) -> Result<(Ts, impl Send + Sync + use<>)> {
-        // Without these latches, a concurrent commit could write a record whose value has just been deleted.
-        let writes = self.latches.acquire_range(range.clone()).await;
         let scans = self.deletions.acquire_range(range.clone()).await;
         // The end of all data is no data key.
         let [start, end] =
@@ -64,6 +130,6 @@ impl TxnStore {
             // A later one-phase commit must lie above the deletion, not at the timestamp of a deleted version.
             self.concurrency.raise_max_ts(self.fresh_ts().await);
         }
-        Ok((ts, (writes, scans, hold)))
+        Ok((ts, (scans, hold)))
     }
 }

@@ -50,6 +50,8 @@ struct State {
     earlier: Vec<Weak<()>>,
     /// The highest safe point that was enforced so far.
     enforced: Ts,
+    /// The highest safe point up to which the locks of the whole cluster were resolved.
+    collectable: Ts,
     /// Recent safe points, each with the time by which all clients know it. Oldest first.
     recent: VecDeque<(Ts, Duration)>,
     /// Requests waiting for the lease to be renewed.
@@ -121,6 +123,17 @@ impl SafePoints {
             state.enforced = self.announced();
         }
         state.enforced
+    }
+
+    /// Returns the timestamp up to which no lock in the cluster needs a commit or rollback record.
+    pub fn collectable(&self) -> Ts {
+        self.lock().collectable
+    }
+
+    /// Records that the scheduler has allowed garbage collection up to `ts`.
+    pub fn raise_collectable(&self, ts: Ts) {
+        let mut state = self.lock();
+        state.collectable = state.collectable.max(ts);
     }
 
     /// Waits until the lease is valid.

@@ -84,7 +84,7 @@ pub(super) async fn live(mut app: App, profile: Profile) {
 }
 
 /// Sends a request once, to the leader of the region that has `boundary`.
-async fn send<R: Into<Request>>(
+pub(super) async fn send<R: Into<Request>>(
     app: &App,
     boundary: Vec<u8>,
     request: impl FnOnce(&Region) -> R,

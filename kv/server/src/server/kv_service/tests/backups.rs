@@ -134,7 +134,7 @@ async fn an_incremental_export_has_all_new_versions_and_notices_a_changed_past()
     assert_eq!((changes.sum_since, changes.sum.map(|sum| sum.pairs)), (full.sum, Some(1)));
 
     let mut deletion = Changes::new();
-    deletion.delete_range(&Key::of(b"b").versions());
+    deletion.delete_record(&Key::of(b"b"), 5.into());
     store(&world, deletion);
     assert_ne!(export(&world, since.clone()).await.sum_since, full.sum);
 

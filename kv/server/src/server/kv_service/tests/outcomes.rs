@@ -96,13 +96,17 @@ fn writes() -> Vec<Command> {
 #[tokio::test(start_paused = true)]
 async fn no_write_is_answered_that_may_have_happened_or_not() {
     for write in writes() {
-        let mut world = World::new();
+        // The paused clock would not wait for a read thread.
+        let mut world = World::with_read_threads(Duration::from_secs(60), 1, 0);
         let service = world.service.clone();
         served(&mut world, service.kv_prewrite(prewrite("k", "v", 10))).await;
         served(&mut world, service.kv_pessimistic_lock(early_lock("p"))).await;
         let name = format!("{write:?}");
         // The writer is not driven.
-        assert_eq!(commands::run(&service, write).await, Err(UnknownOutcome), "{name}");
+        let mut running = std::pin::pin!(commands::run(&service, write));
+        assert_eq!(running.as_mut().now_or_never(), None, "{name}");
+        world.raw.read_pool().turn();
+        assert_eq!(running.await, Err(UnknownOutcome), "{name}");
         assert!(world.writer.flush(), "in the end it has happened: {name}");
     }
 }

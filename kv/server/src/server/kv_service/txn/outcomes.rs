@@ -152,6 +152,6 @@ impl Call<'_> {
 }
 
 /// Whether the store may write to the primary key of `lock` for this caller, who is `None` if it is not limited.
-fn may_end(caller: Option<&Peer>, lock: &Lock) -> bool {
+pub(super) fn may_end(caller: Option<&Peer>, lock: &Lock) -> bool {
     caller.and_then(Peer::scope).is_none_or(|scope| scope.has_key(&lock.primary))
 }

@@ -88,13 +88,13 @@ fn what_was_decided_in_a_former_term_is_written_in_none() {
         let permit = store.permits().acquire(1).await;
         store.delete_range(&context(), &all, permit).await
     });
-    for mut write in [
+    for write in [
+        delete,
         without_output(world.begin(put("k", 10, CommitMode::TwoPhases))),
         without_output(world.begin(Rollback { keys: vec![key("k")], start_ts: Ts::from(10) })),
         without_output(world.begin_lock(lock("k", 10, 10), None)),
-        delete,
     ] {
-        let refused = poll(&mut write).expect("it is not on its way").expect_err("it is late");
+        let refused = world.finish(write).expect_err("it is late");
         assert!(
             matches!(refused.to_wire(), Err(crate::Error::Refused(Refusal::StaleCommand))),
             "{refused}"
@@ -132,9 +132,11 @@ fn no_range_is_removed_between_the_decision_of_a_commit_and_its_record() {
 fn an_export_waits_for_a_range_deletion_in_flight() {
     let mut world = World::new();
     let (store, all) = (world.store.clone(), DeleteRange { start: "a".into(), end: Bytes::new() });
-    let deleting = begin(async move {
+    let mut deleting = begin(async move {
         store.delete_range(&context(), &all, store.permits().acquire(1).await).await
     });
+    world.reads.turn();
+    assert!(poll(&mut deleting).is_none());
     let (store, export) = (world.store.clone(), crate::txn::commands::export::Export::default());
     let mut exporting = begin(async move { store.read(&context(), export).await });
     assert!(poll(&mut exporting).is_none());

@@ -1,0 +1,159 @@
+//! UnsafeDestroyRange: removes a range from all replicas of this store. Clients send it to every store.
+//!
+//! 1. Wait until the local replicas have applied all acknowledged writes.
+//! 2. Drop the raw pairs from the data engine, without raft.
+//! 3. Have the leader of each region delete its transactional keys, if the local replica has any. Only a leader can
+//!    order that with running transactions, whose keys outside the range must not be lost.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use skerry_client::{Client, Options};
+use skerry_proto::kvrpcpb::{UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse};
+use skerry_proto::metapb::Region;
+use skerry_proto::region::KeyBounds;
+use skerry_raftstore::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
+use skerry_storage::error::Error;
+use skerry_storage::raw::RawStore;
+use skerry_storage::storage::RequestContext;
+use skerry_storage::storage::incremental::note_destruction;
+use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
+use skerry_storage::txn::{self, Result};
+use tonic::Request;
+
+use super::call::{Call, finish};
+use super::store::StoreCalls;
+use super::txn::into_text;
+use super::{KvService, Reply};
+
+/// How long a replica may take to catch up before a range is destroyed. One without a leader would take forever.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Replicas that catch up concurrently.
+const CATCH_UP_TOGETHER: usize = 64;
+
+/// How long the deletion in one region may take. It is below the time limit of a call, so that the reason is reported.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(50);
+/// Regions whose deletions are in flight at the same time.
+const DELETIONS_TOGETHER: usize = 4;
+
+impl KvService {
+    /// Gives the service a way to the leaders on other stores. Call it before the first request.
+    pub(crate) fn set_client(&self, client: &Client) {
+        let options = Options { timeout: DELETION_TIMEOUT, ..Options::default() };
+        self.home.client.get_or_init(|| client.with_options(options));
+    }
+}
+
+impl StoreCalls {
+    pub(super) async fn unsafe_destroy_range(
+        &self,
+        request: Request<UnsafeDestroyRangeRequest>,
+        raw_store: &RawStore,
+    ) -> Reply<UnsafeDestroyRangeResponse> {
+        let (call, request) = Call::open(&self.setup, request)?;
+        let command = UnsafeDestroyRange { start: request.start_key, end: request.end_key };
+        let destroy = async {
+            // As text, or the call would report the error of a region, which it does not name.
+            let checked = self.txn.check_deletion_bounds(&command.start, &command.end);
+            checked.map_err(|error| txn::Error::Invalid(error.to_string()))?;
+            let raw_ranges = command.raw_ranges(self.txn.keys().version)?;
+            call.until_deletions_allowed(raw_store).await.map_err(incomplete)?;
+            self.catch_up(&command).await;
+            self.destroy_raw_pairs(&command, raw_ranges, raw_store).await?;
+
+            let mut regions = self.storage.regions();
+            regions.retain(|region| command.overlaps(region));
+            let delete = |region| self.delete_transactional_keys(&command, region);
+            let deletions = Vec::from_iter(regions.into_iter().map(delete));
+            let deleted =
+                stream::iter(deletions).buffer_unordered(DELETIONS_TOGETHER).try_collect::<()>();
+            deleted.await.map_err(incomplete)
+        };
+        finish(
+            call.read(destroy).await.map_err(into_text),
+            |()| UnsafeDestroyRangeResponse::default(),
+            |region_error, error| UnsafeDestroyRangeResponse { region_error, error },
+        )
+    }
+
+    /// Waits until the range's local replicas have applied all writes acknowledged before this call.
+    async fn catch_up(&self, command: &UnsafeDestroyRange) {
+        let version = self.txn.keys().version;
+        let regions = self.storage.regions().into_iter().filter(|region| command.overlaps(region));
+        let views = regions.map(|region| {
+            let context = RequestContext::inside(&region, self.store_id, version);
+            let view =
+                self.storage.async_snapshot(&RequestContext { replica_read: true, ..context });
+            tokio::time::timeout(CATCH_UP_TIMEOUT, view)
+        });
+        // Skip replicas that fail or time out: the command is called unsafe for a reason.
+        stream::iter(views).buffer_unordered(CATCH_UP_TOGETHER).for_each(|_| async {}).await;
+    }
+
+    /// Step 2. Returns once it is durable.
+    async fn destroy_raw_pairs(
+        &self,
+        command: &UnsafeDestroyRange,
+        ranges: Vec<KeyRange>,
+        raw_store: &RawStore,
+    ) -> Result<()> {
+        // Watches and backups learn of it from the scheduler's record, which names transactional keys. With API V1 the
+        // raw keys may lie in other regions than those.
+        let resolved = self.txn.resolved().cloned();
+        let raw_bounds = KeyBounds::new(&command.start, &command.end);
+        let hold = resolved.as_ref().map(|resolved| resolved.hold(raw_bounds));
+        let guards = (hold, self.txn.begin_deletion(&command.transactional_range()).await?);
+
+        // Dropping whole files also takes them from older views. While a backup has some, tombstones must do.
+        let no_cuts = raw_store.cuts().exclude();
+        let engine = Arc::clone(&self.engine);
+        let destroyed = tokio::task::spawn_blocking(move || {
+            let _guards = guards;
+            note_destruction(&*engine)?;
+            let mut tombstones = WriteBatch::new();
+            for range in ranges {
+                if no_cuts.is_some() {
+                    engine.destroy_range(ColumnFamily::Raw, &range)?;
+                } else {
+                    tombstones.delete_range(ColumnFamily::Raw, range);
+                }
+            }
+            let written = engine.write(tombstones, Durability::Synced);
+            if let Some(resolved) = resolved {
+                resolved.note_destruction();
+            }
+            written
+        });
+        let unknown = |_| Error::Unknown("the store stopped meanwhile".to_string());
+        Ok(destroyed.await.map_err(unknown)?.map_err(Error::from)?)
+    }
+
+    /// Step 3, for one region.
+    async fn delete_transactional_keys(
+        &self,
+        command: &UnsafeDestroyRange,
+        region: Arc<Region>,
+    ) -> Result<()> {
+        let context = RequestContext::inside(&region, self.store_id, self.txn.keys().version);
+        let command = command.clone();
+        let engine = Arc::clone(&self.engine);
+        let search = move || command.deletion_for(&region, &*engine.view());
+        let Some(deletion) = self.txn.on_read_pool(search).await? else { return Ok(()) };
+
+        let Some(client) = self.client.get() else {
+            let permit =
+                self.txn.permits().acquire(deletion.start.len() + deletion.end.len()).await;
+            return self.txn.delete_range(&context, &deletion, permit).await;
+        };
+        let deleted = client.delete_transactional_range(deletion.start, deletion.end).await;
+        deleted.map_err(|error| txn::Error::Invalid(error.to_string()))
+    }
+}
+
+/// Converts an error to text, because this call names no region, and its clients overlook a region error.
+fn incomplete(error: txn::Error) -> txn::Error {
+    txn::Error::Invalid(format!(
+        "the range is not completely destroyed; send the request again: {error}"
+    ))
+}

@@ -1,0 +1,148 @@
+//! Range deletions beside transactions that also have keys outside the range.
+
+use skerry_client::Client;
+use skerry_proto::kvrpcpb::*;
+use skerry_tests::client::Leader;
+use skerry_tests::process::ctl;
+
+use super::*;
+
+impl Cluster {
+    async fn leader_of(&self, key: &str) -> Leader {
+        let boundary = skerry_proto::codec::encode_bytes(key.as_bytes());
+        Leader::of(self.process.addresses().scheduler, &boundary, ApiVersion::V1)
+            .await
+            .expect("a leader")
+    }
+
+    async fn shipped_client(&self) -> Client {
+        Client::connect(&self.process.addresses().scheduler.to_string()).await.expect("it connects")
+    }
+
+    /// Deletes the keys under `inbox/`.
+    async fn delete_inbox(&self, is_unsafe: bool) {
+        let Leader { mut store, context, .. } = self.leader_of("inbox/").await;
+        let start_key = "inbox/".into();
+        let end_key = "inbox0".into();
+        if !is_unsafe {
+            let request = DeleteRangeRequest {
+                context: Some(context),
+                start_key,
+                end_key,
+                notify_only: false,
+            };
+            let response = store.kv_delete_range(request).await.expect("a response");
+            return assert_eq!(response.into_inner(), Default::default());
+        }
+
+        let request = UnsafeDestroyRangeRequest { context: None, start_key, end_key };
+        for peer in self.replicas().await.0 {
+            let response =
+                self.store(peer.store_id).await.unsafe_destroy_range(request.clone()).await;
+            assert_eq!(response.expect("a response").into_inner(), Default::default());
+        }
+    }
+
+    /// Prewrites `key` for a transaction of two keys, the first of which is its primary. Returns the response.
+    async fn prewrite(
+        &self,
+        key: &str,
+        keys: [&str; 2],
+        start_version: u64,
+        use_async_commit: bool,
+    ) -> PrewriteResponse {
+        until_async("the region has a leader", async || {
+            let Leader { mut store, context, .. } = self.leader_of(key).await;
+            let put = Mutation {
+                key: key.to_string().into(),
+                value: "paid".into(),
+                ..Default::default()
+            };
+            let request = PrewriteRequest {
+                context: Some(context),
+                mutations: vec![put],
+                primary_lock: keys[0].to_string().into(),
+                secondaries: vec![keys[1].to_string().into()],
+                start_version,
+                use_async_commit,
+                ..Default::default()
+            };
+            let response = store.kv_prewrite(request).await.expect("a response").into_inner();
+            response.region_error.is_none().then_some(response)
+        })
+        .await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_deletion_changes_no_outcome_outside_its_range() {
+    let cluster = Cluster::start().await;
+    let split = SplitRegionRequest {
+        context: cluster.client.context(),
+        split_keys: vec!["m".into()],
+        ..Default::default()
+    };
+    let split = cluster.client.store().split_region(split).await.expect("a response");
+    assert_eq!(split.into_inner().regions.len(), 2);
+    let client = cluster.shipped_client().await;
+    let now = async || client.timestamp().await.expect("a timestamp").get();
+    let get = async |key: &str| client.begin().await.unwrap().get(key).await.unwrap();
+
+    for is_unsafe in [false, true] {
+        for (is_async, is_primary_inside) in
+            [(false, true), (false, false), (true, true), (true, false)]
+        {
+            let start_version = now().await;
+            let outside = &format!("orders/{start_version}")[..];
+            let keys = if is_primary_inside { ["inbox/1", outside] } else { [outside, "inbox/1"] };
+            for key in keys {
+                assert_eq!(cluster.prewrite(key, keys, start_version, is_async).await.errors, []);
+            }
+            if !is_async {
+                let Leader { mut store, context, .. } = cluster.leader_of(keys[0]).await;
+                let request = CommitRequest {
+                    context: Some(context),
+                    keys: vec![keys[0].to_string().into()],
+                    start_version,
+                    commit_version: now().await,
+                    ..Default::default()
+                };
+                assert_ne!(store.kv_commit(request).await.unwrap().into_inner().commit_version, 0);
+            }
+
+            cluster.delete_inbox(is_unsafe).await;
+            let case = format!("{keys:?}, async: {is_async}, unsafe: {is_unsafe}");
+            assert_eq!(get(outside).await, Some(b"paid".to_vec()), "{case}");
+            assert_eq!(get("inbox/1").await, None, "{case}");
+        }
+
+        // A reader rolls back a transaction whose primary lock is delayed. It must not commit without its other key.
+        let keys = ["inbox/2", "orders/late"];
+        let start_version = now().await;
+        assert_eq!(cluster.prewrite(keys[1], keys, start_version, false).await.errors, []);
+        assert_eq!(get(keys[1]).await, None);
+        cluster.delete_inbox(is_unsafe).await;
+        assert_ne!(cluster.prewrite(keys[0], keys, start_version, false).await.errors, []);
+    }
+    cluster.stop();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_with_more_outcomes_than_fit_into_a_log_entry_is_deleted() {
+    let ground = Ground::new();
+    let config = ground.file("skerry.toml", "storage.entry-size-max = '1MiB'");
+    let process = ground.playground().with("--config", config).start();
+    let cluster = Cluster { client: connect(&process).await, process, _ground: ground };
+    let client = cluster.shipped_client().await;
+    for batch in 0..20 {
+        let mut txn = client.begin().await.unwrap();
+        (0..20)
+            .for_each(|number| txn.put(format!("inbox/{batch}/{number:05000}"), "mail").unwrap());
+        txn.put("orders", "paid").unwrap();
+        txn.commit().await.unwrap();
+    }
+
+    cluster.delete_inbox(false).await;
+    assert_eq!(ctl(cluster.process.addresses().scheduler, "txn scan").stdout, "orders\tpaid");
+    cluster.stop();
+}
