@@ -13,9 +13,6 @@ use tonic::{Request, Response, Status};
 use crate::scheduler_client::SchedulerClient;
 use crate::tasks::scrub::hash;
 
-/// The most that a digest reads. The piece of a healthy replica is much smaller, so a cut one just fails to match.
-const DIGEST_BYTES_MAX: u64 = 64 << 20;
-
 pub struct RepairService {
     own: Receiver,
     store: StoreHandle,
@@ -62,8 +59,7 @@ impl Repair for RepairService {
         let request = request.into_inner();
         let receiver = request.receiver;
         let hash = move |store: &StoreHandle| {
-            let piece = hash::hash(&*store.stored(), &request, DIGEST_BYTES_MAX)?;
-            Ok(piece.map(|piece| piece.digest).unwrap_or_default())
+            Ok(hash::digest(&*store.stored(), &request)?.unwrap_or_default())
         };
         self.run(receiver, hash).await
     }

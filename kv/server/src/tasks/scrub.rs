@@ -153,12 +153,11 @@ impl Scrubber {
             if is_suspect {
                 sleep(ROUND_PAUSE).await;
             }
-            let Some(piece) = (if is_suspect { self.hash(request, u64::MAX)? } else { None })
-            else {
+            let Some(digest) = (if is_suspect { self.digest(request)? } else { None }) else {
                 pass.not_compared += 1;
                 return Ok(());
             };
-            own = piece.digest;
+            own = digest;
         }
         if !hash::is_outvoted(&rounds) {
             pass.inconsistent.insert(region.id);
@@ -171,6 +170,10 @@ impl Scrubber {
 
     fn hash(&self, request: &DigestRequest, bytes_max: u64) -> Result<Option<Piece>> {
         block_in_place(|| hash::hash(&*self.store.stored(), request, bytes_max))
+    }
+
+    fn digest(&self, request: &DigestRequest) -> Result<Option<DigestResponse>> {
+        block_in_place(|| hash::digest(&*self.store.stored(), request))
     }
 
     /// Returns `None` if the store does not answer, or has no such replica.

@@ -12,10 +12,11 @@ use skerry_proto::raft_serverpb::RaftApplyState;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::Result;
 use skerry_raftstore::engine::keys::{self, DataSpace};
-use skerry_raftstore::engine::{ColumnFamily, Durability, Engine, KeyRange, View, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::shared::changes::ChangeLog;
 
 use crate::storage::RegionView;
+use crate::storage::destroyed::destroyed_at;
 
 /// A destruction is noted before it begins. For this long, a view with the note may still have the destroyed keys.
 const DESTRUCTION_SECONDS_MAX: u64 = 3_600;
@@ -108,23 +109,6 @@ fn position_of(
         let source = parts.into_iter().fold(id, |source, part| splitmix64(source ^ part));
         Position { source, applied_index: state.applied_index, ..Position::default() }
     }))
-}
-
-/// Notes that this store is about to destroy a range without raft.
-pub fn note_destruction(engine: &dyn Engine) -> Result<()> {
-    let mut batch = WriteBatch::new();
-    batch.put(
-        ColumnFamily::Raft,
-        keys::RANGE_DESTROYED_AT,
-        now_seconds(&SystemClock).to_be_bytes().to_vec(),
-    );
-    engine.write(batch, Durability::Synced)
-}
-
-/// Returns the second of the last [`note_destruction`].
-pub fn destroyed_at(view: &dyn View) -> Result<Option<u64>> {
-    let noted = view.get(ColumnFamily::Raft, keys::RANGE_DESTROYED_AT)?;
-    Ok(noted.and_then(|bytes| bytes[..].try_into().ok()).map(u64::from_be_bytes))
 }
 
 #[cfg(test)]

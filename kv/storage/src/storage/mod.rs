@@ -49,6 +49,7 @@ pub mod account;
 pub mod answer;
 mod api_version;
 pub mod caught_up;
+pub mod destroyed;
 pub mod etcd;
 pub mod fair_queue;
 pub mod incremental;

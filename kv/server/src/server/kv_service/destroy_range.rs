@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use skerry_base::time::{SystemClock, now_seconds};
 use skerry_client::{Client, Options};
 use skerry_proto::kvrpcpb::{UnsafeDestroyRangeRequest, UnsafeDestroyRangeResponse};
 use skerry_proto::metapb::Region;
@@ -17,7 +18,7 @@ use skerry_raftstore::engine::{ColumnFamily, Durability, KeyRange, WriteBatch};
 use skerry_storage::error::Error;
 use skerry_storage::raw::RawStore;
 use skerry_storage::storage::RequestContext;
-use skerry_storage::storage::incremental::note_destruction;
+use skerry_storage::storage::destroyed::note_destruction;
 use skerry_storage::txn::commands::delete_range::UnsafeDestroyRange;
 use skerry_storage::txn::{self, Result};
 use tonic::Request;
@@ -110,7 +111,7 @@ impl StoreCalls {
         let engine = Arc::clone(&self.engine);
         let destroyed = tokio::task::spawn_blocking(move || {
             let _guards = guards;
-            note_destruction(&*engine)?;
+            note_destruction(&*engine, &ranges, now_seconds(&SystemClock))?;
             let mut tombstones = WriteBatch::new();
             for range in ranges {
                 if no_cuts.is_some() {

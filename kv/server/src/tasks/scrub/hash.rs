@@ -6,7 +6,7 @@
 //! proves nothing, and is compared in the next pass.
 //!
 //! `UnsafeDestroyRange` reaches each store by itself, so replicas may differ for a good reason. A store that has
-//! executed one takes no part in comparisons for a day, which gives the client time to reach the others.
+//! executed one leaves its range out of comparisons for a day, which gives the client time to reach the others.
 
 use std::sync::Arc;
 
@@ -18,21 +18,22 @@ use skerry_proto::repairpb::{DigestRequest, DigestResponse};
 use skerry_proto::types::RegionId;
 use skerry_raftstore::Result;
 use skerry_raftstore::engine::keys::DataSpace;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, View};
+use skerry_raftstore::engine::{ColumnFamily, KeyRange};
 use skerry_raftstore::store::stored::StoredReplicas;
 use skerry_storage::raw::value::expiry_of;
-use skerry_storage::storage::incremental::destroyed_at;
+use skerry_storage::storage::destroyed::recently_destroyed;
 
 /// For how many rounds a difference must stand still. A key that is set and deleted in turns could fake a few.
 pub(crate) const ROUNDS: usize = 8;
 
-const UNCOMPARED_SECONDS: u64 = 86_400;
+/// The most that a digest reads. The piece of a healthy replica is much smaller, so a cut one just fails to match.
+const DIGEST_BYTES_MAX: u64 = 64 << 20;
 
 /// A hashed piece of a replica.
 pub(crate) struct Piece {
     /// Has the applied index 0 if it must not be compared.
     pub digest: DigestResponse,
-    /// Where it ends: where the request does, unless it has become too large before.
+    /// Where it ends: where the request does, unless it has become too large or met a destroyed range before.
     pub end: Bytes,
     pub bytes: u64,
 }
@@ -56,8 +57,21 @@ pub(crate) fn requests(region: &Arc<Region>, expiry_min: u64) -> Vec<DigestReque
         .collect()
 }
 
-/// Hashes about `bytes_max` of the requested range. Returns `None` if this store has no such replica. Blocks on the
-/// disk.
+/// Hashes exactly the requested range. Returns `None` if this store has no such replica. Blocks on the disk.
+pub(crate) fn digest(
+    replicas: &dyn StoredReplicas,
+    request: &DigestRequest,
+) -> Result<Option<DigestResponse>> {
+    let Some(mut piece) = hash(replicas, request, DIGEST_BYTES_MAX)? else { return Ok(None) };
+    if piece.end != request.end && piece.bytes < DIGEST_BYTES_MAX {
+        // A part of the range was destroyed here.
+        piece.digest.applied_index = 0;
+    }
+    Ok(Some(piece.digest))
+}
+
+/// Like [`digest`], for the first piece of the range. That has about `bytes_max` at most, and lies either inside or
+/// outside the recently destroyed ranges.
 pub(crate) fn hash(
     replicas: &dyn StoredReplicas,
     request: &DigestRequest,
@@ -67,7 +81,19 @@ pub(crate) fn hash(
     let replica = replicas.replica(RegionId::new(request.region_id))?;
     let replica = replica.filter(|it| it.view.region.epoch().version == request.version);
     let Some((family, replica)) = family.zip(replica) else { return Ok(None) };
-    let range = KeyRange { start: request.start.clone(), end: request.end.clone() };
+
+    let mut range = KeyRange { start: request.start.clone(), end: request.end.clone() };
+    let destroyed = recently_destroyed(&*replica.view.view, now_seconds(&SystemClock))?;
+    let mut is_destroyed = false;
+    for bounds in destroyed.iter().filter_map(|range| range.bounds_in(family)) {
+        is_destroyed |= bounds.contains(&range.start);
+        for bound in [bounds.start, bounds.end] {
+            if range.start != bound && range.contains(bound) {
+                range.end = Bytes::copy_from_slice(bound);
+            }
+        }
+    }
+
     let mut cursor = replica.view.view.cursor_once(family, &range)?;
     let (mut hash, mut bytes) = (crc64fast::Digest::new(), 0);
     let mut is_valid = cursor.seek_to_first()?;
@@ -84,14 +110,8 @@ pub(crate) fn hash(
         is_valid = cursor.next()?;
     }
     let end = if is_valid { Bytes::copy_from_slice(cursor.key()) } else { range.end };
-    let applied_index =
-        if has_just_destroyed(&*replica.view.view)? { 0 } else { replica.applied_index };
+    let applied_index = if is_destroyed { 0 } else { replica.applied_index };
     Ok(Some(Piece { digest: DigestResponse { applied_index, hash: hash.sum64() }, end, bytes }))
-}
-
-fn has_just_destroyed(view: &dyn View) -> Result<bool> {
-    let at = destroyed_at(view)?;
-    Ok(at.is_some_and(|at| now_seconds(&SystemClock).abs_diff(at) < UNCOMPARED_SECONDS))
 }
 
 /// Whether the first replica of each round is the odd one out, as the module documentation describes it. Needs at least
@@ -125,6 +145,7 @@ mod tests {
     use skerry_raftstore::store::Store;
     use skerry_raftstore::store::bootstrap::bootstrap;
     use skerry_storage::raw::value::StoredValue;
+    use skerry_storage::storage::destroyed::note_destruction;
 
     use super::*;
 
@@ -146,6 +167,34 @@ mod tests {
         let mut counted = requests(&region, 100);
         counted.retain(|it| hash(&*stored, it, u64::MAX).unwrap().unwrap().digest.hash != 0);
         assert!(matches!(&counted[..], [only] if DataSpace::Etcd.contains(&only.start)));
+    }
+
+    #[test]
+    fn only_a_destroyed_range_is_left_out_of_comparisons() {
+        let home = tempfile::tempdir().unwrap();
+        let parts = crate::fixtures::store_parts(home.path());
+        let peers = vec![Peer { id: 3, store_id: parts.store_id.get(), ..Peer::default() }];
+        let region = Arc::new(Region { id: 2, peers, ..Region::default() });
+        bootstrap(&*parts.engine, &*parts.log, &region).unwrap();
+        let destroyed = [KeyRange::new("zb", "zd")];
+        note_destruction(&*parts.engine, &destroyed, now_seconds(&SystemClock)).unwrap();
+        let stored = Store::open(parts).unwrap().handle().stored();
+
+        let mut left_out = Vec::new();
+        for mut request in requests(&region, 0) {
+            // Another store, which has destroyed nothing yet, may ask for a wider piece.
+            let overlaps = request.family == "raw" && request.start == "z";
+            assert_eq!(digest(&*stored, &request).unwrap().unwrap().applied_index == 0, overlaps);
+
+            while request.start != request.end {
+                let piece = hash(&*stored, &request, u64::MAX).unwrap().unwrap();
+                if piece.digest.applied_index == 0 {
+                    left_out.push(KeyRange::new(request.start, piece.end.clone()));
+                }
+                request.start = piece.end;
+            }
+        }
+        assert_eq!(left_out, destroyed);
     }
 
     /// Each replica is given as its applied index and its hash.
