@@ -10,7 +10,7 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::time::{Sleep, sleep};
 use tonic::transport::server::Connected;
 
@@ -19,6 +19,7 @@ use crate::config::SecurityConfig;
 use crate::counters::Reason;
 use crate::credentials::Standing;
 use crate::gathering::Gathering;
+use crate::http2::{ClientAllowances, Filter, Streams};
 use crate::limits::Place;
 use crate::protocol::{PREFACE_BYTES, Protocol};
 use crate::roles::Peer;
@@ -31,6 +32,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 /// See the module docs.
 pub struct Connection {
     io: Box<dyn Io>,
+    /// Bytes that were read to recognise the protocol. The next read returns them again.
+    peeked: Vec<u8>,
     protocol: Protocol,
     standing: Option<Arc<Standing>>,
     accepted: Option<Accepted>,
@@ -113,16 +116,56 @@ impl Connection {
         io: Box<dyn Io>,
         protocol: Protocol,
         standing: Option<Arc<Standing>>,
-        mut accepted: Option<Accepted>,
+        accepted: Option<Accepted>,
     ) -> Connection {
-        if let (Some(accepted), Protocol::Http2) = (&mut accepted, protocol) {
-            accepted.backlog = Some(Backlog::new(accepted.peer.client().clone()));
+        // The server's end gets its layers in `into_http2`.
+        let is_http2_client = protocol == Protocol::Http2 && accepted.is_none();
+        let io = if is_http2_client { Box::new(Gathering::new(io)) } else { io };
+        Connection { io, peeked: Vec::new(), protocol, standing, accepted }
+    }
+
+    /// Returns the server's end of a connection within the process. It has no [`Peer`], and its client is trusted.
+    pub fn in_process(pipe: DuplexStream) -> Connection {
+        Connection {
+            io: Box::new(pipe),
+            peeked: Vec::new(),
+            protocol: Protocol::Http2,
+            standing: None,
+            accepted: None,
         }
-        let io = match protocol {
-            Protocol::Http2 => Box::new(Gathering::new(io)),
-            Protocol::Http1 | Protocol::Raft => io,
-        };
-        Connection { io, protocol, standing, accepted }
+    }
+
+    pub(crate) fn peer(&self) -> Option<&Peer> {
+        self.accepted.as_ref().map(|accepted| &accepted.peer)
+    }
+
+    /// Waits for the client's first bytes. [`Connection::protocol`] cannot replace that: a client may name one protocol
+    /// in the TLS handshake, or none, and then speak another.
+    pub(crate) async fn begins_with_http2(&mut self) -> io::Result<bool> {
+        let mut first = [0; 3];
+        self.read_exact(&mut first).await?;
+        self.peeked = first.to_vec();
+        Ok(&first == b"PRI")
+    }
+
+    /// Adds the layers that an accepted connection needs to be served as HTTP/2.
+    pub(crate) fn into_http2(
+        mut self,
+        streams: &Streams,
+        allowances: &ClientAllowances,
+    ) -> Connection {
+        let Some(accepted) = &mut self.accepted else { return self };
+        accepted.backlog = Some(Backlog::new(accepted.peer.client().clone()));
+
+        // The filter returns the peeked bytes again, and they must not count twice.
+        let peeked = std::mem::take(&mut self.peeked);
+        if let Some((missing, _)) = &mut accepted.opening {
+            *missing += peeked.len();
+        }
+        let filter =
+            Filter::new(self.io, &peeked, accepted.peer.clone(), streams.clone(), allowances);
+        self.io = Box::new(Gathering::new(filter));
+        self
     }
 
     pub fn protocol(&self) -> Protocol {
@@ -183,6 +226,11 @@ impl AsyncRead for Connection {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if !self.peeked.is_empty() {
+            let count = self.peeked.len().min(buffer.remaining());
+            buffer.put_slice(self.peeked.drain(..count).as_slice());
+            return Poll::Ready(Ok(()));
+        }
         if let Some(standing) = &self.standing {
             standing.reader.register(context.waker());
         }

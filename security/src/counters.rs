@@ -33,6 +33,8 @@ pub(crate) enum Reason {
     Timeout,
     SlowReader,
     Backlog,
+    Http2,
+    Streams,
     TooMany,
     Role,
     Keys,
@@ -43,7 +45,7 @@ pub(crate) enum Reason {
 #[rustfmt::skip]
 const LABELS: [&str; Reason::Path as usize + 1] = [
     "plain", "no-certificate", "authority", "expired", "not-yet-valid", "usage", "revoked", "name", "protocol",
-    "timeout", "slow-reader", "backlog", "too-many", "role", "keys", "path",
+    "timeout", "slow-reader", "backlog", "http2", "streams", "too-many", "role", "keys", "path",
 ];
 
 /// One value of `/metrics`. Readings with the same name are adjacent.

@@ -6,6 +6,7 @@
 //!    change. `trust` turns them into the checks of both ends.
 //! 2. [`Security::accept`] (`acceptor`) tells TLS from plain by the first byte, shakes hands beside the accepting loop,
 //!    and limits the number of connections. Each `connection` carries its [`Peer`], whose names decide its `roles`.
+//!    [`HttpServer`] serves the connections of every port, with one policy for `http2`.
 //! 3. [`Security::guard`] (`guard`) looks every request up in the [`table`], and logs the changes that admins make.
 //! 4. [`admission`] bounds the memory of requests and responses, and shares it between tenants.
 //! 5. [`Dialer`] (`dial`) makes the other end. Both ends of HTTP/2 send many small writes as one (`gathering`).
@@ -25,11 +26,13 @@
 //! | `trust` | the TLS settings of both ends |
 //! | `role_file` | reads the roles from the configuration file again |
 //! | `credentials` | reloads them when their files change |
+//! | `http2` | limits abusive frames, and paces a connection |
 //! | `connection` | one connection, plain or with TLS |
 //! | `acceptor`, `dial` | the two ends that make connections |
 //! | `impersonation` | calls that a node makes on behalf of its caller |
 //! | `guard` | checks each request, and keeps the audit log |
 //! | `admission_layer` | admission in front of a router |
+//! | `server` | the HTTP server of every port |
 //!
 //! **Invariant.** In the mode `require`, no request reaches a handler unless the table has its path and the peer has a
 //! role that the table names. A connection for raft messages needs the role `node`. Checked by
@@ -43,8 +46,8 @@
 //! their roles. Checked by `a_change_of_roles_cuts_the_connections_concerned_and_no_others` and
 //! `a_forwarded_caller_does_not_keep_its_old_roles`.
 //!
-//! What it does not do: passwords or tokens, which TiKV's clients cannot send; limits on rates; closing a connection
-//! because its certificate has expired since the handshake.
+//! What it does not do: passwords or tokens, which TiKV's clients cannot send; limits on request rates; closing a
+//! connection because its certificate has expired since the handshake.
 
 mod acceptor;
 pub mod admission;
@@ -59,12 +62,14 @@ mod diagnosis;
 mod dial;
 mod gathering;
 mod guard;
+mod http2;
 mod impersonation;
 mod limits;
 mod patterns;
 mod protocol;
 mod role_file;
 mod roles;
+mod server;
 pub mod table;
 #[cfg(test)]
 mod tests;
@@ -90,6 +95,7 @@ pub use self::protocol::Protocol;
 pub use self::role_file::ParseSection;
 use self::role_file::RoleFile;
 pub use self::roles::{Peer, Scope, Scopes};
+pub use self::server::HttpServer;
 
 /// A file that cannot be used. The sentence names the file and says what to do.
 #[derive(Clone, Debug, thiserror::Error)]

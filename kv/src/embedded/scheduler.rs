@@ -14,6 +14,7 @@ use skerry_raftstore::engine::rocks::RocksEngine;
 use skerry_scheduler::config::SchedulerConfig;
 use skerry_scheduler::members::identity;
 use skerry_scheduler::server::Scheduler;
+use skerry_security::Connection;
 use skerry_server::node::{VIEWS_TIMEOUT, member};
 use skerry_server::{Error, Result};
 use skerry_storage::txn::Timestamps;
@@ -96,15 +97,13 @@ impl Opened {
         port: Port,
         stop: impl Future<Output = ()> + Send,
     ) -> Result<()> {
-        let served = match port {
-            Port::Tcp(listener) => self.scheduler.serve(listener, stop).await,
+        match port {
+            Port::Tcp(listener) => self.scheduler.serve(listener, stop).await?,
             Port::InProcess(pipes) => {
-                self.scheduler
-                    .serve_connections(ReceiverStream::new(pipes).map(Ok), String::new(), stop)
-                    .await
+                let incoming = ReceiverStream::new(pipes).map(Connection::in_process).map(Ok);
+                self.scheduler.serve_connections(incoming, String::new(), stop).await;
             }
-        };
-        served?;
+        }
         Ok(self.engine.close(VIEWS_TIMEOUT)?)
     }
 }

@@ -109,8 +109,8 @@ skerry_base::section! {
         region_save_ms: u64 = 1_000,
         /// Largest request that is read. The gRPC calls of clients may have at most 4 MiB.
         request_size_max: ByteSize = ByteSize::mib(64),
-        /// Concurrent requests per connection; further ones wait.
-        requests_per_connection_max: u32 = 256,
+        /// Concurrent requests per connection; further ones fail with RESOURCE_EXHAUSTED.
+        requests_per_connection_max: u32 = 16_384,
     }
     without keys {
         /// The keys present in the file. Set by the binary, so that the log can point out runtime changes that override

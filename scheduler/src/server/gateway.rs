@@ -35,19 +35,17 @@ use skerry_proto::keyspacepb::keyspace_server::KeyspaceServer;
 use skerry_proto::meta_storagepb::meta_storage_server::MetaStorageServer;
 use skerry_proto::pdpb::pd_server::PdServer;
 use skerry_raftstore::engine::format;
-use skerry_security::Security;
 use skerry_security::admission::Admission;
+use skerry_security::{Connection, HttpServer, Security};
 use slog::{info, warn};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_stream::Stream;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
-use tonic::transport::server::Connected;
-use tonic::transport::{Channel, Server};
+use tonic::transport::Channel;
 use tonic::{Code, Status};
-use tower::ServiceExt;
+use tower::{Layer as _, ServiceExt};
 
 use super::etcd_tenants::TenantsService;
 use super::guard::refusing_foreign_sites;
@@ -60,7 +58,6 @@ use crate::api::{self, is_grpc, paths};
 use crate::config::SchedulerConfig;
 use crate::config::names::Pair;
 use crate::leader_state::LeaderState;
-use crate::{Error, Result};
 
 /// Streams that only the leader serves, or refuses.
 const STREAMS: [&str; 5] =
@@ -73,9 +70,6 @@ const CLIENT_REQUEST_BYTES_MAX: usize = 4 << 20;
 const BUDGET_BYTES: usize = 128 << 20;
 /// How long shutdown waits for clients to receive their last responses.
 const STOP_GRACE: Duration = Duration::from_secs(3);
-/// The HTTP/2 keepalive interval and timeout. A client whose machine has died must not hold its streams for ever.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// See the module docs.
 pub struct Gateway {
@@ -169,15 +163,12 @@ impl Gateway {
 
     /// Serves clients, and the services in `more`, until `shutdown` resolves. Returns when the last client is answered,
     /// or a grace period later.
-    pub async fn serve<C>(
+    pub async fn serve(
         self: &Arc<Self>,
-        incoming: impl Stream<Item = std::io::Result<C>>,
+        incoming: impl Stream<Item = std::io::Result<Connection>>,
         more: Routes,
         shutdown: impl Future<Output = ()>,
-    ) -> Result<()>
-    where
-        C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-    {
+    ) {
         let request_bytes_max = self.config.request_size_max.length().min(CLIENT_REQUEST_BYTES_MAX);
         let admission = Admission::new(request_bytes_max, BUDGET_BYTES, "the scheduler's 128 MiB");
 
@@ -187,32 +178,23 @@ impl Gateway {
             is_etcd_call(path).then(|| etcd_compat::advice(gateway.leader_state().as_deref()))
         });
 
-        let server = Server::builder()
-            .layer(guard)
-            .layer(admission.layer())
-            .accept_http1(true)
-            .max_concurrent_streams(self.config.requests_per_connection_max)
-            .http2_keepalive_interval(Some(PING_INTERVAL))
-            .http2_keepalive_timeout(Some(PING_TIMEOUT))
-            .serve_with_incoming_shutdown(
-                Routes::from(self.router(more)).prepare(),
-                incoming,
-                async {
-                    shutdown.await;
-                    self.tracker.stop.send_replace(true);
-                    if let Some(leader_state) = self.leader_state() {
-                        leader_state.stop.send_replace(true);
-                    }
-                },
-            );
-        let overdue = async {
-            let _ = self.stopping().wait_for(|stop| *stop).await;
-            sleep(STOP_GRACE).await;
+        let routes = Routes::from(self.router(more)).prepare();
+        let service = guard.layer(admission.layer().layer(routes));
+
+        let stop = async {
+            shutdown.await;
+            self.tracker.stop.send_replace(true);
+            if let Some(leader_state) = self.leader_state() {
+                leader_state.stop.send_replace(true);
+            }
         };
-        tokio::select! {
-            result = server => result.map_err(|error| Error::Serve(describe(&error))),
-            () = overdue => Ok(()),
-        }
+        let server = HttpServer {
+            streams_max: self.config.requests_per_connection_max,
+            streams_limit_name: "scheduler.requests-per-connection-max",
+            stop_timeout: STOP_GRACE,
+            ..HttpServer::default()
+        };
+        server.serve(incoming, service, stop).await;
     }
 
     fn router(self: &Arc<Self>, more: Routes) -> Router {
@@ -291,7 +273,7 @@ impl Gateway {
         }
     }
 
-    async fn handle_at_leader(&self, request: Request) -> std::result::Result<Response, Status> {
+    async fn handle_at_leader(&self, request: Request) -> Result<Response, Status> {
         let (mut head, body) = request.into_parts();
         let body = to_bytes(body, self.config.request_size_max.length()).await;
         let body = body.map_err(|error| Status::out_of_range(error.to_string()))?;
@@ -375,7 +357,7 @@ async fn pass_on_stream(
     channel: Channel,
     request: Request,
     until: impl Future<Output = ()> + Send + 'static,
-) -> std::result::Result<Response, Status> {
+) -> Result<Response, Status> {
     let ((mut head, body), mut until) = (request.into_parts(), Box::pin(until));
     mark_as_passed_on(&mut head);
     let request = axum::http::Request::from_parts(head, tonic::body::Body::new(body));
@@ -389,7 +371,7 @@ async fn pass_on_stream(
 
 /// Returns the leader's whole response. One that waited for a slow client would fill the window of `channel`, which all
 /// clients share.
-async fn pass_on(channel: Channel, request: Request) -> std::result::Result<Response, Status> {
+async fn pass_on(channel: Channel, request: Request) -> Result<Response, Status> {
     let response = channel.oneshot(request.map(tonic::body::Body::new)).await;
     let (head, body) = response.map_err(|error| lost(&error))?.into_parts();
     if body.is_end_stream() {
@@ -410,14 +392,6 @@ fn refusal(status: Status, is_grpc: bool, was_passed_on: bool) -> Response {
         _ => StatusCode::INTERNAL_SERVER_ERROR,
     };
     (code, Json(ErrorShape { error: status.message().into() })).into_response()
-}
-
-/// Formats an error with its chain of causes, which tonic's `Display` omits.
-fn describe(error: &dyn std::error::Error) -> String {
-    match error.source() {
-        Some(source) => format!("{error}: {}", describe(source)),
-        None => error.to_string(),
-    }
 }
 
 /// The services and the JSON interface, by path.

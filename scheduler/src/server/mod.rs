@@ -53,14 +53,12 @@ use std::sync::Arc;
 use skerry_base::time::{Clock, entropy};
 use skerry_proto::types::{ClusterId, Ts};
 use skerry_raftstore::engine::{Durability, Engine};
-use skerry_security::Security;
+use skerry_security::{Connection, Security};
 use slog::{Logger, info};
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio_stream::Stream;
 use tonic::service::Routes;
-use tonic::transport::server::Connected;
 
 pub use self::gateway::Gateway;
 pub use self::guard::refusing_foreign_sites;
@@ -145,42 +143,36 @@ impl Scheduler {
     ) -> Result<()> {
         let address = advertised(&self.leader_state.config, &listener)?;
         let incoming = Security::default().accept(listener);
-        self.serve_connections(incoming, address, shutdown).await
+        self.serve_connections(incoming, address, shutdown).await;
+        Ok(())
     }
 
     /// Like [`Scheduler::serve`], for connections of any kind. Clients are told to use `address`.
-    pub async fn serve_connections<C>(
+    pub async fn serve_connections(
         self,
-        incoming: impl Stream<Item = std::io::Result<C>>,
+        incoming: impl Stream<Item = std::io::Result<Connection>>,
         address: String,
         shutdown: impl Future<Output = ()> + Send,
-    ) -> Result<()>
-    where
-        C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-    {
+    ) {
         let gateway = Gateway::new(self.leader_state.config.clone(), address, Security::default());
-        self.serve_through(gateway, incoming, shutdown).await
+        self.serve_through(gateway, incoming, shutdown).await;
     }
 
-    async fn serve_through<C>(
+    async fn serve_through(
         self,
         gateway: Arc<Gateway>,
-        incoming: impl Stream<Item = std::io::Result<C>>,
+        incoming: impl Stream<Item = std::io::Result<Connection>>,
         shutdown: impl Future<Output = ()> + Send,
-    ) -> Result<()>
-    where
-        C: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-    {
+    ) {
         let (served, has_served) = oneshot::channel::<()>();
         let serving = async {
             let _served = served;
-            gateway.serve(incoming, Routes::default(), shutdown).await
+            gateway.serve(incoming, Routes::default(), shutdown).await;
         };
         tokio::join!(
             gateway.lead(&self.leader_state, async { has_served.await.unwrap_or_default() }),
             serving
-        )
-        .1
+        );
     }
 }
 

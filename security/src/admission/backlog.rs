@@ -38,6 +38,8 @@ const FRAME_OVERHEAD_BYTES: i64 = 256;
 /// What a small frame can keep of the read buffer. A larger one keeps about its own size again.
 const BUFFER_BYTES: i64 = 32 << 10;
 const SMALL_FRAME_BYTES: usize = 8 << 10;
+/// Half of the unread small frames at which `h2` closes a connection.
+const CONGESTION_FRAMES: i64 = 1_024;
 /// Types of frames.
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
@@ -78,6 +80,8 @@ pub(super) struct Readers {
     filler: i64,
     /// How many are not waiting for a frame, by `filler` when they last were.
     busy: BTreeMap<i64, usize>,
+    /// See [`Client::is_congested`].
+    pub(super) is_congested: bool,
 }
 
 /// See the module docs. Its errors are reasons to close the connection.
@@ -147,6 +151,7 @@ impl Backlog {
         let Client { link, tenant, .. } = &*self.client;
         let mut readers = locked(&link.readers);
         self.unread = self.unread.without(std::mem::take(&mut readers.taken));
+        readers.is_congested = self.unread.small >= CONGESTION_FRAMES && !readers.busy.is_empty();
         loop {
             if let Some((timer, old, filler)) = &mut self.check {
                 *old = old.min(self.unread);

@@ -101,6 +101,8 @@ struct Link {
     is_slow_reader: AtomicBool,
     /// The task of the connection.
     task: AtomicWaker,
+    /// Has a clone for each guard of [`Client::await_admission`].
+    unadmitted: Arc<()>,
     readers: Mutex<Readers>,
     /// Set by its first call.
     backlogs: OnceLock<Arc<Budget>>,
@@ -137,6 +139,21 @@ impl Client {
     pub(crate) fn is_slow_reader(&self, task: &Waker) -> bool {
         self.link.task.register(task);
         self.link.is_slow_reader.load(Ordering::SeqCst)
+    }
+
+    /// Returns a guard for a call that must wait for something before it can be admitted. No budget covers such calls,
+    /// so the connection is not read while there are many. The wait must therefore not depend on the client.
+    pub fn await_admission(&self) -> impl Send + use<> {
+        self.link.unadmitted.clone()
+    }
+
+    pub(crate) fn unadmitted_calls(&self) -> usize {
+        Arc::strong_count(&self.link.unadmitted) - 1
+    }
+
+    /// Returns true while very many small frames of this connection wait for handlers that are busy.
+    pub(crate) fn is_congested(&self) -> bool {
+        locked(&self.link.readers).is_congested
     }
 
     /// If responses wait to be sent, returns a reference that is alive until all of those are gone.
@@ -282,7 +299,7 @@ fn hash(value: impl Hash) -> u64 {
 }
 
 /// Returns `bytes`, which keep `guard` until their last slice is dropped.
-fn holding(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
+pub(crate) fn holding(bytes: Bytes, guard: impl Send + 'static) -> Bytes {
     struct Owner<G>(Bytes, G);
 
     impl<G> AsRef<[u8]> for Owner<G> {

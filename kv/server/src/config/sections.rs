@@ -72,8 +72,8 @@ skerry_base::section! {
         /// much for what waits in connections. Tenants share it, and wait beyond their share. At least
         /// `request-size-max`; less than 16 MiB count as 16.
         requests_in_flight_size_max: ByteSize = ByteSize::mib(256),
-        /// Requests that one connection may have open at a time; further ones wait at the client.
-        streams_per_connection_max: u32 = 1_024,
+        /// Requests that one connection may have open at a time; further ones fail with RESOURCE_EXHAUSTED.
+        streams_per_connection_max: u32 = 16_384,
         /// Seconds without traffic on a connection after which the server pings the client.
         keepalive_interval_seconds: u32 = 60,
         /// Seconds a client has to answer a ping before its connection is closed.

@@ -2,18 +2,15 @@
 
 use std::sync::Arc;
 
-use skerry_base::time;
 use skerry_security::Security;
 use skerry_security::admission::Admission;
 use skerry_storage::storage::Storage as _;
 use skerry_storage::storage::etcd::EtcdReplicas;
-use tokio::task::JoinHandle;
 
 use super::replicas::Replicas;
 use super::stats::StoreStatsSource;
 use super::{Listeners, Node, leads, shutdown_signal};
 use crate::config::Config;
-use crate::error::Result;
 use crate::metrics::Metrics;
 use crate::server::deadlocks::{DeadlockService, IsDetector};
 use crate::server::etcd::{self, EtcdService};
@@ -54,7 +51,7 @@ impl Node {
             tokio::spawn(async move {
                 server::serve(store, &security, services, &server, metrics, stop).await;
             }),
-            spawn_server(pages),
+            tokio::spawn(pages),
         ];
     }
 
@@ -79,15 +76,6 @@ fn is_detector(replicas: &Replicas) -> IsDetector {
     Arc::new(move || {
         let first = storage.regions().into_iter().find(|region| region.start_key.is_empty());
         first.is_some_and(|region| leads(region.region_id()))
-    })
-}
-
-/// A server failure terminates the process: an unreachable store must not look alive.
-fn spawn_server(serving: impl Future<Output = Result<()>> + Send + 'static) -> JoinHandle<()> {
-    tokio::spawn(async move {
-        if let Err(error) = serving.await {
-            time::fatal(&error.to_string());
-        }
     })
 }
 

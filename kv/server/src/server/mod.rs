@@ -1,7 +1,7 @@
 //! A store's servers: the gRPC service with its limits, and the status pages.
 //!
 //! 1. [`listen`] binds a port before any data is touched, so a port conflict only costs an error message.
-//! 2. [`serve`] runs the gRPC service on the port's `connections`. `dispatch` checks a call's role, has its memory
+//! 2. [`serve`] runs the gRPC service on an [`HttpServer`]. `dispatch` checks a call's role, has its memory
 //!    reserved ([`Admission`]), and hands it to [`kv_service`] (handlers). [`Probe`] reports liveness and shutdown, and
 //!    [`deadlocks`] receives the lock waits of all stores. [`repair`] compares and rebuilds replicas. Raft connections
 //!    on the same port go to [`crate::transport::receiver`], and calls for other stores to `forwarding`.
@@ -16,6 +16,7 @@
 
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 
 use skerry_proto::deadlock::deadlock_server::DeadlockServer;
 use skerry_proto::etcdpb::backup_server::BackupServer;
@@ -24,11 +25,12 @@ use skerry_proto::health::health_server::HealthServer;
 use skerry_proto::repairpb::repair_server::RepairServer;
 use skerry_proto::tikvpb::tikv_server::TikvServer;
 use skerry_scheduler::server::health::Probe;
-use skerry_security::Security;
 use skerry_security::admission::Admission;
+use skerry_security::{Connection, HttpServer, Security};
 use tokio::net::TcpListener;
 use tonic::codec::CompressionEncoding;
 use tonic::service::Routes;
+use tonic::transport::server::Connected as _;
 use tower::Layer as _;
 use tower::util::BoxCloneSyncService;
 
@@ -39,7 +41,6 @@ use crate::transport::receiver::divert_raft_connections;
 use crate::transport::resolver::Resolver;
 
 mod attempts;
-mod connections;
 pub(crate) mod deadlocks;
 pub mod diagnostics;
 mod dispatch;
@@ -54,7 +55,7 @@ pub(crate) mod status;
 use deadlocks::DeadlockService;
 use dispatch::Dispatch;
 use etcd::{EtcdService, Exports, Forwarded};
-use forwarding::Forwarder;
+use forwarding::{Forwarder, Upstreams};
 use kv_service::KvService;
 use repair::RepairService;
 
@@ -154,7 +155,33 @@ pub async fn serve(
     let forwarder = Forwarder { resolver, dialer, stores, stopping: stopping.subscribe() };
     let dispatch =
         Dispatch { security, forwarder, admission, service, etcd, router, compression, metrics };
-    let (dispatch, http2) = (Arc::new(dispatch), connections::http2(config));
-    let serve_one = |it| connections::serve_one(it, &http2, dispatch.clone(), stopping.subscribe());
-    connections::serve(incoming, serve_one, config, stop, &stopping).await;
+    let dispatch = Arc::new(dispatch);
+
+    let handler_for = |connection: &Connection| {
+        let caller = Arc::new((dispatch.clone(), connection.connect_info(), Upstreams::default()));
+        move |request| {
+            let caller = Arc::clone(&caller);
+            async move {
+                let (dispatch, peer, upstreams) = &*caller;
+                Ok(dispatch.serve(peer, upstreams, request).await)
+            }
+        }
+    };
+    let stop = async {
+        stop.await;
+        stopping.send_replace(true);
+    };
+    http_server(config).serve_with(incoming, handler_for, stop).await;
+}
+
+/// Returns the settings of the store's port. The etcd port adds HTTP/1 to them.
+fn http_server(config: &ServerConfig) -> HttpServer {
+    HttpServer {
+        streams_max: config.streams_per_connection_max,
+        streams_limit_name: "server.streams-per-connection-max",
+        http1_buffer_bytes: None,
+        keepalive_interval: Duration::from_secs(config.keepalive_interval_seconds.into()),
+        keepalive_timeout: Duration::from_secs(config.keepalive_timeout_seconds.into()),
+        stop_timeout: Duration::from_millis(config.stop_timeout_ms.into()),
+    }
 }

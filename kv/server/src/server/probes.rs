@@ -4,12 +4,11 @@
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
-use skerry_security::{Security, SecurityConfig};
+use skerry_security::{HttpServer, Security, SecurityConfig};
 use slog::Logger;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
-use tonic::transport::Server;
 
 /// Strangers may take only a few files, and a single one cannot lock the supervisor out.
 const CONNECTIONS_MAX: u32 = 256;
@@ -30,7 +29,7 @@ pub async fn serve(listener: TcpListener, is_ready: watch::Receiver<bool>, logge
         })
     };
     let router = Router::new().route("/livez", get(async || "ok\n")).route("/readyz", get(readyz));
-    let server = Server::builder().accept_http1(true);
-    // The supervisor notices a port that has failed.
-    let _ = server.serve_with_incoming(Routes::from(router), plain.accept(listener)).await;
+    HttpServer::default()
+        .serve(plain.accept(listener), Routes::from(router), std::future::pending())
+        .await;
 }

@@ -5,32 +5,24 @@
 
 use std::future::Future;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
-use futures_util::FutureExt;
 use serde_json::{Value, json};
 use skerry_scheduler::api::paths;
 use skerry_scheduler::server::refusing_foreign_sites;
-use skerry_security::Security;
+use skerry_security::{HttpServer, Security};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
-use tonic::transport::Server;
+use tower::Layer as _;
 
 use super::diagnostics::Diagnostics;
 use crate::config::Config;
-use crate::error::{Error, Result};
 use crate::metrics::Metrics;
-
-/// How long an HTTP/2 client may be silent before it is pinged.
-const PING_INTERVAL: Duration = Duration::from_secs(30);
-/// How long shutdown waits for pages that are being sent.
-const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The contents of the pages.
 #[derive(Clone)]
@@ -83,22 +75,10 @@ pub(crate) async fn serve(
     listener: TcpListener,
     pages: Pages,
     stop: impl Future<Output = ()> + Send + 'static,
-) -> Result<()> {
-    let (security, stop) = (pages.security.clone(), stop.shared());
-    let server = Server::builder()
-        .layer(security.guard())
-        .accept_http1(true)
-        .http2_keepalive_interval(Some(PING_INTERVAL))
-        .serve_with_incoming_shutdown(
-            Routes::from(router(pages)),
-            security.accept(listener),
-            stop.clone(),
-        );
-    let served = tokio::select! {
-        served = server => served,
-        () = stop.then(|()| tokio::time::sleep(STOP_GRACE)) => Ok(()),
-    };
-    served.map_err(|error| Error::Startup(format!("cannot serve the status port: {error}")))
+) {
+    let security = pages.security.clone();
+    let service = security.guard().layer(Routes::from(router(pages)));
+    HttpServer::default().serve(security.accept(listener), service, stop).await;
 }
 
 fn router(pages: Pages) -> Router {

@@ -85,7 +85,7 @@ async fn a_client_that_looks_for_other_services_is_told_at_once_that_there_are_n
     let start_revision = header.revision;
     let watch = WatchRequest { key: key.into(), start_revision, ..WatchRequest::default() };
     let mut watched = storage.watch(watch).await.expect("a stream").into_inner();
-    served.stop().await.expect("stopping does not wait for watchers");
+    served.stop().await;
     let end = watched.message().await.expect_err("it stops");
     assert_eq!(end.code(), Code::Unavailable);
 }
@@ -117,7 +117,7 @@ async fn a_watcher_of_a_scheduler_gets_the_current_status_at_once_and_the_stop_l
     let now = unknown.message().await.expect("it is open").expect("the present");
     assert_eq!(now.status(), ServingStatus::ServiceUnknown);
 
-    served.stop().await.expect("stopping does not wait for watchers");
+    served.stop().await;
     let then = watched.message().await.expect("it is open").expect("a change");
     assert_eq!(then.status(), ServingStatus::NotServing);
     assert_eq!(watched.message().await.expect("it ends well"), None);

@@ -73,7 +73,7 @@ async fn clients_may_compress_what_they_say() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_connection_that_asks_for_too_much_at_once_waits_for_its_own_requests() {
+async fn a_connection_that_asks_for_too_much_at_once_gets_an_error_until_a_request_ends() {
     let config = SchedulerConfig { requests_per_connection_max: 8, ..SchedulerConfig::default() };
     let served = served_with(config).await;
     let client = served.client().await;
@@ -84,17 +84,17 @@ async fn a_connection_that_asks_for_too_much_at_once_waits_for_its_own_requests(
         open.push((requests, answers));
     }
     let ask = GetGcSafePointRequest { header: served.header() };
-    let mut busy = client.clone();
-    let ninth = tokio::spawn(async move { busy.get_gc_safe_point(ask).await });
-    // Others are served meanwhile.
-    for _ in 0..8 {
-        served.region("any").await;
-    }
-    let raise = UpdateGcSafePointRequest { header: served.header(), safe_point: 77 };
-    served.client().await.update_gc_safe_point(raise).await.expect("raise");
+    let refusal = within_patience(client.clone().get_gc_safe_point(ask.clone())).await.unwrap_err();
+    assert_eq!(refusal.code(), tonic::Code::ResourceExhausted);
+    assert!(refusal.message().contains("scheduler.requests-per-connection-max"), "{refusal}");
+    // Other connections are served meanwhile.
+    served.region("any").await;
+
     open.pop();
-    let ninth = within_patience(ninth).await.expect("no panic").expect("its turn has come");
-    assert_eq!(ninth.into_inner().safe_point, 77, "it was answered before its turn");
+    within_patience(async {
+        while client.clone().get_gc_safe_point(ask.clone()).await.is_err() {}
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -151,5 +151,5 @@ async fn a_client_that_never_comes_to_the_end_of_its_request_holds_up_no_stop() 
     client.write_all(half).await.expect("it is read");
     // After this round trip, the server is reading the unfinished request.
     served.region("any").await;
-    served.stop().await.expect("a clean stop");
+    served.stop().await;
 }

@@ -17,7 +17,6 @@ use tokio::task::JoinHandle;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
-use crate::Result;
 use crate::config::SchedulerConfig;
 use crate::leader_state::LeaderState;
 use crate::server::{Gateway, Scheduler, advertised};
@@ -34,7 +33,7 @@ pub(super) struct Served {
     pub(super) leader_state: Arc<LeaderState>,
     pub(super) gateway: Arc<Gateway>,
     stop: oneshot::Sender<()>,
-    served: JoinHandle<Result<()>>,
+    served: JoinHandle<()>,
 }
 
 impl Served {
@@ -78,23 +77,23 @@ impl Served {
     }
 
     /// Stops the scheduler cleanly and returns its result.
-    pub(super) async fn stop(self) -> Result<()> {
+    pub(super) async fn stop(self) {
         self.stop.send(()).expect("it runs");
-        within_patience(self.served).await.expect("serving does not panic")
+        within_patience(self.served).await.expect("serving does not panic");
     }
 
     /// Restarts the scheduler after a simulated power loss.
     pub(super) async fn lose_power(self) -> Served {
         let engine = Arc::new(self.engine.crash(0));
         let clock = self.clock.clone();
-        self.stop().await.expect("the old process goes away");
+        self.stop().await;
         Served::open(engine, clock).await
     }
 
     /// Stops it and starts another one with other settings.
     pub(super) async fn restart_with(self, config: SchedulerConfig) -> Served {
         let (engine, clock) = (Arc::clone(&self.engine), self.clock.clone());
-        self.stop().await.expect("the old process goes away");
+        self.stop().await;
         Served::with(config, engine, clock).await
     }
 

@@ -26,7 +26,7 @@ async fn ids_wait_for_the_stores_and_collection_for_a_time_that_has_not_jumped()
     served.client().await.put_store(put).await.expect("PutStore");
     let (config, engine, machine) =
         (served.leader_state.config.clone(), served.engine.clone(), served.clock.clone());
-    served.stop().await.expect("it stops");
+    served.stop().await;
     let clock = MajorityClock::new(Arc::new(machine.clone()), "10.0.0.1:1", 1);
     let scheduler =
         Scheduler::open_with_votes(config, engine, clock.clone(), Logger::root(Discard, o!()));

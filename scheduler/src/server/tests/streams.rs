@@ -352,7 +352,7 @@ async fn heartbeats_reach_the_disk_and_a_clean_stop_writes_the_last_ones() {
     }
     drop((beats, answers));
     let (engine, clock) = (std::sync::Arc::clone(&served.engine), served.clock.clone());
-    served.stop().await.expect("a clean stop");
+    served.stop().await;
     let served = Served::open(std::sync::Arc::new(engine.reopen()), clock).await;
     let known = served.region("any").await;
     assert_eq!((known.region, known.leader), (Some(region(2, 3, "", "m")), None));
@@ -373,7 +373,7 @@ async fn open_streams_end_as_unavailable_when_the_server_stops() {
         }
     };
     assert_eq!(ended.code(), Code::Unavailable);
-    within_patience(stopped).await.expect("no panic").expect("a clean stop");
+    within_patience(stopped).await.expect("no panic");
 }
 
 /// Regression: clients did not find the new regions of a store that could reach every scheduler but the leader.

@@ -1,5 +1,7 @@
 //! No request, and no client that stalls, takes much memory or keeps another tenant from being served.
 
+mod frames;
+
 use std::time::Duration;
 
 use bytes::Bytes;

@@ -221,9 +221,9 @@ impl Opened {
                     RAFT_BYTES_MAX,
                     receiver,
                 );
-                let served = member.gateway.serve(incoming, routes, shutdown).await;
+                member.gateway.serve(incoming, routes, shutdown).await;
                 member.has_served.send_replace(true);
-                Ok(served?)
+                Ok(())
             };
             let result = tokio::try_join!(member.run(stage), serving, member.follow_log_level());
             block_in_place(|| {

@@ -56,6 +56,8 @@ impl Caller {
     }
 
     pub(super) async fn open(&self, head: &Parts) -> Result<Call> {
+        // Finding the tenant may take a call to the scheduler.
+        let _unadmitted = self.peer.client().await_admission();
         let (tenant, authority) = self.tenant(head).await?;
         let mut last = locked(&self.session);
         last.take_if(|it| (it.tenant, it.authority.as_deref()) != (tenant, authority));

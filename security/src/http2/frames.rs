@@ -1,0 +1,138 @@
+//! The framing of HTTP/2 (RFC 9113, section 4), as far as the rest of `http2` needs it.
+
+pub(super) const HEADER_BYTES: usize = 9;
+/// The protocol's default, which no port raises.
+pub(super) const PAYLOAD_BYTES_MAX: usize = 16 << 10;
+
+/// Frame types.
+pub(super) mod kind {
+    pub(crate) const DATA: u8 = 0;
+    pub(crate) const HEADERS: u8 = 1;
+    pub(crate) const PRIORITY: u8 = 2;
+    pub(crate) const RST_STREAM: u8 = 3;
+    pub(crate) const SETTINGS: u8 = 4;
+    pub(crate) const PING: u8 = 6;
+    pub(crate) const GOAWAY: u8 = 7;
+    pub(crate) const WINDOW_UPDATE: u8 = 8;
+    pub(crate) const CONTINUATION: u8 = 9;
+}
+
+/// Flags of DATA and HEADERS frames.
+pub(super) mod flag {
+    pub(crate) const END_STREAM: u8 = 0x01;
+    pub(crate) const PADDED: u8 = 0x08;
+    pub(crate) const PRIORITY: u8 = 0x20;
+}
+
+/// Error codes of RST_STREAM and GOAWAY frames.
+pub(super) mod code {
+    pub(crate) const NO_ERROR: u32 = 0;
+    pub(crate) const INTERNAL_ERROR: u32 = 2;
+    pub(crate) const STREAM_CLOSED: u32 = 5;
+    pub(crate) const FRAME_SIZE_ERROR: u32 = 6;
+    pub(crate) const REFUSED_STREAM: u32 = 7;
+    pub(crate) const CANCEL: u32 = 8;
+    pub(crate) const ENHANCE_YOUR_CALM: u32 = 11;
+}
+
+const STREAM_ID_MAX: u32 = u32::MAX >> 1;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Header {
+    /// The length of the payload.
+    pub length: usize,
+    pub kind: u8,
+    pub flags: u8,
+    pub stream: u32,
+}
+
+impl Header {
+    /// Returns the header at the start of `bytes`, or `None` if it is incomplete.
+    pub(super) fn parse(bytes: &[u8]) -> Option<Header> {
+        let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
+        Some(Header {
+            length: u32::from_be_bytes([0, bytes[0], bytes[1], bytes[2]]) as usize,
+            kind: bytes[3],
+            flags: bytes[4],
+            stream: u32::from_be_bytes([bytes[5], bytes[6], bytes[7], bytes[8]]) & STREAM_ID_MAX,
+        })
+    }
+
+    pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
+        let mut bytes = [0; HEADER_BYTES];
+        bytes[..3].copy_from_slice(&(self.length as u32).to_be_bytes()[1..]);
+        bytes[3] = self.kind;
+        bytes[4] = self.flags;
+        bytes[5..].copy_from_slice(&self.stream.to_be_bytes());
+        bytes
+    }
+
+    pub(super) fn has(self, flag: u8) -> bool {
+        self.flags & flag != 0
+    }
+}
+
+/// Returns a GOAWAY frame. It declares that any stream may have been processed, so the client repeats none by itself.
+pub(super) fn go_away(code: u32, reason: &str) -> Vec<u8> {
+    let payload = [&STREAM_ID_MAX.to_be_bytes(), &code.to_be_bytes(), reason.as_bytes()].concat();
+    let header = Header { length: payload.len(), kind: kind::GOAWAY, flags: 0, stream: 0 };
+    [&header.encode()[..], &payload].concat()
+}
+
+/// Finds the frames in the bytes that the server writes, however the writes cut them.
+#[derive(Default)]
+pub(super) struct Scanner {
+    /// The current frame, up to the end of its header or error code.
+    start: Vec<u8>,
+    /// The bytes that remain of a frame that was already reported.
+    skip: usize,
+}
+
+impl Scanner {
+    /// Calls `on_frame` with the header of each frame, and its error code if it has one.
+    pub(super) fn scan(&mut self, mut bytes: &[u8], mut on_frame: impl FnMut(Header, Option<u32>)) {
+        while let Some([byte, rest @ ..]) = bytes.get(self.skip..) {
+            bytes = rest;
+            self.skip = 0;
+            self.start.push(*byte);
+
+            let Some(header) = Header::parse(&self.start) else { continue };
+            let code_end = match header.kind {
+                kind::RST_STREAM => 4,
+                kind::GOAWAY => 8,
+                _ => 0,
+            };
+            let payload = &self.start[HEADER_BYTES..];
+            if payload.len() == code_end.min(header.length) {
+                on_frame(header, payload.last_chunk().copied().map(u32::from_be_bytes));
+                self.skip = header.length - payload.len();
+                self.start.clear();
+            }
+        }
+        self.skip -= bytes.len();
+    }
+
+    pub(super) fn is_between_frames(&self) -> bool {
+        self.skip == 0 && self.start.is_empty()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::http2::tests::{cancel, frame};
+
+    #[test]
+    fn frames_and_their_codes_are_found_however_the_bytes_are_cut() {
+        let bytes = [frame(kind::DATA, 0, 1, &[3; 40]), cancel(1), go_away(11, "why")].concat();
+        for size in 1..=bytes.len() {
+            let mut scanner = Scanner::default();
+            let mut found = Vec::new();
+            for piece in bytes.chunks(size) {
+                scanner.scan(piece, |header, code| found.push((header.kind, code)));
+            }
+            assert_eq!(found, [(0, None), (3, Some(8)), (7, Some(11))]);
+            assert!(scanner.is_between_frames());
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Runs and counts the tasks of a connection's streams, and paces it by them. `server` and `filter` share this.
+//!
+//! `h2` reads for as long as there is input before it hands out a request, and a stream that was reset does not count
+//! against its limit. Unchecked, a fast sender could queue requests without bound. Here a connection reads only a
+//! few frames in each poll of its task, and none while many of its requests have yet to start.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::task::{Context, Poll};
+
+use futures_util::FutureExt as _;
+use futures_util::future::lazy;
+use futures_util::task::AtomicWaker;
+
+const FRAMES_PER_POLL: usize = 128;
+const UNSTARTED_MAX: usize = 64;
+
+/// See the module docs. Clones share the counts.
+#[derive(Clone, Default)]
+pub(crate) struct Streams(Arc<Counts>);
+
+#[derive(Default)]
+struct Counts {
+    open: AtomicUsize,
+    /// The tasks that the runtime has not polled yet.
+    unstarted: AtomicUsize,
+    /// The frames that were read in the current poll of the connection's task.
+    frames_read: AtomicUsize,
+    connection: AtomicWaker,
+}
+
+impl Streams {
+    pub(crate) fn open(&self) -> usize {
+        self.0.open.load(Relaxed)
+    }
+
+    /// Must be called before each poll of the connection.
+    pub(crate) fn begin_poll(&self) {
+        self.0.frames_read.store(0, Relaxed);
+    }
+
+    /// Returns the number of frames that the connection may read now, which is at least one.
+    pub(super) fn poll_frames_allowed(&self, context: &Context<'_>) -> Poll<usize> {
+        self.0.connection.register(context.waker());
+        if self.0.unstarted.load(SeqCst) >= UNSTARTED_MAX {
+            return Poll::Pending;
+        }
+
+        let allowed = FRAMES_PER_POLL.saturating_sub(self.0.frames_read.load(Relaxed));
+        if allowed == 0 {
+            // The task goes to the back of the runtime's queue.
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        Poll::Ready(allowed)
+    }
+
+    pub(super) fn count_frames(&self, count: usize) {
+        self.0.frames_read.fetch_add(count, Relaxed);
+    }
+}
+
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Streams {
+    fn execute(&self, stream: F) {
+        self.0.open.fetch_add(1, Relaxed);
+        self.0.unstarted.fetch_add(1, SeqCst);
+        let open = OpenStream(self.0.clone());
+
+        // An `async` block would hold `stream` twice, and double the memory of every idle watch.
+        let task = lazy(move |_| {
+            if open.0.unstarted.fetch_sub(1, SeqCst) == UNSTARTED_MAX {
+                open.0.connection.wake();
+            }
+            stream.map(move |()| drop(open))
+        });
+        tokio::spawn(task.flatten());
+    }
+}
+
+/// Counts as open until it is dropped.
+struct OpenStream(Arc<Counts>);
+
+impl Drop for OpenStream {
+    fn drop(&mut self) {
+        self.0.open.fetch_sub(1, Relaxed);
+    }
+}
