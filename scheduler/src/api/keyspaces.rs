@@ -75,7 +75,7 @@ async fn create(State(api): State<Api>, body: Bytes) -> Answer<KeyspaceShape> {
     let NewKeyspace { name, config } = parsed(&body)?;
     let config = config.unwrap_or_default();
     api.leader_state.wait_for_stores().await;
-    let planned = api.leader_state.cluster().plan_keyspace(&name)?;
+    let planned = api.leader_state.cluster().plan_keyspace(&name, &config)?;
     cut(&api, planned).await?;
     let event = move |cluster: &mut Cluster, now| cluster.create_keyspace(&name, config, now);
     let keyspace = api.leader_state.decide(event).await?;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::overrides::OverridesChange;
-use super::{Cluster, Decision, invalid};
+use super::{Cluster, Decision, invalid, limits};
 use crate::persist::Change;
 use crate::state::backup::{
     BackupState, LogStatus, OnlineSettings, RecoveryWindow, Replaced, RestoreRecord, Schedule,
@@ -129,7 +129,7 @@ impl Cluster {
             BackupChange::MarkReplaced(replaced) => vec![Record::Replaced(Some(replaced))],
             BackupChange::AllowWrites => self.allow_writes(),
             BackupChange::ConfirmMove => self.confirm_move(now),
-            BackupChange::RestoreQuotas(quotas) => vec![self.with_missing_quotas(quotas)],
+            BackupChange::RestoreQuotas(quotas) => vec![self.with_missing_quotas(quotas)?],
             BackupChange::RestoreSettings(settings) => return self.restore_settings(settings),
         };
         Ok(Decision { answer: true, changes: records.into_iter().map(Change::Record).collect() })
@@ -210,6 +210,7 @@ impl Cluster {
         record: RestoreRecord,
         now: Moment,
     ) -> Result<Vec<Record>> {
+        limits::RESTORE_BYTES.check(name.len() + limits::json_bytes(&record))?;
         let restores = &self.records.restores;
         let mut records = Vec::new();
         if restores.len() >= RESTORES_MAX && !restores.contains_key(&name) {

@@ -107,11 +107,13 @@ impl Cluster {
         Ok(self.marks()?.of(scope))
     }
 
-    /// The safe points of the cluster, then those of each keyspace that is not archived.
+    /// The safe points of the cluster, then those of each keyspace that is not archived, with its own barriers.
     pub fn all_marks(&self) -> Result<Vec<(Scope, Marks)>> {
         let marks = self.marks()?;
-        let scopes = [None].into_iter().chain(self.keyspaces.living().map(Some));
-        Ok(scopes.map(|scope| (scope, marks.of(scope))).collect())
+        let of_keyspaces = marks.by_keyspace(self.keyspaces.living());
+        let mut all = vec![(None, marks.clone())];
+        all.extend(of_keyspaces.into_iter().map(|(id, marks)| (Some(id), marks)));
+        Ok(all)
     }
 
     /// The gc safe point. Versions below it may be gone.

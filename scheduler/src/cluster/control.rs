@@ -14,10 +14,11 @@ use skerry_proto::etcd::is_reserved;
 use skerry_proto::metapb::Peer;
 use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::CheckPolicy;
+use skerry_proto::split_limits;
 use skerry_proto::types::{RegionId, StoreId};
 
 use super::etcd_tenants::NOT_SPLIT;
-use super::{Cluster, Decision, invalid};
+use super::{Cluster, Decision, invalid, limits};
 use crate::config::effective::Schedule;
 use crate::persist::Change;
 use crate::schedule::balance::{BalancerStatus, Name, Spec};
@@ -62,6 +63,16 @@ pub enum AdminRequest {
 }
 
 impl AdminRequest {
+    fn check_size(&self) -> Result<()> {
+        match self {
+            AdminRequest::TransferRegion { voters, .. } => {
+                limits::OPERATOR_STORES.check(voters.len())
+            }
+            AdminRequest::Split { keys, .. } => split_limits::check_keys(keys).map_err(invalid),
+            _ => Ok(()),
+        }
+    }
+
     fn name(&self) -> &'static str {
         match self {
             AdminRequest::TransferLeader(_) => "admin-transfer-leader",
@@ -87,6 +98,7 @@ impl Cluster {
         now: Moment,
     ) -> Result<Decision<String>> {
         self.settings()?;
+        wish.check_size()?;
         let record = self.regions.get(region).ok_or(Error::UnknownRegion(region.get()))?.clone();
         // Steps can only be built for a region that has a leader and is not in a joint configuration.
         if record.leader.is_none() {
@@ -344,6 +356,7 @@ impl Cluster {
     /// Changes settings by name, all or nothing. Null resets a setting to the configuration file's value.
     pub fn change_settings(&self, change: &Map<String, Value>) -> Result<Decision<()>> {
         self.settings()?;
+        limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
         let set = self.schedule.set_with(change)?;
         self.check_settings_are_known(&set)?;
         let unchanged = set == *self.schedule.set();
@@ -359,6 +372,7 @@ impl Cluster {
         now: Moment,
     ) -> Result<()> {
         self.settings()?;
+        limits::SETTINGS_BYTES.check(limits::json_bytes(change))?;
         self.schedule.set_for(change, time, now)
     }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use skerry_proto::keyspacepb::{KeyspaceMeta, KeyspaceState};
 
-use super::{Cluster, Decision, invalid};
+use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
 use crate::state::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name, is_living};
@@ -36,7 +36,7 @@ impl Cluster {
     }
 
     /// Checks that the keyspace can be created, and returns the id it would get.
-    pub fn plan_keyspace(&self, name: &str) -> Result<u32> {
+    pub fn plan_keyspace(&self, name: &str, config: &BTreeMap<String, String>) -> Result<u32> {
         self.settings()?;
         check_name(name)?;
         if !self.has_keyspaces() {
@@ -53,7 +53,21 @@ impl Cluster {
         if self.keyspaces.by_name(name).is_ok() {
             return Err(invalid(format!("there is a keyspace {name:?} already")));
         }
+
+        let in_use =
+            self.keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Tombstone);
+        limits::KEYSPACES.check(in_use.count() + 1)?;
+        limits::KEYSPACE_RECORDS.check(self.keyspaces.iter().len() + 1)?;
+        self.check_config_size(0, limits::pairs_bytes(config))?;
         self.keyspaces.next_id()
+    }
+
+    /// Checks that the config of one keyspace may change from one size to another.
+    fn check_config_size(&self, bytes_before: usize, bytes_after: usize) -> Result<()> {
+        limits::KEYSPACE_CONFIG_BYTES.check_change(bytes_before, bytes_after)?;
+        let total =
+            limits::pairs_bytes(self.keyspaces.iter().flat_map(|keyspace| &keyspace.config));
+        limits::ALL_KEYSPACE_CONFIGS_BYTES.check_change(total, total - bytes_before + bytes_after)
     }
 
     pub fn create_keyspace(
@@ -62,7 +76,7 @@ impl Cluster {
         config: BTreeMap<String, String>,
         now: Moment,
     ) -> Result<Decision<KeyspaceMeta>> {
-        let (id, seconds) = (Some(self.plan_keyspace(name)?), seconds(now));
+        let (id, seconds) = (Some(self.plan_keyspace(name, &config)?), seconds(now));
         let keyspace = KeyspaceMeta {
             id,
             name: name.to_string(),
@@ -98,12 +112,14 @@ impl Cluster {
         config: BTreeMap<String, Option<String>>,
     ) -> Result<Decision<KeyspaceMeta>> {
         let mut keyspace = self.keyspace_by_name(name)?;
+        let bytes_before = limits::pairs_bytes(&keyspace.config);
         for (word, value) in config {
             match value {
                 Some(value) => drop(keyspace.config.insert(word, value)),
                 None => drop(keyspace.config.remove(&word)),
             }
         }
+        self.check_config_size(bytes_before, limits::pairs_bytes(&keyspace.config))?;
         Ok(changed(keyspace))
     }
 

@@ -85,6 +85,7 @@ pub mod etcd_tenants;
 pub(crate) mod explain;
 pub(crate) mod failover;
 pub(crate) mod keyspaces;
+pub(crate) mod limits;
 pub(crate) mod old_copy;
 pub mod overrides;
 pub mod ownership;
@@ -371,6 +372,7 @@ impl Cluster {
         }
         let store = store.ok_or_else(|| invalid("bootstrap without a store"))?;
         let region = region.ok_or_else(|| invalid("bootstrap without a region"))?;
+        self.check_store_limits(&store)?;
         let store = self.stores.admit(store)?;
         check_region(&region)?;
         if region.bounds() != KeyBounds::ALL {
@@ -466,6 +468,7 @@ impl Cluster {
         self.settings()?;
         let store = store.ok_or_else(|| invalid("no store"))?;
         self.stores.expect_not_forgotten(StoreId::new(store.id))?;
+        self.check_store_limits(&store)?;
         self.check_format(&store)?;
         self.check_generation(&store)?;
         // Before `admit`, which would refuse the address as taken.

@@ -14,7 +14,7 @@ use skerry_proto::nodepb::Quotas;
 use skerry_proto::tenant;
 
 use super::etcd_tenants::EtcdSettings;
-use super::{Cluster, Decision, invalid};
+use super::{Cluster, Decision, invalid, limits};
 use crate::error::Result;
 use crate::state::keyspace::is_living;
 use crate::state::moment::Moment;
@@ -94,7 +94,7 @@ impl Cluster {
             Some(bytes) => quotas.insert(id, bytes),
             None => quotas.remove(&id),
         };
-        Ok(Decision::saving(Record::Quotas(quotas)))
+        Ok(Decision::saving(self.quotas_record(quotas)?))
     }
 
     /// Returns what stores are to enforce, unless this scheduler is too new to know the usage.
@@ -129,7 +129,7 @@ impl Cluster {
     }
 
     /// Adds quotas from [`Cluster::quotas_by_name`]. Those that are set here stay as they are.
-    pub(super) fn with_missing_quotas(&self, by_name: BTreeMap<String, u64>) -> Record {
+    pub(super) fn with_missing_quotas(&self, by_name: BTreeMap<String, u64>) -> Result<Record> {
         // A limited client has the same name in heartbeats, and need not be configured yet.
         let mut ids = self.tenant_names(&by_name, &ByTenant::new());
         let mut quotas = self.quotas();
@@ -138,7 +138,13 @@ impl Cluster {
                 quotas.entry(id).or_insert(bytes);
             }
         }
-        Record::Quotas(quotas)
+        self.quotas_record(quotas)
+    }
+
+    fn quotas_record(&self, quotas: ByTenant) -> Result<Record> {
+        let bytes_before = limits::json_bytes(&self.records.quotas);
+        limits::QUOTAS_BYTES.check_change(bytes_before, limits::json_bytes(&quotas))?;
+        Ok(Record::Quotas(quotas))
     }
 
     /// Converts the name that a tenant has in heartbeats to the one that operators use.

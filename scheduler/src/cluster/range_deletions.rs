@@ -27,21 +27,50 @@ use skerry_proto::region::{KeyBounds, compare_ends, is_before_end};
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::format;
 
-use super::{Cluster, Decision, invalid};
+use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
 use crate::planted::planted;
 
-/// Beyond this many records, two become one.
-const RECORDS_MAX: usize = 10_000;
+/// Beyond this [`weight`] of all records, old ones are merged.
+const WEIGHT_MAX: usize = 10_000;
+const BYTES_PER_WEIGHT: usize = 1 << 10;
+
+/// A record with long keys counts as several, so that one limit bounds both their number and their memory.
+fn weight(record: &RangeDeletion) -> usize {
+    1 + (record.start_key.len() + record.end_key.len()) / BYTES_PER_WEIGHT
+}
+
+/// Merges the first records of `group`, which is ordered by timestamp, until that saves a weight of `excess`.
+fn merge_oldest(group: &[&RangeDeletion], excess: usize) -> Vec<Change> {
+    let Some((first, rest)) = group.split_first() else { return Vec::new() };
+    let mut changes = Vec::new();
+    let mut merged = (*first).clone();
+    let mut weight_before = weight(first);
+    for next in rest {
+        // With the later timestamp and the union of the ranges, one record covers both.
+        changes.push(Change::RangeDeletionGone(merged.ts));
+        let start = merged.bounds().start.min(next.bounds().start);
+        let end = std::cmp::max_by(&merged.end_key, &next.end_key, |a, b| compare_ends(a, b));
+        merged = RangeDeletion::new(KeyBounds::new(start, end), next.ts);
+
+        weight_before += weight(next);
+        if weight_before >= weight(&merged) + excess {
+            break;
+        }
+    }
+    changes.push(Change::RangeDeletion(merged));
+    changes
+}
 
 /// Stands for all deletions below a timestamp limit, when their records may be lost.
 pub(crate) fn unknown_before(limit_ms: u64) -> Change {
     Change::RangeDeletion(RangeDeletion::new(KeyBounds::ALL, Ts::compose(limit_ms, 0).get()))
 }
 
-/// Groups records by the `bounds` between which they start and end. Returns the largest group, in the given order.
-fn largest_group<'a>(
+/// Groups records by the `bounds` between which they start and end. Returns the heaviest group that has records to
+/// merge, in the given order.
+fn heaviest_group<'a>(
     records: impl Iterator<Item = &'a RangeDeletion>,
     bounds: &[Vec<u8>],
 ) -> Vec<&'a RangeDeletion> {
@@ -51,7 +80,10 @@ fn largest_group<'a>(
         let last = bounds.partition_point(|bound| is_before_end(bound, &record.end_key));
         groups.entry((first, last)).or_default().push(record);
     }
-    groups.into_values().max_by_key(Vec::len).unwrap_or_default()
+    let mergeable = groups.into_values().filter(|group| group.len() > 1);
+    mergeable
+        .max_by_key(|group| group.iter().copied().map(weight).sum::<usize>())
+        .unwrap_or_default()
 }
 
 impl Cluster {
@@ -64,21 +96,18 @@ impl Cluster {
         if deletion.bounds().is_empty() {
             return Err(invalid("a range deletion without keys"));
         }
+        limits::RANGE_DELETION_BYTES.check(deletion.start_key.len() + deletion.end_key.len())?;
         planted!(RangeDeletionForgotten, return Ok(Decision { answer: (), changes: vec![] }));
         // Readers assume a deletion of all keys at the safe point, which covers these records.
         let expired = self.range_deletions.range(..=self.safe_point()?);
         let mut changes = Vec::from_iter(expired.map(|(ts, _)| Change::RangeDeletionGone(*ts)));
         let kept = self.range_deletions.values().skip(changes.len());
-        if kept.len() >= RECORDS_MAX
-            && let [first, second, ..] = largest_group(kept, bounds)[..]
-        {
-            let start = first.bounds().start.min(second.bounds().start);
-            let end = std::cmp::max_by(&first.end_key, &second.end_key, |a, b| compare_ends(a, b));
-            // With the later timestamp and the union of the ranges, one record covers both.
-            let both = RangeDeletion::new(KeyBounds::new(start, end), second.ts);
-            changes.extend([Change::RangeDeletionGone(first.ts), Change::RangeDeletion(both)]);
+        let total = kept.clone().map(weight).sum::<usize>() + weight(&deletion);
+        if total > WEIGHT_MAX {
+            changes.extend(merge_oldest(&heaviest_group(kept, bounds), total - WEIGHT_MAX));
         }
-        changes.push(Change::RangeDeletion(deletion));
+        // A copy, because the given keys may be slices that keep a whole request in memory.
+        changes.push(Change::RangeDeletion(RangeDeletion::new(deletion.bounds(), deletion.ts)));
         Ok(Decision { answer: (), changes: self.history_rows(changes) })
     }
 

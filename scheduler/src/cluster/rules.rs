@@ -4,7 +4,7 @@
 use serde_json::Map;
 use skerry_proto::metapb;
 
-use super::{Cluster, Decision, invalid};
+use super::{Cluster, Decision, invalid, limits};
 use crate::Result;
 use crate::persist::Change;
 use crate::schedule::checkers::replica::is_whole;
@@ -21,7 +21,10 @@ impl Cluster {
     /// Applies all edits or none. A new rule that matches no store is rejected as a likely typo.
     pub fn edit_rules(&self, edits: Vec<Edit>) -> Result<Decision<()>> {
         let before = self.rules()?.book();
+        limits::RULE_EDITS.check(edits.iter().map(Edit::count).sum())?;
         let book = before.clone().edited(edits)?;
+        limits::RULE_ID_BYTES.check_change(before.longest_id_bytes(), book.longest_id_bytes())?;
+        limits::RULES_BYTES.check_change(limits::json_bytes(before), limits::json_bytes(&book))?;
         // Validate before the write: `install` cannot refuse a row.
         Rules::new(book.clone())?;
         let is_new = |rule: &&Rule| !before.rules().any(|known| known == *rule);

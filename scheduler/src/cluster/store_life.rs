@@ -16,11 +16,12 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message as _;
 use skerry_proto::metapb::{self, NodeState, StoreLabel, StoreState};
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::StoreId;
 
-use super::{Cluster, Decision, invalid};
+use super::{Cluster, Decision, invalid, limits};
 use crate::persist::Change;
 use crate::planted::planted;
 use crate::schedule::checkers::Verdict;
@@ -127,6 +128,21 @@ impl Cluster {
         Ok(Decision { answer: (), changes: changes_of(record, store) })
     }
 
+    /// Refuses a registration that would add one store too many, or make a store's record too large.
+    pub(super) fn check_store_limits(&self, store: &metapb::Store) -> Result<()> {
+        limits::STORE_BYTES.check(store.encoded_len())?;
+        let Some(known) = self.stores.get(StoreId::new(store.id)) else {
+            return limits::STORES.check(self.stores.iter().count() + 1);
+        };
+
+        // The labels of earlier registrations are kept, so they could pile up. A plain restart adds none.
+        let mut merged = known.store.clone();
+        merged.labels =
+            store.labels.iter().filter(|label| !is_reserved_label(&label.key)).cloned().collect();
+        merge_labels(&mut merged.labels, &known.store.labels);
+        limits::STORE_BYTES.check_change(known.store.encoded_len(), merged.encoded_len())
+    }
+
     /// Sets the given labels and keeps the others. An empty value deletes a label.
     pub fn set_labels(&self, id: StoreId, labels: &[StoreLabel]) -> Result<Decision<()>> {
         let record = self.store(id)?;
@@ -143,6 +159,7 @@ impl Cluster {
         let mut store = record.store.clone();
         store.labels.retain(|known| !labels.iter().any(|new| new.key == known.key));
         store.labels.extend(labels.iter().filter(|label| !label.value.is_empty()).cloned());
+        limits::LABELS_BYTES.check_change(labels_bytes(&record.store), labels_bytes(&store))?;
         Ok(Decision { answer: (), changes: changes_of(record, store) })
     }
 
@@ -363,6 +380,10 @@ impl Cluster {
         !record.leader.as_ref().is_some_and(is_elsewhere)
             || 2 * healthy.count() <= record.voters().count()
     }
+}
+
+fn labels_bytes(store: &metapb::Store) -> usize {
+    limits::pairs_bytes(store.labels.iter().map(|label| (&label.key, &label.value)))
 }
 
 pub(super) fn changes_of(before: &StoreRecord, after: metapb::Store) -> Vec<Change> {

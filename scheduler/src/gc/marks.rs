@@ -120,6 +120,22 @@ impl Marks {
         Marks { txn, gc, barriers, ..Marks::default() }
     }
 
+    /// Returns the safe points and the own barriers of each of `keyspaces`. [`Marks::of`] would copy the cluster's
+    /// barriers for each of them, which can take gigabytes.
+    pub fn by_keyspace(&self, keyspaces: impl Iterator<Item = u32>) -> BTreeMap<u32, Marks> {
+        let mut all = BTreeMap::new();
+        for id in keyspaces {
+            let Points { txn, gc } = self.points(id);
+            all.insert(id, Marks { txn, gc, ..Marks::default() });
+        }
+        for (name, barrier) in self.barriers.iter().filter(|(name, _)| name.name != DRIVER) {
+            if let Some(marks) = name.scope.and_then(|id| all.get_mut(&id)) {
+                marks.barriers.insert(name.clone(), *barrier);
+            }
+        }
+        all
+    }
+
     /// The safe points of a keyspace.
     pub fn points(&self, keyspace: u32) -> Points {
         let own = self.keyspaces.get(&keyspace).copied().unwrap_or_default();

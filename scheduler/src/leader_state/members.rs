@@ -11,6 +11,7 @@ use skerry_raftstore::message::effects::RegionReport;
 
 use super::LeaderState;
 use crate::cluster::Decision;
+use crate::cluster::limits;
 use crate::members::Group;
 use crate::persist::Change;
 use crate::state::member_list::{MemberList, is_healthy};
@@ -82,6 +83,7 @@ impl LeaderState {
         let decided = self.decide(|cluster, _| {
             let mut member_list = cluster.member_list().clone();
             let answer = edit(&mut member_list, &self.report()?.1)?;
+            limits::check_members(cluster.member_list(), &member_list)?;
             let change =
                 (member_list != *cluster.member_list()).then_some(Change::MemberList(member_list));
             Ok(Decision { answer, changes: Vec::from_iter(change) })

@@ -74,6 +74,10 @@ impl Keyspaces {
         self.records.range(start..).take(limit).map(|(_, record)| record.clone()).collect()
     }
 
+    pub fn iter(&self) -> impl ExactSizeIterator<Item = &KeyspaceMeta> {
+        self.records.values()
+    }
+
     /// The ids of enabled and disabled keyspaces.
     pub fn living(&self) -> impl Iterator<Item = u32> {
         self.records.iter().filter(|(_, record)| is_living(record.state())).map(|(id, _)| *id)

@@ -57,6 +57,8 @@ const DELETION_DELAY: Duration = Duration::from_secs(30);
 const CONFIRM_PATIENCE: Duration = Duration::from_secs(1);
 /// A further cut displaces the oldest.
 const CUTS_MAX: usize = 4;
+/// A further delay of range deletions displaces the one that ends first.
+const DELETION_DELAYS_MAX: usize = 64;
 /// Regions that confirm their leadership concurrently.
 const VIEWS_TOGETHER: usize = 256;
 
@@ -184,6 +186,17 @@ impl Cuts {
         self.deletion_delays().clear();
     }
 
+    fn delay_deletions(&self, id: u64, now: Duration) {
+        let mut delays = self.deletion_delays();
+        delays.retain(|other, end| *other != id && now < *end);
+        if delays.len() >= DELETION_DELAYS_MAX
+            && let Some((&first, _)) = delays.iter().min_by_key(|(_, end)| **end)
+        {
+            delays.remove(&first);
+        }
+        delays.insert(id, now + DELETION_DELAY);
+    }
+
     fn deletion_delays(&self) -> MutexGuard<'_, BTreeMap<u64, Duration>> {
         self.deletion_delays.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -299,10 +312,7 @@ impl RawStore {
 
     /// Makes new deletions of transactional ranges wait, until `id` is released or no longer renewed.
     pub fn delay_deletions(&self, id: u64) {
-        let now = self.clock.monotonic();
-        let mut delays = self.cuts.deletion_delays();
-        delays.retain(|_, end| now < *end);
-        delays.insert(id, now + DELETION_DELAY);
+        self.cuts.delay_deletions(id, self.clock.monotonic());
     }
 
     pub fn are_deletions_delayed(&self) -> bool {
@@ -369,6 +379,15 @@ mod tests {
     use skerry_raftstore::engine::memory::MemoryEngine;
 
     use super::*;
+
+    #[test]
+    fn only_the_newest_delays_of_deletions_are_kept() {
+        let cuts = Cuts::default();
+        for id in 0..100 {
+            cuts.delay_deletions(id, Duration::from_millis(id));
+        }
+        assert!(cuts.deletion_delays().keys().copied().eq(36..100));
+    }
 
     fn view([start, end]: [&'static str; 2], term: u64, version: u64) -> RegionView {
         let region = Region {

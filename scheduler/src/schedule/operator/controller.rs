@@ -231,8 +231,14 @@ impl Operators {
         if self.history.len() == HISTORY_MAX {
             self.history.pop_front();
         }
-        let ended = Ended { operator, ending, at: now };
+        let mut ended = Ended { operator, ending, at: now };
         planted!(CancelledGoesOn, planted::resume_if_cancelled(self, region, &ended));
+        // The history shows only the number of split keys, which can take a megabyte in each operator.
+        for step in &mut ended.operator.steps {
+            if let Step::Split { keys, .. } = step {
+                keys.fill(bytes::Bytes::new());
+            }
+        }
         self.history.push_back(ended);
         true
     }

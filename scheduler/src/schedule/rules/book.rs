@@ -51,6 +51,16 @@ pub enum Edit {
     Clear,
 }
 
+impl Edit {
+    /// Returns the number of groups and rules that it names.
+    pub fn count(&self) -> usize {
+        match self {
+            Edit::Replace(bundle) => 1 + bundle.rules.len(),
+            _ => 1,
+        }
+    }
+}
+
 /// All groups. **Invariant.** Groups and rules are sorted in order of application, and no group is [`Bundle::empty`].
 /// Checked by `edits_leave_the_rules_sorted_and_no_group_empty`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +85,12 @@ impl Book {
 
     pub fn rules(&self) -> impl Iterator<Item = &Rule> {
         self.0.iter().flat_map(|bundle| &bundle.rules)
+    }
+
+    /// Returns the length of the longest id of a group or rule.
+    pub fn longest_id_bytes(&self) -> usize {
+        let of_groups = self.0.iter().map(|bundle| bundle.group_id.len());
+        of_groups.chain(self.rules().map(|rule| rule.id.len())).max().unwrap_or(0)
     }
 
     pub(super) fn rules_mut(&mut self) -> impl Iterator<Item = &mut Rule> {
