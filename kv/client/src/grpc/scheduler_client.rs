@@ -429,6 +429,14 @@ impl SchedulerClient {
                 Ok(Err(status)) if status.code() == Code::PermissionDenied => {
                     return Err(Failure::Denied(describe(&status)));
                 }
+                // The message is too large, so repeating it would never end.
+                Ok(Err(status)) if status.code() == Code::OutOfRange => {
+                    let r#type = pdpb::ErrorType::InvalidValue.into();
+                    return Err(Failure::Refused(pdpb::Error {
+                        r#type,
+                        message: describe(&status),
+                    }));
+                }
                 Ok(Err(status)) => explain(status, channel.clone()).await,
                 Err(_) => format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()),
             };

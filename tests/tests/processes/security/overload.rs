@@ -294,6 +294,24 @@ async fn unread_responses_do_not_cut_a_scheduler_from_its_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_range_with_huge_bounds_is_not_destroyed_and_blocks_no_write() {
+    let site = Site::start("").await;
+    for bytes in [MIB, 5 * MIB] {
+        let end_key = vec![b'z'; bytes].into();
+        let request =
+            UnsafeDestroyRangeRequest { start_key: "a".into(), end_key, ..Default::default() };
+        let mut store = site.leader.store.clone();
+        let response = tokio::time::timeout(PATIENCE, store.unsafe_destroy_range(request)).await;
+        let response = format!("{:?}", response.expect("it ends"));
+        assert!(response.contains("the limit"), "{response:.300}");
+    }
+    let mut txn = site.friend.begin().await.expect("a timestamp");
+    assert!(txn.get("big").await.expect("a get").is_some());
+    txn.put("big", "small").expect("a put");
+    txn.commit().await.expect("a commit");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_cannot_split_or_scatter_without_end() {
     let site = Site::start("storage.key-size-max = '64KiB'").await;
     let address = site.scheduler.addresses().scheduler;
