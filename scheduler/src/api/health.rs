@@ -125,6 +125,12 @@ impl Api {
         for listed in members {
             let address = listed.address();
             let name = format!("{} at {address}", listed.member.name);
+            if let Some(clock) = clock.filter(|_| listed.votes) {
+                let stores = facts.stores.iter().map(|summary| &summary.record);
+                let beside =
+                    stores.filter(|record| clock.is_same_machine(address, &record.store.address));
+                facts.stores_beside_schedulers.push(beside.map(|record| record.id()).collect());
+            }
             match (listed.leads, listed.is_healthy) {
                 (true, _) => nodes.push((name, clock.map(|it| it.own_report(&self.dialer)))),
                 (false, true) => nodes.push((name, clock.and_then(|it| it.report_of(address)))),

@@ -33,7 +33,7 @@ const DAY: Duration = Duration::from_secs(86_400);
 type Check = (&'static str, fn(&Facts) -> Vec<Finding>);
 
 /// The most urgent first.
-pub(super) const CHECKS: [Check; 15] = [
+pub(super) const CHECKS: [Check; 16] = [
     ("alarms", alarms),
     ("regions", |facts| {
         [holes(facts), leaderless(facts), without_space(facts), unreported(facts)]
@@ -46,6 +46,7 @@ pub(super) const CHECKS: [Check; 15] = [
     ("replicas", |facts| degraded(facts).into_iter().chain(stuck(facts)).collect()),
     ("schedulers", schedulers),
     ("clocks", clocks),
+    ("zones", super::zones::findings),
     ("backups", |facts| {
         let mut findings =
             backups::findings(&facts.backups, facts.leading_since_ms, facts.now.wall_ms);

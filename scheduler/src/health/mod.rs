@@ -18,11 +18,13 @@ mod findings;
 mod survey;
 #[cfg(test)]
 mod tests;
+mod zones;
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use skerry_proto::nodepb::{NodeReport, OldLock, RawBoundaries};
+use skerry_proto::types::StoreId;
 use skerry_security::validity::Validity;
 
 pub use self::survey::{Condition, Survey};
@@ -91,6 +93,8 @@ pub struct Facts {
     pub regions: Vec<(Arc<RegionRecord>, Condition)>,
     /// The members that do not answer their leader, such as `scheduler-2 at db2:2379`.
     pub silent_members: Vec<String>,
+    /// For each scheduler that votes, the stores on its machine.
+    pub stores_beside_schedulers: Vec<Vec<StoreId>>,
     /// The nodes that respond, such as `store 4 at db1:20160`, each with its report as of now.
     pub nodes: Vec<(String, NodeReport)>,
     pub knows_time: bool,
@@ -105,6 +109,7 @@ pub struct Facts {
 
     patience: StoreTimeouts,
     replicas_wanted: usize,
+    location_labels: Vec<String>,
     is_halted: bool,
     raw_boundaries: RawBoundaries,
     timestamp_limit_ms: u64,
@@ -138,6 +143,7 @@ impl Facts {
         Facts {
             regions,
             silent_members: Vec::new(),
+            stores_beside_schedulers: Vec::new(),
             nodes: Vec::new(),
             knows_time: true,
             is_time_disputed: false,
@@ -150,6 +156,7 @@ impl Facts {
             tenants: cluster.tenants(now),
             patience: cluster.patience(),
             replicas_wanted: cluster.settings().map_or(0, |it| it.max_peer_count as usize),
+            location_labels: cluster.schedule().current().location_labels.clone(),
             is_halted: cluster.schedule().current().halt_scheduling,
             raw_boundaries: cluster.raw_boundaries(now),
             timestamp_limit_ms: cluster.timestamp_limit_ms(),

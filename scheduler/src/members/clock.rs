@@ -128,6 +128,20 @@ impl MajorityClock {
         Some(report)
     }
 
+    /// Whether the nodes at two addresses are known to run on one machine.
+    pub fn is_same_machine(&self, one: &str, other: &str) -> bool {
+        let process = |address: &str| {
+            if address == self.address {
+                return Some(self.process);
+            }
+            self.report_of(address).map(|report| report.process)
+        };
+        match host(one) {
+            Some(name) => host(other) == Some(name),
+            None => process(one).is_some() && process(one) == process(other),
+        }
+    }
+
     pub fn on_hello(&self, hello: &HelloMessage) {
         let &HelloMessage { process, wall_ms, .. } = hello;
         let of_older_release =
