@@ -29,6 +29,8 @@ pub enum Planted {
     LearnerPromotedUnseen,
     /// A replica on a dead store is removed and not replaced.
     DeadReplicaDropped,
+    /// A repair takes a store in a worse location, because the stores of the best one are throttled or briefly silent.
+    ThrottledZoneSkipped,
     /// Two voters are removed when there is one too many.
     TwoRemovals,
     /// An operator continues although something else has changed the peers.

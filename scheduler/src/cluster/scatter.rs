@@ -4,7 +4,7 @@
 //! loaded is written everywhere at once. Each region goes to the stores with the fewest replicas of the group, and is
 //! led by the voter with the fewest leaders of the group. Clients often send one request per region, so a group is
 //! remembered until it has been unused for a few minutes, or until a restart. Requests without a group share one. Under
-//! placement rules, the region must fit the rules as well as before.
+//! placement rules, the region must fit the rules as well as before. Its voters never end up closer together.
 //!
 //! *Split* starts an operator on each region that contains a key. Clients retry until all splits are done.
 
@@ -26,7 +26,9 @@ use crate::Result;
 use crate::persist::Change;
 use crate::schedule::checkers::replica::{heirs, is_whole};
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{Reason, leader_target, replica_place};
+use crate::schedule::filter::{
+    Reason, is_worse_fit, leader_target, replica_place, replica_place_among,
+};
 use crate::schedule::location::{Crowding, broken_isolation};
 use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::schedule::rules::Fit;
@@ -200,7 +202,7 @@ impl Cluster {
         let heirs = heirs(&view, &record);
         // Count the goal rather than the present stores, so that the group's next region goes elsewhere.
         spread.add(id, Place { replicas: [&voters[..], &learners].concat(), leader });
-        let goal = Goal { voters, learners, leader, heirs };
+        let goal = Goal { voters, learners, leader, heirs, ..Goal::default() };
         let (kind, priority) = (Kind::Admin, Priority::Admin);
         let plan =
             Plan { region: id, name: "scatter-region", kind, priority, task: Task::Reach(goal) };
@@ -279,19 +281,21 @@ impl Cluster {
     }
 }
 
-/// Picks the stores for a region's voters one by one. Prefers the fewest replicas of the group, then the greatest
-/// distance from earlier picks, then a store that already has a replica.
+/// Picks the stores for a region's voters one by one. Prefers the greatest distance from earlier picks, then the
+/// fewest replicas of the group, then a store that already has a replica.
 fn chosen(view: &ClusterView<'_>, record: &RegionRecord, spread: &Spread) -> Vec<StoreId> {
     let has = |store: StoreId| record.region.peer_on_store(store).is_some();
-    let may =
-        |store: &&StoreRecord| has(store.id()) || replica_place(view, record, store, None).is_ok();
+    // The isolation level is checked below, against the picks rather than the present replicas.
+    let may = |store: &&StoreRecord| {
+        has(store.id()) || replica_place_among(view, record, store, None, Vec::new).is_ok()
+    };
     let mut left: Vec<&StoreRecord> = view.stores.iter().filter(may).collect();
     let mut chosen: Vec<&StoreRecord> = Vec::new();
     while chosen.len() < view.replicas_max && !left.is_empty() {
         let rank = |store: &&StoreRecord| {
             let count = spread.replicas.get(&store.id()).copied().unwrap_or(0);
             let crowding = Crowding::of(store, &chosen, view.settings.into());
-            (count, crowding, !has(store.id()), store.id())
+            (crowding, count, !has(store.id()), store.id())
         };
         let best = left.iter().copied().min_by_key(rank).expect("some are left");
         left.retain(|store| store.id() != best.id());
@@ -318,7 +322,7 @@ fn refitted<'a>(
             count(to.id()) < count(from)
                 && fit.on(to.id()).is_none()
                 && replica_place(view, record, to, None).is_ok()
-                && fit.moved(from, to).is_as_good_as(&fit)
+                && !is_worse_fit(view, record, &fit, &fit.moved(from, to))
         };
         if let Some(to) = view.stores.iter().filter(is_better).min_by_key(|to| count(to.id())) {
             fit = fit.moved(from, to);

@@ -33,6 +33,7 @@ use crate::schedule::checkers::{self, Blocked, Verdict};
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::limits::Way;
 use crate::schedule::operator::{Ending, Kind, Order, Plan, Task};
+use crate::schedule::spread::order_swaps;
 use crate::schedule::waiting::Slot;
 use crate::state::moment::Moment;
 use crate::state::region_tree::RegionRecord;
@@ -195,10 +196,14 @@ impl Cluster {
     /// Starts an operator for `plan`: allocates its peer ids and charges the store limits.
     pub(super) fn start(
         &mut self,
-        plan: Plan,
+        mut plan: Plan,
         record: &RegionRecord,
         now: Moment,
     ) -> Result<Vec<Change>> {
+        if let Task::Reach(goal) | Task::Merge(goal, _) = &mut plan.task {
+            goal.swaps = order_swaps(&self.view(now), record, goal);
+        }
+
         let needed = match &plan.task {
             Task::Reach(goal) | Task::Merge(goal, _) => goal.new_replicas(record) as u64,
             Task::Do(_) => 0,

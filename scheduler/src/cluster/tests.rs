@@ -596,6 +596,7 @@ mod records;
 mod rules;
 mod splits;
 mod world;
+mod zones;
 
 #[test]
 fn scripts() {

@@ -57,7 +57,7 @@ skerry_base::section! {
         /// Replicas of a region are kept as far apart as they can be.
         location_labels: Vec<String> = Vec::new(),
         /// The label of `location-labels` whose value no two replicas of a region may share, even if a replica stays
-        /// missing as a result. If empty, spreading is best effort.
+        /// missing as a result. If empty, they share one only while no other has a usable store.
         isolation_level: String = String::new(),
         /// Maximum concurrent leader transfers for balancing.
         leader_schedule_limit: u32 = 16,

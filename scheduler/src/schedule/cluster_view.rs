@@ -214,6 +214,25 @@ impl<'a> ClusterView<'a> {
         (stops_writes || has_lagged_long) && self.stores.iter().any(is_spare)
     }
 
+    /// Whether a replica is given up neither as dead nor for a full disk, and its store is not down.
+    /// The store may be being emptied.
+    pub fn is_working(&self, record: &RegionRecord, peer: &Peer) -> bool {
+        let silence = self.stores.get(peer.store()).map(|store| store.silence(self.now));
+        silence.is_some_and(|silence| silence <= self.patience.down)
+            && !self.is_dead(record, peer)
+            && !self.must_leave_full_disk(record, peer)
+    }
+
+    /// The stores of a region's voters, except `but`.
+    pub fn voter_stores(
+        &self,
+        record: &RegionRecord,
+        but: Option<StoreId>,
+    ) -> Vec<&'a StoreRecord> {
+        let stores = record.voters().map(Peer::store);
+        stores.filter(|id| Some(*id) != but).filter_map(|id| self.stores.get(id)).collect()
+    }
+
     /// The stores of a region's voters and learners, except `but`.
     pub fn peer_stores(&self, record: &RegionRecord, but: Option<StoreId>) -> Vec<&'a StoreRecord> {
         let stores = record.region.peers.iter().map(Peer::store);

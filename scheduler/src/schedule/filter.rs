@@ -19,6 +19,7 @@ use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::location::{Crowding, broken_isolation};
 use crate::schedule::operator::limits::Way;
 use crate::schedule::rules::{Claim, Fit};
+use crate::schedule::spread::crowding;
 use crate::schedule::waiting::Slot;
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::{Liveness, SLOW, StoreRecord};
@@ -58,6 +59,8 @@ pub enum Reason {
     Role,
     /// It shares a location with another replica, which the isolation level forbids.
     Isolation(String),
+    /// Another store is farther from the region's other replicas, and is worth waiting for.
+    WorseLocation,
     /// It has many replicas without data.
     Pending(u64),
     /// This many consecutive replicas failed to receive their data there.
@@ -81,6 +84,19 @@ impl Reason {
     pub fn is_turn(&self) -> bool {
         matches!(self, Reason::Pending(_) | Reason::Snapshots(_) | Reason::Limit(..) | Reason::Kept)
     }
+
+    /// Whether this is expected to clear by itself. A store that stays silent becomes [`Reason::Down`].
+    pub fn is_temporary(&self) -> bool {
+        self.is_turn()
+            || matches!(
+                self,
+                Reason::Disconnected
+                    | Reason::Busy
+                    | Reason::Slow(_)
+                    | Reason::Stopping
+                    | Reason::Unwell
+            )
+    }
 }
 
 impl fmt::Display for Reason {
@@ -101,6 +117,7 @@ impl fmt::Display for Reason {
             Reason::Labels => formatter.write_str("lacks the labels that the rules require"),
             Reason::Role => formatter.write_str("is not where the rules want the leader"),
             Reason::Isolation(place) => write!(formatter, "is in {place}"),
+            Reason::WorseLocation => formatter.write_str("is too close to another replica"),
             Reason::Pending(count) => write!(formatter, "waits for the data of {count} replicas"),
             Reason::Fails(count) => {
                 write!(formatter, "did not take the data of its last {count} replicas")
@@ -210,10 +227,27 @@ pub(crate) fn crowds(
     to: &StoreRecord,
 ) -> bool {
     if let Some(fit) = view.fit(record) {
-        return !fit.moved(from.id(), to).is_as_good_as(&fit);
+        return is_worse_fit(view, record, &fit, &fit.moved(from.id(), to));
     }
     let (peer_stores, places) = (view.peer_stores(record, Some(from.id())), view.settings.into());
     Crowding::of(to, &peer_stores, places) > Crowding::of(from, &peer_stores, places)
+}
+
+/// Whether `after` satisfies the rules less well than `before`, or equally well with the voters closer together.
+pub(crate) fn is_worse_fit(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    before: &Fit<'_>,
+    after: &Fit<'_>,
+) -> bool {
+    let of_voters = |fit: &Fit<'_>| {
+        // A fit omits the voters that must leave, which vote until they are replaced.
+        let leaving = record.voters().filter(|peer| view.must_leave(record, peer)).map(Peer::store);
+        let voters = fit.replicas().iter().filter(|replica| replica.votes);
+        crowding(view, record, voters.map(|replica| replica.store.id()).chain(leaving))
+    };
+    !after.is_as_good_as(before)
+        || (before.is_as_good_as(after) && of_voters(after) > of_voters(before))
 }
 
 /// Checks that the leader on `store` may send a snapshot to a new replica.
@@ -306,7 +340,7 @@ fn is_its_turn(view: &ClusterView<'_>, record: &RegionRecord, place: Slot) -> Re
 }
 
 /// Checks that the store is up and not being removed.
-fn stays(view: &ClusterView<'_>, store: StoreId) -> Result<(), Reason> {
+pub(crate) fn stays(view: &ClusterView<'_>, store: StoreId) -> Result<(), Reason> {
     match view.liveness(store) {
         Liveness::Up => Ok(()),
         Liveness::Disconnected => Err(Reason::Disconnected),

@@ -6,6 +6,7 @@
 //! | `operator` | a change to one region, in steps, and the limits on how many run |
 //! | `waiting` | throttled repairs, most urgent first |
 //! | `cluster_view`, `filter` | what a decision may look at, and which stores it may choose |
+//! | `spread` | keeps the voters of a region apart while they move |
 //! | `checkers` | find and repair the faults of one region |
 //! | `balance` | spreads healthy regions evenly |
 
@@ -16,4 +17,7 @@ pub(crate) mod filter;
 pub(crate) mod location;
 pub mod operator;
 pub(crate) mod rules;
+pub(crate) mod spread;
 pub(crate) mod waiting;
+
+pub use self::rules::Edit;

@@ -8,7 +8,7 @@ use super::leader::hand_over;
 use super::{Report, TRIES, is_free, stores_up};
 use crate::schedule::checkers::replica::{heirs, is_whole};
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{leader_target, replica_target, snapshot_sender};
+use crate::schedule::filter::{crowds, leader_target, replica_target, snapshot_sender};
 use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
 use crate::state::region_tree::RegionRecord;
 
@@ -29,9 +29,13 @@ pub(super) fn region(view: &ClusterView<'_>, rng: &mut Rng, report: &mut Report)
     let record = pick(view, Kind::Region, rng, report)?;
     snapshot_sender(view, record, record.leader?.store()).ok()?;
     let source = draw(&record.region.peers, rng)?.store();
+    let own = view.stores.get(source)?;
     let fits = |id: &StoreId| {
         let store = view.stores.get(*id);
-        store.is_some_and(|store| replica_target(view, record, store, Some(source)).is_ok())
+        store.is_some_and(|store| {
+            replica_target(view, record, store, Some(source)).is_ok()
+                && !crowds(view, record, own, store)
+        })
     };
     let targets: Vec<StoreId> = stores_up(view).into_iter().filter(fits).collect();
     let target = draw(&targets, rng)?;

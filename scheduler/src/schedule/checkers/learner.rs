@@ -1,7 +1,7 @@
 //! Handles learners without an operator, such as those left by a scheduler restart.
 //!
-//! 1. A learner that has caught up, on a store that is up, is promoted if the region lacks voters. Under placement
-//!    rules [`super::rule`] decides that.
+//! 1. A learner that has caught up, on a store that is up, is promoted if the region lacks voters and no store has
+//!    a better location. Under placement rules [`super::rule`] decides that.
 //! 2. A learner is removed if its store is down or being emptied, or its leader has not heard from it for the down
 //!    timeout. Otherwise the region would wait for it for ever.
 //! 3. A learner is also removed if its data is overdue for its size, unless it was added manually. The failure counts
@@ -12,6 +12,7 @@
 use skerry_proto::metapb::Peer;
 
 use super::Verdict;
+use super::replica::has_best_location;
 use crate::planted::planted;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
@@ -29,7 +30,8 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let ready = learners().find(|peer| record.is_well(peer) && view.is_up(peer.store()));
     planted!(LearnerPromotedUnseen, let ready = learners().find(|peer| view.is_up(peer.store())));
     let lacks_voters = record.voters().count() < view.replicas_max && view.is_plain(record);
-    if let Some(ready) = ready.filter(|_| lacks_voters) {
+    if let Some(ready) = ready.filter(|peer| lacks_voters && has_best_location(view, record, peer))
+    {
         return plan("promote-learner", Task::Do(Step::Promote(*ready)));
     }
     // For a learner the leader's report alone is enough: no quorum depends on it.

@@ -31,6 +31,7 @@ use crate::schedule::balance::limit;
 use crate::schedule::cluster_view::ClusterView;
 use crate::schedule::filter::{replica_place_among, snapshot_sender, takes_replica_now};
 use crate::schedule::operator::{Goal, Kind, Operator, Plan, Priority, Step, Task};
+use crate::schedule::spread::crowding;
 use crate::state::keyspace::VERSION_LABEL;
 use crate::state::region_tree::RegionRecord;
 
@@ -163,6 +164,13 @@ pub(crate) fn task(
     }
     if view.operators.is_busy(target.id()) {
         return Err(format!("{} is part of another operator", target.id()));
+    }
+    let spread_of = |record: &RegionRecord| {
+        let by_rules = view.fit(record).map(|fit| fit.closeness());
+        (by_rules, crowding(view, record, record.voters().map(Peer::store)))
+    };
+    if spread_of(target) > spread_of(source) {
+        return Err(format!("the replicas of {} are closer together", target.id()));
     }
     // Each replica merges locally, so the source needs one on every store of the target.
     for peer in

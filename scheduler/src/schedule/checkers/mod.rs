@@ -34,6 +34,7 @@ pub(crate) mod split;
 
 /// A checker's result.
 #[derive(Clone, Debug, PartialEq)]
+#[allow(clippy::large_enum_variant, reason = "a verdict is returned and matched, never stored")]
 pub(crate) enum Verdict {
     /// Nothing is wrong.
     Well,
@@ -81,8 +82,14 @@ impl Blocked {
     /// Returns a summary if every candidate store lacks disk space.
     fn lack(&self) -> Option<String> {
         let could_serve = |refusal: &&Refusal| {
-            let never =
-                [Reason::HasReplica, Reason::Labels, Reason::Offline, Reason::Down, Reason::Gone];
+            let never = [
+                Reason::HasReplica,
+                Reason::Labels,
+                Reason::Offline,
+                Reason::Down,
+                Reason::Gone,
+                Reason::WorseLocation,
+            ];
             !never.contains(&refusal.reason)
         };
         let mut others = self.refusals.iter().filter(could_serve).peekable();

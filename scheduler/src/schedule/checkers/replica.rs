@@ -4,7 +4,7 @@
 //!
 //! 1. *Too many voters*: remove one. Prefer a voter that must leave its store, then an unhealthy one, then the worst
 //!    placed, then the one on the fullest store, so a removal never loses an existing quorum. The leader is removed
-//!    only if it alone must leave.
+//!    only if it alone must leave. A voter that is not dead stays while the spread depends on it.
 //! 2. *Too few*: add a replica on the best store, as a learner until it has the data, and one at a time. Otherwise
 //!    every write to a single-replica region would wait for an empty replica.
 //! 3. *Dead*: replace a voter that neither the scheduler nor its leader hears from ([`ClusterView::is_dead`]), keeping
@@ -17,7 +17,8 @@
 //!
 //! Cases 2 to 4 wait while a learner is catching up, since it will become the missing voter.
 //!
-//! The best store has the fewest other replicas nearby, and then the lowest score.
+//! The best store has the fewest other replicas nearby, and then the lowest score. A repair waits for the stores
+//! of the best location ([`crate::schedule::spread`]).
 
 use skerry_proto::metapb::{Peer, PeerRole};
 use skerry_proto::types::StoreId;
@@ -25,9 +26,12 @@ use skerry_proto::types::StoreId;
 use super::{Blocked, Verdict};
 use crate::planted::planted;
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{Refusal, leader_target, replica_target, snapshot_sender};
+use crate::schedule::filter::{
+    Reason, Refusal, leader_target, replica_target, snapshot_sender, stays,
+};
 use crate::schedule::location::{Crowding, broken_isolation};
 use crate::schedule::operator::{Goal, Kind, Plan, Priority, Task};
+use crate::schedule::spread::{Candidate, choose_store, crowding_after, worst_accepted};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 
@@ -37,6 +41,8 @@ mod planted;
 pub(crate) const REPLACE_DOWN: &str = "replace-down-replica";
 /// The name of the operator that replaces a replica on a full disk.
 pub(crate) const REPLACE_FULL: &str = "replace-full-replica";
+/// The name of the operator that replaces a replica on a store that is being emptied.
+pub(crate) const REPLACE_OFFLINE: &str = "replace-offline-replica";
 
 pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let (voters, wanted) = (record.voters().count(), view.replicas_max);
@@ -62,7 +68,7 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     }
     if let Some(peer) = leaving() {
         let is_full = view.must_leave_full_disk(record, peer);
-        let name = if is_full { REPLACE_FULL } else { "replace-offline-replica" };
+        let name = if is_full { REPLACE_FULL } else { REPLACE_OFFLINE };
         return replace(view, record, peer, name);
     }
     // Only now, because the cases above may have a use for a learner.
@@ -85,7 +91,7 @@ fn remove_voter(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     let rank = |peer: &&Peer| {
         let store = peer.store();
         let crowding = view.stores.get(store).map(|it| {
-            Crowding::of(it, &view.peer_stores(record, Some(store)), view.settings.into())
+            Crowding::of(it, &view.voter_stores(record, Some(store)), view.settings.into())
         });
         (view.must_leave(record, peer), !record.is_well(peer), crowding)
     };
@@ -101,12 +107,40 @@ fn remove_voter(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     });
     match leader_leaves.as_ref().or_else(|| others().max_by(heavier)) {
         Some(peer) => {
+            if let Some(verdict) = instead_of_removal(view, record, peer) {
+                return verdict;
+            }
             let goal = Goal::unchanged(record).without(peer.store()).with_heirs(heirs);
             planted!(TwoRemovals, let goal = planted::remove_another(goal, record, peer.id, leader));
             plan(record, "remove-extra-replica", goal)
         }
         None => Verdict::Well,
     }
+}
+
+/// Returns what to do if removing `peer` would leave the voters closer together than removing another voter.
+fn instead_of_removal(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    peer: &Peer,
+) -> Option<Verdict> {
+    let without = |voter: &Peer| crowding_after(view, record, Some(voter.store()), None);
+    let is_needed = record.voters().any(|other| without(other) < without(peer));
+    if !is_needed || !view.is_working(record, peer) {
+        return None;
+    }
+
+    if !view.must_leave(record, peer) {
+        // Only its health has singled it out. It will either recover or be given up.
+        let blocked = Blocked::because("remove a replica", peer.store(), Reason::Unwell);
+        return Some(Verdict::Stuck(blocked));
+    }
+
+    // If another store can keep its location, move it there. The next check then removes a crowded voter.
+    let present = location_of(view, record, peer)?;
+    let candidates = candidates(view, record, Some(peer.store()));
+    let keeps_location = *worst_accepted(&candidates, Some(&present))? <= present;
+    keeps_location.then(|| replace(view, record, peer, REPLACE_OFFLINE))
 }
 
 fn add_voter(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
@@ -124,15 +158,7 @@ fn replace(
     leaving: &Peer,
     name: &'static str,
 ) -> Verdict {
-    // A learner that has the data saves a snapshot.
-    let is_ready =
-        |peer: &&Peer| peer.is_learner() && record.is_well(peer) && view.is_up(peer.store());
-    let ready = record.region.peers.iter().find(is_ready).map(Peer::store);
-    let target = match ready {
-        Some(store) => Ok(store),
-        None => best_target(view, record, Some(leaving.store())),
-    };
-    match target {
+    match best_target(view, record, Some(leaving.store())) {
         Ok(store) => {
             let goal = Goal::unchanged(record).without(leaving.store()).with_voter(store);
             plan(record, name, goal.with_heirs(heirs(view, record)))
@@ -156,14 +182,14 @@ fn misplaced(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     // As an optional move, it leaves reserved slots to repairs.
     let view = &ClusterView { is_optional: true, ..*view };
     let crowding = |store: &StoreRecord, leaves| {
-        Crowding::of(store, &view.peer_stores(record, leaves), view.settings.into())
+        Crowding::of(store, &view.voter_stores(record, leaves), view.settings.into())
     };
     let placed = record.voters().filter_map(|peer| view.stores.get(peer.store()));
     let worst = placed.map(|store| (crowding(store, Some(store.id())), store)).max_by(|a, b| {
         let score = |store: &StoreRecord| view.region_score(store.id(), 0);
         a.0.cmp(&b.0).then(score(a.1).total_cmp(&score(b.1)))
     });
-    let Some((now, worst)) = worst else { return Verdict::Well };
+    let Some((now, worst)) = worst.filter(|(now, _)| !now.is_none()) else { return Verdict::Well };
     let leaves = Some(worst.id());
     match best_target(view, record, leaves) {
         Ok(better) => {
@@ -193,35 +219,76 @@ fn misplaced(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
     }
 }
 
-/// The best store for a new replica, or why no store will do.
-pub(crate) fn best_target(
+/// The best store for a new voter, which may have a learner already, or why no store will do.
+fn best_target(
     view: &ClusterView<'_>,
     record: &RegionRecord,
     leaves: Option<StoreId>,
 ) -> Result<StoreId, Vec<Refusal>> {
     let Some(leader) = record.leader else { return Err(Vec::new()) };
-    if let Err(reason) = snapshot_sender(view, record, leader.store()) {
-        return Err(vec![Refusal { store: leader.store(), reason }]);
+    let check_sender = || {
+        snapshot_sender(view, record, leader.store())
+            .map_err(|reason| vec![Refusal { store: leader.store(), reason }])
+    };
+    // Without a learner every store needs a snapshot, so a busy sender spares comparing them.
+    if !record.region.peers.iter().any(Peer::is_learner) {
+        check_sender()?;
     }
-    let peer_stores = view.peer_stores(record, leaves);
-    // Keep every refusal, so that a stuck repair can be explained and can reserve its slots.
-    let mut refusals = Vec::new();
-    let mut best: Option<(Crowding, f64, StoreId)> = None;
-    for store in view.stores.iter().filter(|store| !store.is_tombstone()) {
-        if let Err(reason) = replica_target(view, record, store, leaves) {
-            refusals.push(Refusal { store: store.id(), reason });
-            continue;
-        }
-        let crowding = Crowding::of(store, &peer_stores, view.settings.into());
-        let candidate = (crowding, view.region_score(store.id(), 0), store.id());
-        let is_better = |known: &(Crowding, f64, StoreId)| {
-            candidate.0.cmp(&known.0).then(candidate.1.total_cmp(&known.1)).is_lt()
+
+    let leaving = leaves.and_then(|store| record.region.peer_on_store(store));
+    let working = leaving.filter(|peer| view.is_working(record, peer));
+    let present = working.and_then(|peer| location_of(view, record, peer));
+    let store = choose_store(view, record, &candidates(view, record, leaves), present.as_ref())?;
+
+    if record.region.peer_on_store(store).is_none() {
+        check_sender()?;
+    }
+    Ok(store)
+}
+
+/// Whether no store that is worth waiting for is a better place for a new voter than that of `learner`.
+pub(super) fn has_best_location(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    learner: &Peer,
+) -> bool {
+    let candidates = candidates(view, record, None);
+    location_of(view, record, learner).as_ref() <= worst_accepted(&candidates, None)
+}
+
+/// Returns how many other voters are close to a replica, or `None` if its store is unknown.
+fn location_of(view: &ClusterView<'_>, record: &RegionRecord, peer: &Peer) -> Option<Crowding> {
+    let store = view.stores.get(peer.store())?;
+    Some(Crowding::of(store, &view.voter_stores(record, None), view.settings.into()))
+}
+
+/// Judges every store as the place of a new voter. The voter on `leaves` is ignored.
+fn candidates(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    leaves: Option<StoreId>,
+) -> Vec<Candidate<Crowding>> {
+    // Learners are not counted: a zone that has only a learner adds nothing to the quorum.
+    let voters = view.voter_stores(record, leaves);
+    let judge = |store: &StoreRecord| {
+        let replica = record.region.peer_on_store(store.id());
+        // Only a repair may take a learner that was added manually.
+        let learner = replica.filter(|peer| {
+            peer.is_learner() && !view.is_optional && !view.is_starved(record, peer)
+        });
+        let breach = broken_isolation(store, &voters, view.settings.into());
+        let is_possible = breach.is_none() && (replica.is_none() || learner.is_some());
+
+        let obstacle = match (learner, breach) {
+            (None, _) => replica_target(view, record, store, leaves).err(),
+            (Some(_), Some(place)) => Some(Reason::Isolation(place)),
+            (Some(learner), None) if !record.is_well(learner) => Some(Reason::Unwell),
+            (Some(_), None) => stays(view, store.id()).err(),
         };
-        if best.as_ref().is_none_or(is_better) {
-            best = Some(candidate);
-        }
-    }
-    best.map(|(_, _, store)| store).ok_or(refusals)
+        let location = is_possible.then(|| Crowding::of(store, &voters, view.settings.into()));
+        Candidate { store: store.id(), location, obstacle }
+    };
+    view.stores.iter().filter(|store| !store.is_tombstone()).map(judge).collect()
 }
 
 /// Stores that may take over leadership when the leader's replica moves, fewest leaders first.

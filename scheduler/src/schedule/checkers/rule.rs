@@ -3,7 +3,7 @@
 //!
 //! 1. *Split* a region that spans different rules. Nothing else is done until then.
 //! 2. *Fill* a free slot, voters first, with an existing learner or on the best store. If that makes a voter redundant,
-//!    the new one replaces it.
+//!    the new one replaces it. It waits for the stores of the best location ([`crate::schedule::spread`]).
 //! 3. *Change roles*, if the only stores for a slot have replicas of the other kind.
 //! 4. *Transfer leadership* to the replica with the best claim.
 //! 5. *Remove* a replica that no rule needs.
@@ -12,9 +12,8 @@
 //! **Invariant.** A voter is removed without replacement only when all voter slots are filled, and a healthy voter only
 //! while all others are healthy too. So an unsatisfiable rule costs neither a replica nor the quorum.
 //! Checked by `rule_shortage`.
-//!
-//! What it does not do: while several roles change, it keeps the number of voters, but not their isolation.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, VecDeque};
 
 use skerry_proto::etcd::is_reserved;
@@ -22,13 +21,16 @@ use skerry_proto::metapb::Peer;
 use skerry_proto::pdpb::CheckPolicy;
 use skerry_proto::types::StoreId;
 
-use super::replica::{REPLACE_DOWN, REPLACE_FULL, heirs, is_whole};
+use super::replica::{REPLACE_DOWN, REPLACE_FULL, REPLACE_OFFLINE, heirs, is_whole};
 use super::{Blocked, Verdict, first_to_do};
 use crate::schedule::cluster_view::ClusterView;
-use crate::schedule::filter::{Reason, Refusal, leader_target, replica_target, snapshot_sender};
+use crate::schedule::filter::{
+    Reason, Refusal, leader_target, replica_target, snapshot_sender, stays,
+};
 use crate::schedule::location::Crowding;
 use crate::schedule::operator::{Goal, Kind, Plan, Priority, Step, Task};
 use crate::schedule::rules::{Fit, Replica, Rule};
+use crate::schedule::spread::{Candidate, choose_store, crowding_after};
 use crate::state::region_tree::RegionRecord;
 use crate::state::stores::StoreRecord;
 
@@ -49,8 +51,15 @@ pub(crate) fn check(view: &ClusterView<'_>, record: &RegionRecord) -> Verdict {
         return Verdict::Do(Plan { region: record.id(), name, kind, priority, task });
     }
     let case = Case { view, record, leader: leader.store(), fit };
-    let steps = [Case::fill, Case::change_roles, Case::hand_over, Case::remove, Case::spread];
+    let steps = [Case::fill_or_change_roles, Case::hand_over, Case::remove, Case::spread];
     first_to_do(steps.iter().map(|step| step(&case)))
+}
+
+/// Whether a repair has found a store that is worth waiting for.
+fn is_waiting(refusals: &[Refusal]) -> bool {
+    refusals
+        .iter()
+        .any(|refusal| refusal.reason.is_temporary() || refusal.reason == Reason::WorseLocation)
 }
 
 /// One region under its rules.
@@ -62,6 +71,17 @@ struct Case<'a> {
 }
 
 impl<'a> Case<'a> {
+    fn fill_or_change_roles(&self) -> Verdict {
+        let filled = self.fill();
+        let Verdict::Stuck(blocked) = &filled else { return filled };
+
+        // A change of roles may put two voters into one zone, so it is no way around a wait for a store.
+        if is_waiting(&blocked.refusals) {
+            return filled;
+        }
+        first_to_do([filled, self.change_roles()].into_iter())
+    }
+
     fn fill(&self) -> Verdict {
         let lacking = |votes| self.fit.lacking().find(|rule| rule.votes() == votes);
         first_to_do([true, false].into_iter().filter_map(lacking).map(|it| self.fill_slot(it)))
@@ -83,7 +103,7 @@ impl<'a> Case<'a> {
         let name = match self.view.must_leave(self.record, old) {
             true if self.view.is_dead(self.record, old) => REPLACE_DOWN,
             true if self.view.must_leave_full_disk(self.record, old) => REPLACE_FULL,
-            true => "replace-offline-replica",
+            true => REPLACE_OFFLINE,
             false => "move-by-rule",
         };
         Verdict::Do(self.plan(name, goal.without(old.store())))
@@ -91,42 +111,67 @@ impl<'a> Case<'a> {
 
     /// The best voter or learner for a free slot of `fit`, or why no store will do.
     fn recruit(&self, fit: &Fit<'a>, votes: bool) -> Result<Replica<'a>, Vec<Refusal>> {
-        let (open, mut refusals, mut able) = (fit.open(), Vec::new(), Vec::new());
-        for store in self.view.stores.iter().filter(|store| !store.is_tombstone()) {
+        let Case { view, record, leader, .. } = *self;
+        // The rules decide the location. Where they do not care, the voters of all rules are kept apart.
+        let replaced = self.spare(fit, |peer| votes && !peer.is_learner());
+        let location = |after: Fit<'_>, store: StoreId| {
+            let voters =
+                crowding_after(view, record, replaced.map(Peer::store), votes.then_some(store));
+            (after.closeness(), voters)
+        };
+
+        let open = fit.open();
+        let mut candidates = Vec::new();
+        for store in view.stores.iter().filter(|store| !store.is_tombstone()) {
             let new = Replica { store, votes };
-            match self.try_replica(fit, &open, new) {
-                // A store that has a replica sorts first, because it needs no snapshot.
-                Ok(after) => able.push(((fit.on(store.id()).is_none(), after.closeness()), new)),
-                Err(reason) => refusals.push(Refusal { store: store.id(), reason }),
-            }
+            let store = store.id();
+            candidates.push(match self.fit_with(fit, &open, new) {
+                Ok(after) => {
+                    let obstacle = self.takes_now(new).err();
+                    Candidate { store, location: Some(location(after, store)), obstacle }
+                }
+                Err(reason) => Candidate { store, location: None, obstacle: Some(reason) },
+            });
         }
-        let score = |new: &Replica<'_>| self.view.region_score(new.store.id(), 0);
-        able.sort_by(|a, b| a.0.cmp(&b.0).then(score(&a.1).total_cmp(&score(&b.1))));
-        let ((needs_data, _), best) = able.into_iter().next().ok_or(refusals)?;
-        match snapshot_sender(self.view, self.record, self.leader) {
-            Err(reason) if needs_data => Err(vec![Refusal { store: self.leader, reason }]),
-            _ => Ok(best),
+
+        let working = replaced.filter(|peer| view.is_working(record, peer));
+        let present = working
+            .and_then(|peer| view.stores.get(peer.store()))
+            .map(|store| location(fit.with(Replica { store, votes }), store.id()));
+        let best = choose_store(view, record, &candidates, present.as_ref())?;
+
+        if fit.on(best).is_none() {
+            snapshot_sender(view, record, leader)
+                .map_err(|reason| vec![Refusal { store: leader, reason }])?;
         }
+        Ok(Replica { store: view.stores.get(best).expect("it was a candidate"), votes })
     }
 
-    /// Returns the fit with `new` added, if it fills a slot of the `open` rules and its store is eligible.
-    fn try_replica(
-        &self,
-        fit: &Fit<'a>,
-        open: &[&Rule],
-        new: Replica<'a>,
-    ) -> Result<Fit<'a>, Reason> {
+    /// Checks that the store of `new` can take a replica now, or has a learner to promote.
+    fn takes_now(&self, new: Replica<'a>) -> Result<(), Reason> {
+        let Some(learner) = self.record.region.peer_on_store(new.store.id()) else {
+            return replica_target(self.view, self.record, new.store, None);
+        };
+
+        stays(self.view, learner.store())?;
+        // A learner that is still catching up will do: its promotion waits for the data.
+        if self.record.is_silent(learner) { Err(Reason::Unwell) } else { Ok(()) }
+    }
+
+    /// Returns the fit with `new` added, if it fills a slot of the `open` rules. Its store need not be ready.
+    fn fit_with(&self, fit: &Fit<'a>, open: &[&Rule], new: Replica<'a>) -> Result<Fit<'a>, Reason> {
         if !open.iter().any(|rule| new.suits(rule)) {
             return Err(Reason::Labels);
         }
-        // A learner that is still catching up will do: its promotion waits for the data.
-        let can_rise = |peer: &Peer| {
-            let is_alive = self.view.is_up(peer.store()) && !self.record.is_silent(peer);
-            new.votes && peer.is_learner() && is_alive
-        };
-        if !self.record.region.peer_on_store(new.store.id()).is_some_and(can_rise) {
-            replica_target(self.view, self.record, new.store, None)?;
+        let existing = self.record.region.peer_on_store(new.store.id());
+        if existing.is_some_and(|peer| !(new.votes && peer.is_learner())) {
+            // If the store is down or being emptied, that explains better why its replica does not count.
+            let state = stays(self.view, new.store.id()).err();
+            return Err(state
+                .filter(|reason| !reason.is_temporary())
+                .unwrap_or(Reason::HasReplica));
         }
+
         let after = fit.with(new);
         // Filling a voter slot is worth vacating a learner slot.
         let gains = after.assigned() > fit.assigned()
@@ -141,9 +186,6 @@ impl<'a> Case<'a> {
     /// Finds the shortest chain of role changes that fills a slot. Each replica takes the slot that the one before it
     /// has left, and a recruit takes the last. One operator does it all, because a part of a chain gains nothing.
     fn change_roles(&self) -> Verdict {
-        if self.fit.lacking().next().is_none() {
-            return Verdict::Well;
-        }
         let start = |goal| Verdict::Do(self.plan("change-role-by-rule", goal));
         let mut chains = VecDeque::from([(self.fit.clone(), Goal::unchanged(self.record), None)]);
         let mut tried = BTreeSet::new();
@@ -214,7 +256,61 @@ impl<'a> Case<'a> {
         let Some(peer) = self.spare(&self.fit, |peer| self.may_go(peer)) else {
             return Verdict::Well;
         };
+        if let Some(verdict) = self.replace_instead(peer) {
+            return verdict;
+        }
+        if self.is_worth_waiting_for(peer) {
+            return Verdict::Stuck(Blocked::because(
+                "remove a replica",
+                peer.store(),
+                Reason::Unwell,
+            ));
+        }
         Verdict::Do(self.plan("remove-by-rule", Goal::unchanged(self.record).without(peer.store())))
+    }
+
+    /// Replaces a surplus voter on a store that is being emptied, if the spread depends on it and another store can
+    /// keep its location. The next check then removes a crowded voter.
+    fn replace_instead(&self, peer: &Peer) -> Option<Verdict> {
+        let Case { view, record, fit, .. } = self;
+        if peer.is_learner() || !view.must_leave(record, peer) || !view.is_working(record, peer) {
+            return None;
+        }
+
+        let without = |voter: &Peer| crowding_after(view, record, Some(voter.store()), None);
+        let crowded = record
+            .voters()
+            .filter(|other| without(other) < without(peer))
+            .min_by_key(|other| without(other))?;
+        let moved_to = |store| crowding_after(view, record, Some(peer.store()), Some(store));
+        let keeps_location = |store| moved_to(store) <= moved_to(peer.store());
+
+        match self.recruit(&fit.without(crowded.store()), true) {
+            Ok(new) => keeps_location(new.store.id()).then(|| {
+                let goal = Goal::unchanged(record).moved(peer.store(), new.store.id());
+                Verdict::Do(self.plan(REPLACE_OFFLINE, goal))
+            }),
+            Err(refusals) => is_waiting(&refusals)
+                .then(|| Verdict::Stuck(Blocked::new(format!("replace {peer}"), refusals))),
+        }
+    }
+
+    /// Whether `peer` is an unhealthy voter that may recover, and removing another would spread the rest better.
+    fn is_worth_waiting_for(&self, peer: &Peer) -> bool {
+        let Case { view, record, fit, .. } = self;
+        if peer.is_learner() || record.is_well(peer) || view.must_leave(record, peer) {
+            return false;
+        }
+
+        let without = |voter: &Peer| {
+            let rest = fit.without(voter.store());
+            (
+                Reverse(rest.assigned()),
+                rest.closeness(),
+                crowding_after(view, record, Some(voter.store()), None),
+            )
+        };
+        record.voters().any(|other| without(other) < without(peer))
     }
 
     /// Whether a replica may be removed without replacement. See the module's invariant.
@@ -238,7 +334,8 @@ impl<'a> Case<'a> {
         let Case { view, record, leader, .. } = self;
         let ranked = record.region.peers.iter().filter(|peer| may_go(peer)).filter_map(|peer| {
             let (rest, stays) = (fit.without(peer.store()), !view.must_leave(record, peer));
-            let worth = (stays, record.is_well(peer), rest.closeness(), peer.store() == *leader);
+            let spread = (rest.closeness(), crowding_after(view, record, Some(peer.store()), None));
+            let worth = (stays, record.is_well(peer), spread, peer.store() == *leader);
             let score = view.region_score(peer.store(), 0);
             (rest.assigned() == fit.assigned()).then_some((worth, score, peer))
         });

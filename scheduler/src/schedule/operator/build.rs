@@ -28,6 +28,15 @@ pub struct Goal {
     pub leader: Option<StoreId>,
     /// Stores that may take over leadership if the leader's replica moves, best first.
     pub heirs: Vec<StoreId>,
+    /// Which new voter replaces which old one, in order. Voters that are not named here are paired in any order.
+    pub swaps: Vec<Swap>,
+}
+
+/// The move of one voter between two stores.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Swap {
+    pub from: StoreId,
+    pub to: StoreId,
 }
 
 impl Goal {
@@ -36,7 +45,7 @@ impl Goal {
         let (learners, voters): (Vec<&Peer>, Vec<&Peer>) =
             record.region.peers.iter().partition(|peer| peer.is_learner());
         let stores = |peers: Vec<&Peer>| peers.into_iter().map(Peer::store).collect();
-        Goal { voters: stores(voters), learners: stores(learners), leader: None, heirs: Vec::new() }
+        Goal { voters: stores(voters), learners: stores(learners), ..Goal::default() }
     }
 
     /// Adds a voter, promoting the store's learner if it has one.
@@ -109,7 +118,7 @@ impl Builder<'_> {
     fn build(&mut self, mut ids: impl Iterator<Item = u64>) -> Option<()> {
         let goal = self.goal;
         // Additions come before removals, so that the number of voters does not dip on the way.
-        for store in &goal.voters {
+        for store in goal.swaps.iter().map(|swap| &swap.to).chain(&goal.voters) {
             match self.on(*store) {
                 Some(peer) if peer.is_learner() => self.give_vote(peer),
                 Some(_) => {}
@@ -156,7 +165,11 @@ impl Builder<'_> {
 
     /// Promotes a learner, swapping it with a leaving voter if there is one.
     fn give_vote(&mut self, learner: Peer) {
-        let Some(leaving) = self.leaving() else { return self.push(Step::Promote(learner)) };
+        let swap = self.goal.swaps.iter().find(|swap| swap.to == learner.store());
+        let paired = swap.and_then(|swap| self.on(swap.from));
+        let Some(leaving) = paired.or_else(|| self.leaving()) else {
+            return self.push(Step::Promote(learner));
+        };
         if leaving.id == self.leader.id {
             // No other voter can lead. Promote now, and remove the leader later, once the new voter can take over.
             let Some(heir) = self.heir() else { return self.push(Step::Promote(learner)) };
@@ -187,9 +200,10 @@ impl Builder<'_> {
         // Fall back to a voter promoted by these steps, which is known to have the data.
         let new = || {
             let is_new = |peer: &&Peer| {
-                self.steps
-                    .iter()
-                    .any(|step| matches!(step, Step::Promote(new) if new.id == peer.id))
+                self.steps.iter().any(|step| match step {
+                    Step::Promote(new) | Step::EnterJoint { promote: new, .. } => new.id == peer.id,
+                    _ => false,
+                })
             };
             self.peers.iter().find(is_new).copied()
         };

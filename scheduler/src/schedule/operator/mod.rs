@@ -37,7 +37,7 @@ mod controller;
 pub(crate) mod limits;
 mod step;
 
-pub use self::build::Goal;
+pub use self::build::{Goal, Swap};
 pub use self::controller::{Ended, Operators};
 pub use self::step::{Order, Step, ordered};
 

@@ -31,7 +31,8 @@ mod book;
 mod fit;
 mod rule;
 
-pub(crate) use self::book::{Book, Bundle, Edit};
+pub use self::book::Edit;
+pub(crate) use self::book::{Book, Bundle};
 pub(crate) use self::fit::{Claim, Fit, Replica};
 pub(crate) use self::rule::{Role, Rule};
 

@@ -1,0 +1,262 @@
+//! Voters stay in different zones after every step of every operator, with and without placement rules.
+
+use std::collections::BTreeSet;
+
+use serde_json::{Map, Value, json};
+use skerry_proto::metapb::{DiskUsage, PeerRole};
+use skerry_raftstore::engine::format;
+
+use super::rules::parse_edit;
+use super::world::World;
+use super::*;
+use crate::health::{Facts, Survey};
+use crate::persist::Change;
+use crate::schedule::balance::Name;
+use crate::schedule::checkers::merge;
+
+/// The zones of stores 1 to 7. Pairing stores by their order would mix the zones.
+const ZONES: [&str; 7] = ["a", "b", "c", "c", "a", "b", "b"];
+const REGIONS: u64 = 8;
+
+/// No rule, a rule with location labels, and one without.
+const RULES: [Option<&str>; 3] =
+    [None, Some("3 voter zone apart:zone index:1 override"), Some("3 voter zone index:1 override")];
+
+/// Returns a cluster without balancers, whose regions are all on the stores `on`.
+fn cluster(on: &str, rule: Option<&str>) -> World {
+    let mut world = World::new();
+    world.begin(ZONES.len() as u64, REGIONS, on, 96, [false; 2]).unwrap();
+    world.zones(&ZONES.map(String::from)).unwrap();
+    world.set("location-labels", json!(["zone"]));
+    world.set("max-store-down-time-ms", json!(60_000));
+
+    for name in ["balance-region", "balance-leader"] {
+        let decision = world.cluster.remove_balancer(Name::parse(name).unwrap(), None);
+        world.take(decision).unwrap();
+    }
+    if let Some(rule) = rule {
+        let decision = world.cluster.edit_rules(vec![parse_edit("pd/own", rule)]);
+        world.take(decision).unwrap();
+    }
+    world
+}
+
+impl World {
+    fn set(&mut self, name: &str, value: Value) {
+        let decision = self.cluster.change_settings(&Map::from_iter([(name.to_string(), value)]));
+        self.take(decision).unwrap();
+    }
+
+    fn drain(&mut self, store: u64) {
+        let decision = self.cluster.remove_store(StoreId::new(store), false, self.now());
+        self.take(decision).unwrap();
+    }
+
+    fn silence(&mut self, store: u64) {
+        self.silent.insert(store);
+        self.miss(&[store], true);
+    }
+
+    fn replicas_on(&self, store: u64) -> u64 {
+        self.cluster.regions.on(StoreId::new(store)).replicas.len() as u64
+    }
+
+    /// Reports region 100 with other replicas. The first one leads.
+    fn place(&mut self, peers: &str) {
+        let region = parse_region(&format!("r100 c9v2 [,0001) {peers}"));
+        let report = &mut self.regions.get_mut(&RegionId::new(100)).unwrap().report;
+        report.leader = Some(region.peers[0]);
+        report.region = Some(region);
+        let report = report.clone();
+        self.cluster.region_heartbeat(report, self.now()).unwrap();
+    }
+
+    /// Advances by a second with a single tick, in which each operator gets one snapshot further.
+    fn pass_second(&mut self) {
+        self.clock.advance_ms(1_000);
+        self.tenths += 10;
+        self.stores_speak();
+        self.work(false);
+    }
+
+    /// Lets time pass, and asserts after each tick that the voters of every region are in as many zones as can be.
+    #[track_caller]
+    fn run_spread(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.pass_second();
+            for record in self.cluster.regions.scan(KeyBounds::ALL, usize::MAX) {
+                let voters = record.voters().filter(|peer| peer.role() != PeerRole::DemotingVoter);
+                let zones: Vec<_> = voters.map(|peer| ZONES[peer.store_id as usize - 1]).collect();
+                assert_eq!(
+                    BTreeSet::from_iter(&zones).len(),
+                    zones.len().min(3),
+                    "{}",
+                    record.region
+                );
+            }
+        }
+    }
+
+    /// Returns the titles of the check `zones`, with a scheduler beside each of these stores.
+    fn warnings(&self, schedulers: &[u64]) -> Vec<String> {
+        let regions = self.cluster.regions.scan(KeyBounds::ALL, usize::MAX);
+        let survey = Survey::new(&self.cluster, self.now()).unwrap();
+        let mut facts = Facts::of(&self.cluster, survey.judge(regions), self.now());
+        facts.stores_beside_schedulers =
+            schedulers.iter().map(|id| vec![StoreId::new(*id)]).collect();
+
+        let findings = facts.verdict().findings.into_iter();
+        findings.filter(|finding| finding.check == "zones").map(|finding| finding.title).collect()
+    }
+}
+
+#[test]
+fn drains_and_repairs_wait_for_a_rate_limited_store() {
+    let faults: [fn(&mut World); 3] = [
+        |world| world.drain(3),
+        |world| world.silence(3),
+        |world| [2, 3].into_iter().for_each(|store| world.drain(store)),
+    ];
+    for rule in RULES {
+        for fault in faults {
+            let mut world = cluster("1 2 3", rule);
+            world.set("store-limit", json!(6));
+            fault(&mut world);
+            world.run_spread(180);
+            assert_eq!(world.replicas_on(4), REGIONS, "{rule:?}");
+        }
+    }
+}
+
+#[test]
+fn a_drain_waits_for_any_store_and_a_missing_replica_only_for_one_that_will_recover() {
+    type Obstacle = fn(&mut World);
+    let obstacles: [(Obstacle, bool); 5] = [
+        (|world| world.stats.get_mut(&4).unwrap().is_busy = true, true),
+        (|world| world.stats.get_mut(&4).unwrap().slow_score = 100, true),
+        (|world| world.stats.get_mut(&4).unwrap().is_stopping = true, true),
+        (
+            |world| {
+                let stats = world.stats.get_mut(&4).unwrap();
+                stats.capacity = 1 << 40;
+                stats.set_disk_usage(DiskUsage::Full);
+            },
+            false,
+        ),
+        (|world| world.silence(4), false),
+    ];
+    for rule in RULES {
+        for (obstacle, is_temporary) in obstacles {
+            let mut world = cluster("1 2 3", rule);
+            obstacle(&mut world);
+            world.run_spread(25);
+            world.drain(3);
+            world.run_spread(60);
+            assert_eq!(world.replicas_on(3), REGIONS, "{rule:?}");
+
+            world.silence(3);
+            (0..90).for_each(|_| world.pass_second());
+            assert_eq!(world.replicas_on(3), if is_temporary { REGIONS } else { 0 }, "{rule:?}");
+        }
+    }
+}
+
+#[test]
+fn a_whole_zone_can_be_drained() {
+    for rule in RULES {
+        let mut world = cluster("1 2 3", rule);
+        world.drain(3);
+        world.drain(4);
+        (0..30).for_each(|_| world.pass_second());
+        assert_eq!(world.replicas_on(3) + world.replicas_on(4), 0);
+        assert!(!world.warnings(&[]).is_empty());
+    }
+}
+
+#[test]
+fn a_learner_in_the_zone_of_another_voter_is_not_promoted() {
+    for rule in RULES {
+        for peers in ["p1@s1 p2@s2 p3@s3 p4@s5(learner)", "p1@s1 p2@s2 p4@s5(learner)"] {
+            let mut world = cluster("1 2 3", rule);
+            world.drain(3);
+            world.place(peers);
+            world.run_spread(30);
+            assert_eq!([4, 5].map(|store| world.replicas_on(store)), [REGIONS, 0]);
+        }
+    }
+}
+
+#[test]
+fn the_only_voter_of_a_zone_is_not_the_one_too_many() {
+    let faults: [fn(&mut World, u64); 2] = [World::silence, World::drain];
+    for rule in RULES {
+        for fault in faults {
+            let mut world = cluster("1 2 3 5", rule);
+            fault(&mut world, 3);
+            world.run_spread(30);
+
+            world.silent.clear();
+            world.miss(&[3], false);
+            world.run_spread(30);
+            assert_eq!(world.replicas_on(1) + world.replicas_on(5), REGIONS);
+        }
+    }
+}
+
+#[test]
+fn a_scatter_keeps_the_zones() {
+    for rule in RULES {
+        let mut world = cluster("1 2 3", rule);
+        let regions: Vec<_> = world.regions.keys().copied().collect();
+        let decision = world.cluster.scatter("", &regions, world.now());
+        world.take(decision).unwrap();
+        world.run_spread(30);
+        assert!((1..=7).all(|store| world.replicas_on(store) > 0));
+    }
+}
+
+#[test]
+fn balancers_keep_the_zones() {
+    for rule in RULES {
+        for name in ["balance-region", "shuffle-region"] {
+            let mut world = cluster("1 2 3", rule);
+            let decision = world.cluster.add_balancer(Name::parse(name).unwrap(), None);
+            world.take(decision).unwrap();
+            world.run_spread(60);
+            assert!((4..=7).any(|store| world.replicas_on(store) > 0), "{name}");
+        }
+    }
+}
+
+#[test]
+fn a_region_is_not_merged_into_one_that_is_spread_worse() {
+    for rule in RULES {
+        let mut world = cluster("1 2 3", rule);
+        world.cluster.install(vec![Change::Format(format::NEWEST)], world.now());
+        world.stats.values_mut().for_each(|stats| stats.format = format::NEWEST);
+        world.stores_speak();
+        world.place("p1@s1 p2@s2 p3@s5");
+
+        let view = world.cluster.view(world.now());
+        let region = |id| view.regions.get(RegionId::new(id)).unwrap();
+        assert!(merge::task(&view, region(100), region(101)).is_ok());
+        assert!(merge::task(&view, region(101), region(100)).is_err());
+    }
+}
+
+#[test]
+fn health_names_the_zone_that_regions_or_schedulers_depend_on() {
+    let mut world = cluster("1 2 3", None);
+    world.place("p1@s1 p2@s2 p3@s3 p4@s5(learner)");
+    assert!(world.warnings(&[1, 2, 3]).is_empty());
+    assert_eq!(world.warnings(&[1, 2, 6]), ["The loss of zone b would stop the schedulers"]);
+
+    let mut world = cluster("1 2 5", None);
+    for labels in [json!([]), json!(["continent", "zone"]), json!(["zone"])] {
+        world.set("location-labels", labels);
+        assert_eq!(world.warnings(&[]), ["The loss of zone a would stop 8 regions"]);
+    }
+
+    world.zones(&ZONES.map(|_| "a".to_string())).unwrap();
+    assert!(world.warnings(&[1]).is_empty(), "a cluster of one zone is not meant to survive it");
+}

@@ -1,0 +1,145 @@
+//! Keeps the voters of a region as far apart as the labels allow, while they move.
+//!
+//! 1. A repair chooses the location first, and then a store there ([`choose_store`]). If all stores of the best
+//!    location are throttled, busy or briefly silent, it waits.
+//! 2. A balancer, a scatter or a merge makes no move that ends with the voters closer together ([`crowding`]).
+//! 3. An operator that moves several voters swaps them in an order that keeps them apart ([`order_swaps`]).
+//!
+//! **Invariant.** No operator puts a voter into the zone of another while a zone without one has a usable store.
+//! Checked by `zones_seeds_hold`.
+//!
+//! What it does not do: it refuses no manual move. Only the isolation level does that.
+
+use skerry_proto::metapb::Peer;
+use skerry_proto::types::StoreId;
+
+use crate::planted::planted;
+use crate::schedule::cluster_view::ClusterView;
+use crate::schedule::filter::{Reason, Refusal};
+use crate::schedule::location::{Crowding, Topology};
+use crate::schedule::operator::{Goal, Swap};
+use crate::state::region_tree::RegionRecord;
+
+/// A store that a repair considers. `L` ranks locations; less is better.
+pub(crate) struct Candidate<L> {
+    pub(crate) store: StoreId,
+    /// `None` if the labels or the region's other replicas rule the store out.
+    pub(crate) location: Option<L>,
+    /// Why the store cannot take the replica now.
+    pub(crate) obstacle: Option<Reason>,
+}
+
+/// Returns the store for a new replica, or why each store was refused.
+///
+/// `present` is the location of the replica to replace, if that replica still works. Such a move is not urgent, so it
+/// also waits for a store that is full or down rather than go to a worse location. A missing replica does not wait for
+/// those stores, because a badly placed copy is better than none.
+pub(crate) fn choose_store<L: Ord>(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    candidates: &[Candidate<L>],
+    present: Option<&L>,
+) -> Result<StoreId, Vec<Refusal>> {
+    let worst_accepted = worst_accepted(candidates, present);
+    planted!(ThrottledZoneSkipped, let worst_accepted = best_location(candidates, |_| false));
+
+    let mut refusals = Vec::new();
+    let mut eligible = Vec::new();
+    for &Candidate { store, ref location, ref obstacle } in candidates {
+        let is_worse = worst_accepted.is_some() && location.as_ref() > worst_accepted;
+        // A throttled store in a worse location is refused for its location, or the repair would reserve its slots.
+        if is_worse && obstacle.as_ref().is_none_or(Reason::is_temporary) {
+            refusals.push(Refusal { store, reason: Reason::WorseLocation });
+        } else if let Some(reason) = obstacle.clone() {
+            refusals.push(Refusal { store, reason });
+        } else {
+            eligible.push(store);
+        }
+    }
+
+    // A store that has a learner already saves a snapshot.
+    let needs_data = |store: &StoreId| record.region.peer_on_store(*store).is_none();
+    let score = |store: &StoreId| view.region_score(*store, 0);
+    let best = eligible
+        .into_iter()
+        .min_by(|a, b| needs_data(a).cmp(&needs_data(b)).then(score(a).total_cmp(&score(b))));
+    best.ok_or(refusals)
+}
+
+/// Returns the worst location that [`choose_store`] accepts, or `None` if no store is worth waiting for.
+pub(crate) fn worst_accepted<'a, L: Ord>(
+    candidates: &'a [Candidate<L>],
+    present: Option<&'a L>,
+) -> Option<&'a L> {
+    let available_soon = best_location(candidates, Reason::is_temporary)?;
+    let Some(present) = present else { return Some(available_soon) };
+
+    let remains = |reason: &Reason| !matches!(reason, Reason::Offline | Reason::Gone);
+    let allowed_by_labels = best_location(candidates, remains)?;
+    Some(available_soon.min(allowed_by_labels.max(present)))
+}
+
+/// Returns the best location among the stores that have no obstacle, or one that `is_ignored`.
+fn best_location<L: Ord>(
+    candidates: &[Candidate<L>],
+    is_ignored: impl Fn(&Reason) -> bool,
+) -> Option<&L> {
+    candidates
+        .iter()
+        .filter(|candidate| candidate.obstacle.as_ref().is_none_or(&is_ignored))
+        .filter_map(|candidate| candidate.location.as_ref())
+        .min()
+}
+
+/// Returns how close together the region's voters would be on these stores, whichever rules they serve.
+pub(crate) fn crowding(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    voters: impl IntoIterator<Item = StoreId>,
+) -> Crowding {
+    let stores: Vec<_> = voters.into_iter().filter_map(|id| view.stores.get(id)).collect();
+    Crowding::among(&stores, topology(view, record))
+}
+
+/// Returns the [`crowding`] after the region has lost the voter on `from` and gained one on `to`.
+pub(crate) fn crowding_after(
+    view: &ClusterView<'_>,
+    record: &RegionRecord,
+    from: Option<StoreId>,
+    to: Option<StoreId>,
+) -> Crowding {
+    let staying = record.voters().map(Peer::store).filter(|store| Some(*store) != from);
+    crowding(view, record, staying.chain(to))
+}
+
+/// Returns the location labels of the region's first rule for voters that has any, or else those of the settings.
+fn topology<'a>(view: &ClusterView<'a>, record: &RegionRecord) -> Topology<'a> {
+    let of_voters = view.rules.at(&record.region.start_key).filter(|rule| rule.votes());
+    let labelled = of_voters.map(Topology::from).find(|topology| !topology.labels.is_empty());
+    labelled.unwrap_or(view.settings.into())
+}
+
+/// Pairs the goal's new voters with those that leave. Each swap takes a snapshot, so a new voter that replaced one of
+/// another zone would share its zone with an old voter for that long.
+pub(crate) fn order_swaps(view: &ClusterView<'_>, record: &RegionRecord, goal: &Goal) -> Vec<Swap> {
+    let mut voters: Vec<StoreId> = record.voters().map(Peer::store).collect();
+    let mut swaps = Vec::new();
+    loop {
+        let before = crowding(view, record, voters.iter().copied());
+        let arriving = goal.voters.iter().filter(|store| !voters.contains(store));
+        let leaving = || voters.iter().filter(|store| !goal.voters.contains(store));
+        let possible = arriving.flat_map(|&to| leaving().map(move |&from| Swap { from, to }));
+
+        // The leader goes as late as it can, so that a new voter is there to take over.
+        let best = possible.min_by_key(|swap| {
+            let staying = voters.iter().copied().filter(|store| *store != swap.from);
+            let after = crowding(view, record, staying.chain([swap.to]));
+            (after > before, record.is_led_from(swap.from), after)
+        });
+        let Some(swap) = best else { return swaps };
+
+        voters.retain(|store| *store != swap.from);
+        voters.push(swap.to);
+        swaps.push(swap);
+    }
+}
