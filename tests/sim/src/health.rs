@@ -35,6 +35,13 @@ pub(super) struct Health {
     proposed: BTreeMap<u64, u64>,
 }
 
+impl Health {
+    /// Whether every key has been served after `moment`.
+    pub(super) fn has_served_all_since(&self, moment: Moment) -> bool {
+        self.served_at.iter().all(|at| *at > moment)
+    }
+}
+
 impl World {
     /// Runs every [`INTERVAL`].
     pub(super) fn judge(&mut self) -> Result<(), Broken> {

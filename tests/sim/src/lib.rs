@@ -38,6 +38,8 @@
 //!
 //! In some runs regions are merged (`merges`), and in some a majority is lost for good (`recovery`).
 //!
+//! In some runs the stores are in zones, and whole zones fail (`scheduler::zones`).
+//!
 //! In some runs the stores also serve etcd's tenants, whose responses and events must match a model (`etcd`).
 //!
 //! In some runs the nodes are schedulers that form a group ([`members`]).
@@ -103,6 +105,8 @@ pub struct Settings {
     pub tells: bool,
     /// Whether the scheduler places replicas. Otherwise the random operator does, as long as faults are injected.
     pub governed: bool,
+    /// Whether the stores of a governed run are in zones, one of which is lost during a drain.
+    pub zones: bool,
     /// Whether clients run transactions; else they read and write single keys.
     pub transactions: bool,
     /// Whether one of those also makes backups, and reads them back.
@@ -164,6 +168,7 @@ impl Settings {
             dangerous: 60 * SECOND,
             tells: false,
             governed: false,
+            zones: false,
             transactions: false,
             backups: false,
             hostile: false,

@@ -51,6 +51,7 @@ mod governor;
 mod startup;
 mod turnover;
 mod upgrade;
+mod zones;
 
 pub(super) use self::corruption::Healing;
 use self::startup::Startup;
@@ -85,6 +86,8 @@ pub struct Scheduler {
     is_governing: bool,
     /// Whether the operator merges regions.
     merges: bool,
+    /// The least size that a region is said to have, in bytes. Store limits hardly apply to empty regions.
+    region_size_min: u64,
     /// Its persistent state.
     engine: Arc<MemoryEngine>,
     oracle: Oracle,
@@ -113,6 +116,7 @@ impl Scheduler {
             stores: Vec::new(),
             is_governing,
             merges,
+            region_size_min: 0,
             engine: Arc::new(MemoryEngine::new()),
             oracle: Oracle::restore(0, config.tso_window_ms, began),
             startup: Startup::new(seed),
@@ -166,7 +170,10 @@ impl Scheduler {
             term: report.term,
             pending_peers: report.pending.iter().filter_map(|id| peer(*id)).collect(),
             down_peers: report.down.iter().map(stats).collect(),
-            approximate_size: report.size.map_or(0, |it| it.region_size.bytes.max(1)),
+            approximate_size: report
+                .size
+                .map_or(0, |it| it.region_size.bytes.max(1))
+                .max(self.region_size_min),
             is_size_bound: report.size.is_some_and(|it| it.is_bound),
             region: Some(report.region.clone()),
             ..RegionHeartbeatRequest::default()
@@ -202,7 +209,11 @@ impl Scheduler {
     fn answer(&mut self, region: RegionId, now: Moment) -> Option<Step> {
         let record = self.cluster.region_by_id(region).expect("the cluster is bootstrapped")?;
         let store = record.leader?.store();
-        let told = self.decide(|cluster| cluster.next_step(region, store, reading(now)))?;
+        let told = self.decide(|cluster| cluster.next_step(region, store, reading(now)));
+        if self.is_governing {
+            self.overseer.check_new_operators(&self.cluster);
+        }
+        let told = told?;
         if self.is_governing {
             self.overseer.told(&record, &told);
         }

@@ -247,6 +247,9 @@ impl World {
             false => self.heal()?,
         }
         self.must_progress()?;
+        if self.settings.zones {
+            self.must_survive_zone_loss()?;
+        }
         self.transactions_must_end()?;
         self.tenants_must_settle()?;
         self.must_agree()?;

@@ -120,6 +120,36 @@ fn governed_seeds_hold() {
     GOVERNED.hold(&[]);
 }
 
+const ZONES: Kind = Kind {
+    name: "zones",
+    settings: |seed| Settings {
+        governed: true,
+        zones: true,
+        merges: seed.is_multiple_of(5),
+        full_disks: seed % 4 == 3,
+        stores: 6,
+        clients: 4,
+        ..Settings::of_seed(seed)
+    },
+    usual: 15,
+    kept: &[],
+    is_thin: |summary| has_less_than(300, summary),
+    events: &[
+        "fault: zone loss",
+        "fault: store loss",
+        "store leaves",
+        "store buried",
+        "zones: placement rule",
+        "zones: lost during a drain",
+    ],
+};
+
+/// Voters stay as far apart as the zones allow, and every region survives the loss of a zone during a drain.
+#[test]
+fn zones_seeds_hold() {
+    ZONES.hold(&[]);
+}
+
 const TRANSACTIONAL: Kind = Kind {
     name: "transactional",
     settings: transactional,

@@ -10,7 +10,7 @@ use self::Bug::{Backup, Client, Etcd, Executor, Scheduler, Store};
 use crate::kind::run;
 use crate::{
     BACKUP, DISASTER, ETCD, FULL_DISK, GOVERNED, HOSTILE, LASTING, MEMBER, RAFT, RECOVERY,
-    TRANSACTIONAL, WATCH,
+    TRANSACTIONAL, WATCH, ZONES,
 };
 
 /// Within this many seeds each bug must be found.
@@ -148,6 +148,7 @@ fn bugs_planted_in_the_scheduler_are_found() {
         (Scheduler(PromoteBeforeData), GOVERNED.settings, 1),
         (Scheduler(LearnerPromotedUnseen), GOVERNED.settings, 1),
         (Scheduler(DeadReplicaDropped), GOVERNED.settings, 1),
+        (Scheduler(ThrottledZoneSkipped), ZONES.settings, 1),
         (Scheduler(TwoRemovals), GOVERNED.settings, 8),
         (Scheduler(ForeignChangeIgnored), GOVERNED.settings, 9),
         (Scheduler(LearnerAddedTwice), GOVERNED.settings, 9),

@@ -31,6 +31,7 @@ pub mod records;
 mod replicas;
 pub mod scheduler;
 mod sleepers;
+pub(crate) mod zones;
 
 pub(super) use self::disks::{apply_state, regions_of};
 pub(super) use self::replicas::describe;
@@ -113,6 +114,8 @@ invariants! {
     ONE_OPERATOR = "a region has one operator at a time";
     VOTERS_STAY = "the scheduler removes no voter that is needed";
     VOTES_HAVE_DATA = "a replica gets a vote when it has the data";
+    VOTERS_STAY_APART = "no operator spreads a region worse than the zones allow";
+    ZONE_LOSS_SURVIVED = "every region serves while one zone is lost";
     EMPTY_WHEN_BURIED = "a store is buried when no vote is left on it";
     STAMPS_GROW = "timestamps grow over every restart";
     OLD_COPY_NOTICED = "a scheduler raises an alarm on an old copy of its disk, and only then";

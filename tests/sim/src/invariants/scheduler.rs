@@ -4,6 +4,7 @@
 //! violation. Guarantees that do not span restarts are reset when the scheduler loses power.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use skerry_proto::eraftpb::ConfChangeType;
 use skerry_proto::metapb::{Peer, PeerRole, Region, RegionEpoch};
@@ -51,6 +52,8 @@ pub struct SchedulerInvariants {
     caught_up: BTreeSet<PeerId>,
     /// Replicas that their stores have asked to be released from. They may go without a replacement.
     corrupted: BTreeSet<(RegionId, PeerId)>,
+    /// When the last operator of each region that was checked against the zones was created.
+    checked_operators: BTreeMap<RegionId, Duration>,
     /// The newest timestamp, across restarts.
     newest: Ts,
     broken: Option<Broken>,
@@ -116,6 +119,7 @@ impl SchedulerInvariants {
 
     /// Checks the running operators after a tick.
     pub fn looks_at(&mut self, cluster: &Cluster) {
+        self.check_new_operators(cluster);
         let (spoken, all) = self.count_reports(cluster);
         let Ok(running) = cluster.operators() else { return };
         for operator in running {
@@ -129,6 +133,20 @@ impl SchedulerInvariants {
             let compares = matches!(operator.kind, Kind::Region | Kind::Leader | Kind::HotRegion);
             let what = || format!("{operator}, when {spoken} of {all} have");
             self.keep(hold(!compares || self.most_have_reported, BALANCE_KNOWS, what));
+        }
+    }
+
+    /// Checks the operators that have started since the last call, which must follow each decision that starts any.
+    pub fn check_new_operators(&mut self, cluster: &Cluster) {
+        for operator in cluster.operators().expect("it is bootstrapped") {
+            let created = operator.created.monotonic;
+            let is_new = self.checked_operators.insert(operator.region, created) != Some(created);
+            if is_new
+                && operator.done == 0
+                && let Ok(Some(record)) = cluster.region_by_id(operator.region)
+            {
+                self.keep(super::zones::check(cluster, &record, operator));
+            }
         }
     }
 

@@ -216,6 +216,9 @@ impl World {
     /// The scheduler governs from now on.
     pub(crate) fn begin_to_govern(&mut self) {
         self.scheduler.take_office(self.settings.seed);
+        if self.settings.zones {
+            self.assign_zones();
+        }
         if self.settings.merges {
             self.nodes
                 .iter_mut()
@@ -237,6 +240,9 @@ impl World {
         }
         if self.is_dangerous {
             self.turn_over();
+        }
+        if self.is_dangerous && self.settings.zones {
+            self.disturb_zones();
         }
         if self.is_dangerous && self.settings.merges {
             self.upgrade();

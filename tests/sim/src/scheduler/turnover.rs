@@ -47,6 +47,19 @@ impl Scheduler {
         Some(leaver)
     }
 
+    /// Begins to empty `leaver`, for which no store joins. An earlier turnover must be over.
+    pub(super) fn drain(&mut self, leaver: StoreId, now: Moment) {
+        self.turnover = Some(Turnover {
+            leaves_at: now,
+            joins_at: Moment::MAX,
+            leaver: Some(leaver),
+            has_joined: false,
+            is_buried: false,
+            rng: Rng::for_purpose(now, "turnover"),
+        });
+        self.decide(|cluster| cluster.remove_store(leaver, false, reading(now)));
+    }
+
     /// Registers a new store, if it is time.
     fn take_in(&mut self, now: Moment) -> Option<StoreId> {
         let turnover = self.turnover.as_mut()?;
@@ -89,6 +102,9 @@ impl World {
         if let Some(newcomer) = self.scheduler.take_in(self.now) {
             self.trace.count("store joins");
             self.trace.tell(self.now, "operator", || format!("has {newcomer} join"));
+            if self.settings.zones {
+                self.scheduler.set_zone(newcomer, super::zones::NEW_ZONE);
+            }
             let node = self.nodes.len();
             self.nodes.push(Node::new(node, newcomer));
             self.network.join();

@@ -1,0 +1,79 @@
+//! Checks each new operator against the zones of the stores, for [`super::scheduler`]. It shares no code with the
+//! scheduler's own ranking of locations.
+
+use std::collections::BTreeSet;
+
+use skerry_proto::metapb::{DiskUsage, Peer, PeerRole};
+use skerry_scheduler::cluster::Cluster;
+use skerry_scheduler::schedule::operator::{Kind, Operator};
+use skerry_scheduler::state::region_tree::RegionRecord;
+use skerry_scheduler::state::stores::{Liveness, StoreRecord};
+
+use super::{Broken, VOTERS_STAY_APART, hold};
+
+pub(crate) const LABEL: &str = "zone";
+
+/// Returns the zones of the voters among `peers`, as they will be after a joint configuration.
+pub(crate) fn zones_of<'a>(cluster: &'a Cluster, peers: &[Peer]) -> BTreeSet<&'a str> {
+    voters(peers).filter_map(|peer| cluster.store(peer.store()).ok()?.label(LABEL)).collect()
+}
+
+fn voters(peers: &[Peer]) -> impl Iterator<Item = &Peer> {
+    peers.iter().filter(|peer| matches!(peer.role(), PeerRole::Voter | PeerRole::IncomingVoter))
+}
+
+/// Checks an operator that has just been created for `record`.
+pub(super) fn check(
+    cluster: &Cluster,
+    record: &RegionRecord,
+    operator: &Operator,
+) -> Result<(), Broken> {
+    let before = &record.region.peers;
+    let evidence = || format!("{operator}, for {}", record.region);
+    let is_optional = matches!(operator.kind, Kind::Region | Kind::HotRegion | Kind::Merge);
+
+    // An optional move never gives up a zone, not even between its steps.
+    let mut peers = before.clone();
+    for step in &operator.steps {
+        peers = step.applied(&peers);
+        let needed = zones_of(cluster, before).len().min(voters(&peers).count());
+        hold(
+            !is_optional || zones_of(cluster, &peers).len() >= needed,
+            VOTERS_STAY_APART,
+            evidence,
+        )?;
+    }
+
+    // A repair puts a voter beside another only if no other zone has a usable store.
+    let (old, new): (Vec<Peer>, Vec<Peer>) =
+        voters(&peers).partition(|peer| record.voters().any(|voter| voter.id == peer.id));
+    let taken = zones_of(cluster, &old);
+    if is_optional || zones_of(cluster, &new).is_disjoint(&taken) {
+        return Ok(());
+    }
+    let better = cluster.stores().expect("it is bootstrapped").find(|store| {
+        store.label(LABEL).is_some_and(|zone| !taken.contains(zone))
+            && is_usable(cluster, record, operator, store)
+    });
+    hold(better.is_none(), VOTERS_STAY_APART, || {
+        format!("{}, although there is {}", evidence(), better.expect("it was found").id())
+    })
+}
+
+/// Whether the store could have taken a voter, at once or after a wait.
+fn is_usable(
+    cluster: &Cluster,
+    record: &RegionRecord,
+    operator: &Operator,
+    store: &StoreRecord,
+) -> bool {
+    let liveness = store.liveness(operator.created, cluster.patience());
+    let replica = record.region.peer_on_store(store.id());
+    matches!(liveness, Liveness::Up | Liveness::Disconnected)
+        && replica.is_none_or(|peer| peer.is_learner() && record.is_well(peer))
+        && store
+            .heartbeat
+            .as_ref()
+            .is_none_or(|heartbeat| heartbeat.stats.disk_usage() == DiskUsage::Enough)
+        && store.intake.failures == 0
+}
