@@ -52,3 +52,4 @@ mod unhealthy;
 mod upgrades;
 mod watch;
 mod wire;
+mod zones;
