@@ -33,6 +33,7 @@ mod answering;
 mod backup;
 mod balancer;
 mod behind;
+mod clock;
 mod confirm;
 mod diagnose;
 mod etcd;
@@ -132,6 +133,9 @@ enum Command {
     /// Show and disarm the alarms, which say that something was lost
     #[command(subcommand)]
     Alarm(health::Alarm),
+    /// Correct the cluster's time
+    #[command(subcommand)]
+    Clock(clock::Command),
     /// Report whether the cluster serves clients, or wait until it does
     Ready(ready::Arguments),
     /// Watch the cluster: problems, stores, load and operators, as on the scheduler's page
@@ -211,6 +215,7 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
             }
             Command::Events => events::run(&http).await,
             Command::Diagnose(arguments) => diagnose::run(arguments, &addresses, &http).await,
+            Command::Clock(command) => clock::run(command, &http).await,
             Command::Alarm(command) => health::alarm(command, &http).await,
             Command::Health => {
                 let mut answer;

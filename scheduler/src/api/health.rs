@@ -120,7 +120,8 @@ impl Api {
         let (members, knows_time) =
             (leader_state.members(&self.address), leader_state.knows_time());
         let mut facts = Facts::of(&leader_state.cluster(), regions, leader_state.now());
-        (facts.knows_time, facts.is_time_disputed) = (knows_time, leader_state.is_time_disputed());
+        facts.knows_time = knows_time;
+        facts.time_dispute = leader_state.time_dispute();
         let (clock, mut nodes) = (leader_state.majority_clock.as_ref(), Vec::new());
         for listed in members {
             let address = listed.address();

@@ -47,6 +47,7 @@ pub const BACKUP_SETTINGS: &str = "/backup/settings";
 pub const GC_STATUS: &str = "/gc/status";
 pub const GC_RUN: &str = "/gc/run";
 pub const GC_BARRIER: &str = "/gc/barrier/{name}";
+pub const CLOCK_CONFIRM: &str = "/admin/confirm-clock";
 pub const RESET_TS: &str = "/admin/reset-ts";
 pub const UPGRADE: &str = "/upgrade";
 pub const UPGRADE_FINISH: &str = "/upgrade/finish";

@@ -1,6 +1,7 @@
 //! The cluster's timestamps.
 //!
 //! * `/admin/reset-ts` moves them forward, as a restore does. They can never move back.
+//! * `/admin/confirm-clock` makes the time of most machines' clocks the cluster's time. It is Skerry's own.
 //! * `/min-resolved-ts` is the one up to which replicas serve reads without their leader, for the cluster or by store.
 
 use std::collections::BTreeMap;
@@ -28,6 +29,15 @@ pub(super) fn router() -> Router<Api> {
         .route("/min-resolved-ts", get(of_scope))
         .route("/min-resolved-ts/{store}", get(of_store))
         .route(paths::RESET_TS, post(raise))
+        .route(paths::CLOCK_CONFIRM, post(confirm_clocks))
+}
+
+/// Returns the new time in Unix milliseconds.
+async fn confirm_clocks(State(api): State<Api>) -> Answer<u64> {
+    let confirmed = api.leader_state.confirm_clocks().await?;
+    confirmed.map(Json).ok_or_else(|| {
+        refused("no majority of the machines' clocks agrees on a time; set them first".to_string())
+    })
 }
 
 async fn raise(State(api): State<Api>, body: Bytes) -> Answer<&'static str> {

@@ -94,6 +94,7 @@ pub mod quotas;
 pub(crate) mod range_deletions;
 pub mod restarts;
 mod rules;
+pub mod saved_time;
 pub(crate) mod scatter;
 pub(crate) mod steps;
 pub(crate) mod store_life;

@@ -12,6 +12,7 @@ use super::{Command, Condition, Facts, Finding, Level, command};
 use crate::cluster::corruption::Healing;
 use crate::cluster::explain::short;
 use crate::cluster::quotas::{ETCD, TenantUsage};
+use crate::cluster::saved_time::{Dispute, is_behind};
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::watches::named_watches;
 use crate::gc::Phase;
@@ -173,8 +174,11 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
             advice,
         )];
     }
+    if let Some(Dispute::BehindSavedTime { saved_ms }) = facts.time_dispute {
+        return clocks_behind(facts, saved_ms);
+    }
     let (mut findings, now_ms) = (Vec::new(), facts.now.wall_ms);
-    if facts.is_time_disputed {
+    if facts.time_dispute == Some(Dispute::NoMajority) {
         let advice = "Stores that start refuse keys with a TTL. Start a third machine, or set the wrong clock and \
             restart its processes.";
         findings.push(Finding::new(
@@ -188,8 +192,8 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
         if offset > CLOCK_OFFSET_MAX {
             let way = if report.wall_ms > now_ms { "ahead" } else { "behind" };
             let advice = format!(
-                "It differs by {} from the cluster's time, which is used instead. Set that clock. If it is right, \
-                 restart the schedulers and stores one by one.",
+                "It differs by {} from the cluster's time, which is used instead. Set that clock. If it is right, and \
+                 most clocks agree with it, run `skerry ctl clock confirm`.",
                 short(offset)
             );
             findings.push(Finding::new(
@@ -207,6 +211,24 @@ fn clocks(facts: &Facts) -> Vec<Finding> {
             short(lead)
         );
         findings.push(Finding::new(Level::Warning, "Timestamps are ahead of the clock", advice));
+    }
+    findings
+}
+
+/// Names only the clocks that contradict the saved time. Without a cluster's time, no other can be judged.
+fn clocks_behind(facts: &Facts, saved_ms: u64) -> Vec<Finding> {
+    let title = "Most clocks are behind the time that the cluster had reached";
+    let advice = "Stores refuse keys with a TTL. Set the clocks; no restart is needed.";
+    let confirm = command("If they are right, and were ahead before", "clock confirm");
+    let mut findings = vec![Finding::new(Level::Fault, title, advice).with(confirm)];
+
+    for (node, report) in
+        facts.nodes.iter().filter(|(_, report)| is_behind(report.wall_ms, saved_ms))
+    {
+        let offset = short(Duration::from_millis(saved_ms - report.wall_ms));
+        let advice =
+            format!("It is {offset} behind the cluster's last known time. Set that clock.");
+        findings.push(Finding::new(Level::Fault, format!("The clock of {node} is behind"), advice));
     }
     findings
 }

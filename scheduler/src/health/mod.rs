@@ -32,6 +32,7 @@ use crate::cluster::alarms::Alarm;
 use crate::cluster::collection::GcStatus;
 use crate::cluster::corruption::Corruption;
 use crate::cluster::quotas::TenantUsage;
+use crate::cluster::saved_time::Dispute;
 use crate::cluster::summaries::StoreSummary;
 use crate::cluster::{Cluster, StuckRepairs};
 use crate::state::backup::BackupState;
@@ -98,7 +99,7 @@ pub struct Facts {
     /// The nodes that respond, such as `store 4 at db1:20160`, each with its report as of now.
     pub nodes: Vec<(String, NodeReport)>,
     pub knows_time: bool,
-    pub is_time_disputed: bool,
+    pub time_dispute: Option<Dispute>,
     pub backups: BackupState,
     leading_since_ms: u64,
     pub(crate) now: Moment,
@@ -146,7 +147,7 @@ impl Facts {
             stores_beside_schedulers: Vec::new(),
             nodes: Vec::new(),
             knows_time: true,
-            is_time_disputed: false,
+            time_dispute: None,
             backups: cluster.backup_state(),
             leading_since_ms: cluster.began().wall_ms,
             now,

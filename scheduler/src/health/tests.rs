@@ -204,6 +204,23 @@ fn a_fresh_certificate_that_ends_sooner_does_not_hide_an_overdue_authority() {
 }
 
 #[test]
+fn timestamps_stand_in_for_a_saved_time_unless_they_were_ahead() {
+    let mut cluster = cluster("");
+    for (row, saved_ms) in [
+        (Change::TimestampLimit(970_000), 900_000),
+        (Change::TimestampLead([500_000, 970_000]), 500_000),
+        (Change::Record(Record::SavedTime(600_000)), 600_000),
+    ] {
+        cluster.install(vec![row], at(0));
+        assert_eq!(cluster.saved_time_ms(), saved_ms);
+    }
+    assert_eq!(
+        [100, 610, 640].map(|seconds| cluster.save_time(at(seconds)).changes.len()),
+        [1, 0, 1]
+    );
+}
+
+#[test]
 fn each_kind_of_evidence_shows_an_old_scheduler() {
     let own = cluster("").watermark().incarnation;
     for (id_max, id_bound, incarnation, timestamp_limit_ms, is_old) in [

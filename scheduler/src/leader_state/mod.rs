@@ -101,6 +101,7 @@ impl LeaderState {
         );
         let leader_state =
             LeaderState::new(config.clone(), id, rows, home, clock.clone(), logger.clone());
+        clock.begin_to_lead(leader_state.cluster().saved_time_ms());
         Ok(Arc::new(LeaderState { majority_clock: Some(clock.clone()), ..leader_state }))
     }
 
@@ -267,7 +268,7 @@ impl LeaderState {
             if let Ok(true) = placed {
                 self.wake_streams();
             }
-            if let Err(error) = placed.and(self.tick_collection().await)
+            if let Err(error) = placed.and(self.tick_collection().await).and(self.save_time().await)
                 && !self.is_over()
             {
                 warn!(self.logger, "a periodic decision has failed: {}", error);

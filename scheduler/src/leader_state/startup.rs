@@ -8,11 +8,12 @@ use skerry_proto::metapb::StoreState;
 use skerry_proto::nodepb::StoreReport;
 use skerry_proto::types::{StoreId, Ts};
 use skerry_raftstore::engine::format;
-use slog::error;
+use slog::{error, warn};
 
 use super::LeaderState;
-use crate::Result;
+use crate::cluster::saved_time::Dispute;
 use crate::members::clock::MajorityClock;
+use crate::{Error, Result};
 
 /// The longest wait of a request. Stores look for a scheduler twice a second, and clients give up after two.
 const WAIT_MAX: Duration = Duration::from_millis(1_500);
@@ -24,8 +25,27 @@ impl LeaderState {
         self.majority_clock.as_ref().is_none_or(|clock| clock.is_settled() || self.settle(clock))
     }
 
-    pub(crate) fn is_time_disputed(&self) -> bool {
-        self.majority_clock.as_ref().is_some_and(|clock| clock.is_disputed())
+    pub(crate) fn time_dispute(&self) -> Option<Dispute> {
+        self.majority_clock.as_ref()?.dispute()
+    }
+
+    /// Saves the cluster's time if it is established, and the saved one is out of date.
+    pub(super) async fn save_time(self: &Arc<Self>) -> Result<()> {
+        if !self.majority_clock.as_ref().is_some_and(|clock| clock.is_established()) {
+            return Ok(());
+        }
+        self.decide(|cluster, now| Ok(cluster.save_time(now))).await
+    }
+
+    /// Makes the time of most machines' clocks the cluster's time, and returns it. Returns `None` without a majority.
+    pub(crate) async fn confirm_clocks(self: &Arc<Self>) -> Result<Option<u64>> {
+        let before_ms = self.wait_for_time().await.ok_or(Error::TimeUnknown)?;
+        let Some(clock) = &self.majority_clock else { return Ok(Some(before_ms)) };
+        let Some(now_ms) = clock.confirm() else { return Ok(None) };
+
+        warn!(self.logger, "an operator has confirmed the clocks"; "before_ms" => before_ms, "now_ms" => now_ms);
+        self.save_time().await?;
+        Ok(Some(now_ms))
     }
 
     /// Whether the clock tells the true age of versions and barriers.
@@ -48,7 +68,7 @@ impl LeaderState {
             // Not settled: the first store will have a vote.
             return true;
         }
-        clock.settle(&expected, cluster.timestamp_limit_ms());
+        clock.settle(&expected, cluster.saved_time_ms());
         clock.is_settled()
     }
 

@@ -3,15 +3,21 @@
 //!
 //! 1. Every node ignores steps of its wall clock ([`ClusterClock`]). That leaves clocks that were wrong from the start.
 //! 2. Members report their clocks in hello messages, and stores in heartbeats. Each *machine* has one vote.
-//! 3. A scheduler that has just started issues no timestamp until its time is *settled*: two machines agree, or no
-//!    further vote is to be expected. Without agreement it takes the earliest clock that is not behind the timestamps
-//!    issued so far. If clocks are far apart then, the time is *disputed*: good for timestamps, but not for expiry.
-//! 4. After an agreement the time changes only if more machines agree on another, and at least two.
-//! 5. Stores take the time from the responses to their heartbeats, unless it is disputed.
+//! 3. A scheduler that begins to lead issues no timestamp until its time is *settled*. It takes the time that running
+//!    nodes have carried forward, or else the one on which two machines agree, or else the earliest clock.
+//! 4. No clock counts that is behind the *saved time*, which the cluster has reached before. If most clocks are, or if
+//!    clocks are far apart without a majority, the time is [disputed](Dispute): good for timestamps, not for expiry.
+//! 5. Otherwise the time is *established*, and stores take it from the responses to their heartbeats.
+//! 6. From then on a majority of at least two machines can correct it by seconds. A larger change needs a clock that
+//!    has been right since its process started, or an operator ([`MajorityClock::confirm`]).
 //!
-//! What it does not do: it sets no machine's clock. If all of them step together, the cluster follows only when most
-//! of its processes have been restarted.
+//! **Invariant.** Only an operator moves the time of the stores far behind the saved time.
+//! Checked by `clocks_behind_the_saved_time_are_disputed_until_they_are_set_or_confirmed`.
+//!
+//! What it does not do: it sets no machine's clock. If no node has kept running, it cannot tell a majority of clocks
+//! that are ahead from a long downtime.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,17 +29,17 @@ use skerry_proto::memberpb::HelloMessage;
 use skerry_proto::nodepb::{NodeReport, ProcessStats};
 use skerry_security::Dialer;
 
+use crate::cluster::saved_time::{DISPUTE_MS, Dispute, is_behind};
 use crate::planted::planted;
 
 /// How long the first vote waits for the others.
 const VOTING_TIME: Duration = Duration::from_secs(2);
 /// A node that has not reported for this long has no vote.
 const VOTE_LIFE: Duration = Duration::from_secs(60);
-/// The saved limit of timestamps may be this far ahead of a right clock, as it is after a recovery.
-const LIMIT_LEAD_MS: u64 = 70_000;
-
-/// Clocks that are further apart dispute the time, and a larger correction is a jump.
-const DISPUTE_MS: u64 = 30_000;
+/// How long a time that looks wrong waits for a running node to contradict it. Longer than a heartbeat interval.
+const OBJECTION_TIME: Duration = Duration::from_secs(5);
+/// A time that is further ahead of the saved time looks wrong.
+const USUAL_DOWNTIME_MS: u64 = 300_000;
 
 /// A scheduler's clock. See the module docs.
 pub struct MajorityClock {
@@ -42,13 +48,24 @@ pub struct MajorityClock {
     process: u64,
     /// Unset in the simulator, whose messages must not depend on the real machine.
     process_stats: OnceLock<fn() -> ProcessStats>,
-    /// By the address of the node.
-    votes: Mutex<BTreeMap<String, Vote>>,
-    first_vote_at: OnceLock<Duration>,
+    state: Mutex<State>,
+    /// Changes only under the lock of `state`, which requests for timestamps need not take.
     is_settled: AtomicBool,
-    is_agreed: AtomicBool,
+}
+
+#[derive(Default)]
+struct State {
+    /// By the address of the node.
+    votes: BTreeMap<String, Vote>,
+    first_vote_at: Option<Duration>,
+    /// When this scheduler, as the leader, first tried to settle the time.
+    settling_since: Option<Duration>,
+    /// 0 until this scheduler has led.
+    saved_ms: u64,
+    dispute: Option<Dispute>,
+    is_established: bool,
     /// When the settled time last jumped forward.
-    jumped_at: Mutex<Option<Duration>>,
+    jumped_at: Option<Duration>,
 }
 
 struct Vote {
@@ -56,6 +73,37 @@ struct Vote {
     at: Duration,
     /// The offsets of its last two reports. A delay makes one too low, so the higher counts.
     offsets: [i64; 2],
+    /// Whether the clock has agreed with the cluster's time since its process started.
+    was_right: bool,
+}
+
+/// A time in Unix milliseconds, and a machine that shows it.
+type Reading<'a> = (u64, Machine<'a>);
+
+fn agree(one_ms: u64, other_ms: u64) -> bool {
+    one_ms.abs_diff(other_ms) <= CLOCK_TOLERANCE_MS
+}
+
+fn are_far_apart(one_ms: u64, other_ms: u64) -> bool {
+    one_ms.abs_diff(other_ms) > DISPUTE_MS
+}
+
+/// Whether a node's clock has no ignored step, and shows the cluster's time if the node knows that.
+fn is_consistent(report: &NodeReport) -> bool {
+    agree(report.steady_ms, report.wall_ms)
+        && (report.cluster_ms == 0 || agree(report.steady_ms, report.cluster_ms))
+}
+
+/// Counts the machines that agree with a time. The nodes of one machine share its clock, right or wrong.
+fn support(readings: &[Reading<'_>], time_ms: u64) -> usize {
+    let agreeing = readings.iter().filter(|(shown_ms, _)| agree(*shown_ms, time_ms));
+    BTreeSet::from_iter(agreeing.map(|(_, machine)| machine)).len()
+}
+
+/// Returns the time that most machines agree with, and the earliest of several.
+fn most_supported(readings: &[Reading<'_>]) -> Option<u64> {
+    let times = readings.iter().map(|(time_ms, _)| *time_ms);
+    times.min_by_key(|time_ms| (Reverse(support(readings, *time_ms)), *time_ms))
 }
 
 /// Returns what a node of this process has to report.
@@ -91,11 +139,8 @@ impl MajorityClock {
             address: address.to_string(),
             process,
             process_stats: OnceLock::new(),
-            votes: Mutex::default(),
-            first_vote_at: OnceLock::new(),
+            state: Mutex::default(),
             is_settled: false.into(),
-            is_agreed: false.into(),
-            jumped_at: Mutex::default(),
         })
     }
 
@@ -106,20 +151,20 @@ impl MajorityClock {
     }
 
     pub fn own_report(&self, dialer: &Dialer) -> NodeReport {
-        node_report(
-            self.process,
-            &self.clock,
-            dialer,
-            self.process_stats.get().map(|stats| stats()),
-        )
+        let stats = self.process_stats.get().map(|stats| stats());
+        let mut report = node_report(self.process, &self.clock, dialer, stats);
+        if !self.is_established() {
+            report.cluster_ms = 0;
+        }
+        report
     }
 
     /// Returns the last report of the node at `address`, with its wall clock and uptime carried forward to now.
     pub fn report_of(&self, address: &str) -> Option<NodeReport> {
-        let votes = self.votes();
-        let Vote { report, offsets: [last, before], at } = votes.get(address)?;
-        let steady_ms = self.clock.at_offset(*last.max(before));
-        let wall_ms = steady_ms.saturating_add(report.wall_ms).saturating_sub(report.steady_ms);
+        let state = self.state();
+        let vote @ Vote { report, at, .. } = state.votes.get(address)?;
+        let steady_ms = self.carried_forward(vote, report.steady_ms);
+        let wall_ms = self.carried_forward(vote, report.wall_ms);
         let mut report = NodeReport { wall_ms, steady_ms, ..report.clone() };
         if let Some(ProcessStats { uptime_ms, .. }) = &mut report.stats {
             *uptime_ms =
@@ -146,101 +191,246 @@ impl MajorityClock {
         let &HelloMessage { process, wall_ms, .. } = hello;
         let of_older_release =
             || NodeReport { process, wall_ms, steady_ms: wall_ms, ..Default::default() };
-        self.on_report(&hello.address, hello.node.clone().unwrap_or_else(of_older_release));
-    }
+        let report = hello.node.clone().unwrap_or_else(of_older_release);
 
-    /// Steps 2 and 4.
-    pub fn on_report(&self, address: &str, report: NodeReport) {
-        let (mut votes, at, offset) =
-            (self.votes(), self.monotonic(), self.clock.offset_of(report.steady_ms));
-        // A restarted node may have had its clock set, so the offset of its previous process does not count.
-        let earlier = votes.get(address).filter(|vote| vote.report.process == report.process);
-        let offsets = [offset, earlier.map_or(offset, |vote| vote.offsets[0])];
-        votes.insert(address.to_string(), Vote { report, at, offsets });
-        votes.retain(|_, vote| at.saturating_sub(vote.at) < VOTE_LIFE);
-        self.first_vote_at.get_or_init(|| at);
-
-        let clocks = self.clocks(&votes);
-        let support = |wall_ms: u64| {
-            let agreeing =
-                clocks.iter().filter(|(it, _)| it.abs_diff(wall_ms) <= CLOCK_TOLERANCE_MS);
-            // Count machines, not nodes: the nodes of one machine share its clock, right or wrong.
-            BTreeSet::from_iter(agreeing.map(|(_, machine)| machine)).len()
-        };
-        let reported = self.clock.at_offset(offsets[0].max(offsets[1]));
-        let (for_reported, for_current) = (support(reported), support(self.clock.wall_ms()));
-        // A tie changes nothing, and one machine alone never moves the time.
-        if for_reported > for_current.max(1) {
-            self.set(reported);
+        // An operator may have confirmed another time since this member last led.
+        if hello.leads
+            && report.cluster_ms > 0
+            && are_far_apart(report.cluster_ms, self.clock.wall_ms())
+        {
+            self.unsettle(&mut self.state());
         }
-        self.is_agreed.fetch_or(for_reported.max(for_current) > 1, Ordering::SeqCst);
+        self.on_report(&hello.address, report);
     }
 
-    /// Step 3, repeated until there is agreement. `expected` are the addresses of all nodes that may vote.
-    pub fn settle(&self, expected: &[&str], timestamp_limit_ms: u64) {
-        let votes = self.votes();
-        let clocks = self.clocks(&votes);
-        let mut silent =
-            expected.iter().filter(|it| **it != self.address && !votes.contains_key(**it));
-        // This machine may be the first to boot after a power cut, and the one with the flat battery.
-        let is_alone = clocks.iter().all(|(_, machine)| *machine == clocks[0].1);
-        let is_over =
-            self.first_vote_at.get().is_some_and(|at| self.monotonic() >= *at + VOTING_TIME);
-        let is_open = !self.is_settled()
-            && silent.any(|it| !is_over || is_alone && host(it) != host(&self.address));
-        if is_open || self.is_agreed.load(Ordering::SeqCst) {
+    /// Records a node's vote, and lets a majority correct the time (steps 2 and 6).
+    pub fn on_report(&self, address: &str, report: NodeReport) {
+        let mut state = self.state();
+        let at = self.monotonic();
+        let current_ms = self.clock.wall_ms();
+
+        // A restarted node may have had its clock set, so nothing counts that its previous process has reported.
+        let earlier = state.votes.get(address).filter(|vote| vote.report.process == report.process);
+        let offset = self.clock.offset_of(report.steady_ms);
+        // Nor is the earlier offset comparable if the node has since accepted a step of its clock.
+        let comparable =
+            earlier.filter(|vote| is_consistent(&vote.report) || !is_consistent(&report));
+        let offsets = [offset, comparable.map_or(offset, |vote| vote.offsets[0])];
+        let was_right = earlier.is_some_and(|vote| vote.was_right)
+            || (report.cluster_ms > 0 && agree(report.steady_ms, report.cluster_ms))
+            || (state.is_established && agree(report.steady_ms, current_ms));
+        state.votes.insert(address.to_string(), Vote { report, at, offsets, was_right });
+        state.votes.retain(|_, vote| at.saturating_sub(vote.at) < VOTE_LIFE);
+        state.first_vote_at.get_or_insert(at);
+
+        // If a clock that was right is far off, this scheduler's machine may have been frozen. Any other clock that is
+        // far off was wrong from the start.
+        let reported_ms = self.clock.at_offset(offsets[0].max(offsets[1]));
+        let is_wrong = state.is_established && !was_right && are_far_apart(reported_ms, current_ms);
+        if is_wrong || is_behind(reported_ms, state.saved_ms) {
             return;
         }
+
+        // A tie changes nothing, and one machine alone never moves the time.
+        let clocks = self.clocks(&state);
+        if support(&clocks, reported_ms) > support(&clocks, current_ms).max(1) {
+            self.set(&mut state, reported_ms);
+        }
+    }
+
+    /// Checks the time of an earlier term against the saved time, when this scheduler begins to lead.
+    pub fn begin_to_lead(&self, saved_ms: u64) {
+        let mut state = self.state();
+        state.saved_ms = saved_ms;
+        if !state.is_established || is_behind(self.clock.wall_ms(), saved_ms) {
+            self.unsettle(&mut state);
+        }
+    }
+
+    /// Steps 3 to 5, repeated until the time is established. `expected` are the addresses of all nodes that may vote.
+    pub fn settle(&self, expected: &[&str], saved_ms: u64) {
+        let mut state = self.state();
+        state.saved_ms = saved_ms;
+        state.settling_since.get_or_insert(self.monotonic());
+        if state.is_established {
+            return;
+        }
+
+        let clocks = self.clocks(&state);
+        let agreed_ms = most_supported(&clocks).filter(|time_ms| support(&clocks, *time_ms) > 1);
+        let running_ms = self.time_of_running_nodes(&state);
+        if !self.is_settled() && self.awaits_votes(&state, expected, agreed_ms, running_ms) {
+            return;
+        }
+
         // Prefer the earliest clock: time can be moved forward later, but timestamps cannot be taken back.
-        let possible = clocks
-            .iter()
-            .map(|(wall_ms, _)| *wall_ms)
-            .filter(|it| it + LIMIT_LEAD_MS >= timestamp_limit_ms);
-        self.set(possible.min().unwrap_or(clocks[0].0));
+        let times = || clocks.iter().map(|(time_ms, _)| *time_ms);
+        let is_possible = |time_ms: &u64| !is_behind(*time_ms, saved_ms);
+        let voted_ms = agreed_ms.or_else(|| times().filter(is_possible).min()).filter(is_possible);
+        let continued_ms =
+            if self.is_settled() { self.clock.wall_ms().max(saved_ms) } else { saved_ms };
+        let (now_ms, dispute) = match (running_ms, voted_ms) {
+            (Some(running_ms), _) => {
+                let corrected_ms = agreed_ms
+                    .filter(|time_ms| is_possible(time_ms) && !are_far_apart(*time_ms, running_ms));
+                (corrected_ms.unwrap_or(running_ms), None)
+            }
+            // One clock is behind, so nothing vouches for the other, which may be far ahead.
+            (None, Some(voted_ms))
+                if agreed_ms.is_none()
+                    && voted_ms > saved_ms + USUAL_DOWNTIME_MS
+                    && !times().all(|time_ms| is_possible(&time_ms)) =>
+            {
+                (continued_ms, Some(Dispute::NoMajority))
+            }
+            (None, Some(voted_ms)) => {
+                let is_tie =
+                    agreed_ms.is_none() && times().any(|time_ms| are_far_apart(time_ms, voted_ms));
+                (voted_ms, is_tie.then_some(Dispute::NoMajority))
+            }
+            // A remaining clock may as well be far ahead, so timestamps go on from the saved time.
+            (None, None) => (continued_ms, Some(Dispute::BehindSavedTime { saved_ms })),
+        };
+
+        self.set(&mut state, now_ms);
+        state.dispute = dispute;
+        // A founder that has heard no other node must not bind the cluster to its clock.
+        state.is_established = dispute.is_none() && !state.votes.is_empty();
         self.is_settled.store(true, Ordering::SeqCst);
     }
 
-    pub fn is_settled(&self) -> bool {
-        self.is_settled.load(Ordering::SeqCst) || self.is_agreed.load(Ordering::SeqCst)
+    /// Whether a node that has not voted yet is worth waiting for.
+    fn awaits_votes(
+        &self,
+        state: &State,
+        expected: &[&str],
+        agreed_ms: Option<u64>,
+        running_ms: Option<u64>,
+    ) -> bool {
+        let mut silent = expected
+            .iter()
+            .filter(|address| **address != self.address && !state.votes.contains_key(**address));
+        let has_passed =
+            |since: Option<Duration>, time| since.is_some_and(|at| self.monotonic() >= at + time);
+
+        let Some(agreed_ms) = agreed_ms else {
+            // This machine may be the first to boot after a power cut, and the one with the flat battery.
+            let clocks = self.clocks(state);
+            let is_alone = clocks.iter().all(|(_, machine)| *machine == clocks[0].1);
+            let is_over = has_passed(state.first_vote_at, VOTING_TIME);
+            return silent
+                .any(|address| !is_over || is_alone && host(address) != host(&self.address));
+        };
+
+        let looks_wrong = match running_ms {
+            Some(running_ms) => are_far_apart(agreed_ms, running_ms),
+            None => {
+                state.saved_ms > 0 && agreed_ms.saturating_sub(state.saved_ms) > USUAL_DOWNTIME_MS
+            }
+        };
+        looks_wrong && silent.next().is_some() && !has_passed(state.settling_since, OBJECTION_TIME)
     }
 
-    pub fn is_disputed(&self) -> bool {
-        let is_far =
-            |(wall_ms, _): &(u64, Machine<'_>)| wall_ms.abs_diff(self.clock.wall_ms()) > DISPUTE_MS;
-        !self.is_agreed.load(Ordering::SeqCst) && self.clocks(&self.votes()).iter().any(is_far)
+    /// Establishes the time that the wall clocks of most machines show, however far off it is, and returns it. Returns
+    /// `None` if there is no such time.
+    pub fn confirm(&self) -> Option<u64> {
+        let mut state = self.state();
+        let clocks = self.readings(&state, |wall_ms, _| wall_ms);
+        let machines = BTreeSet::from_iter(clocks.iter().map(|(_, machine)| machine)).len();
+        let now_ms =
+            most_supported(&clocks).filter(|time_ms| 2 * support(&clocks, *time_ms) > machines)?;
+
+        self.set(&mut state, now_ms);
+        state.saved_ms = now_ms;
+        state.dispute = None;
+        state.is_established = true;
+        Some(now_ms)
+    }
+
+    /// Whether the time is good for timestamps.
+    pub fn is_settled(&self) -> bool {
+        self.is_settled.load(Ordering::SeqCst)
+    }
+
+    /// Whether the time is good for expiry, and may be saved.
+    pub fn is_established(&self) -> bool {
+        self.state().is_established
+    }
+
+    pub fn dispute(&self) -> Option<Dispute> {
+        self.state().dispute
     }
 
     /// Whether the time has lately jumped forward, so that recent timestamps look older than they are.
     pub fn has_jumped_within(&self, time: Duration) -> bool {
-        self.jumped_at
-            .lock()
-            .expect("no holder panics")
-            .is_some_and(|at| self.monotonic() - at < time)
+        self.state().jumped_at.is_some_and(|at| self.monotonic() - at < time)
     }
 
-    fn set(&self, now_ms: u64) {
+    fn set(&self, state: &mut State, now_ms: u64) {
         if self.is_settled() && now_ms > self.clock.wall_ms() + DISPUTE_MS {
-            *self.jumped_at.lock().expect("no holder panics") = Some(self.monotonic());
+            state.jumped_at = Some(self.monotonic());
         }
         self.clock.set(now_ms);
     }
 
-    /// Returns each node's time with its machine, this node first.
-    fn clocks<'a>(&'a self, votes: &'a BTreeMap<String, Vote>) -> Vec<(u64, Machine<'a>)> {
-        let machine = |address: &'a str, process| {
-            host(address).map_or(Machine::Process(process), Machine::Host)
-        };
-        let others = votes.iter().map(|(address, Vote { report, offsets: [last, before], .. })| {
-            (self.clock.at_offset(*last.max(before)), machine(address, report.process))
-        });
-        [(self.clock.steady_ms(), machine(&self.address, self.process))]
-            .into_iter()
-            .chain(others)
-            .collect()
+    fn unsettle(&self, state: &mut State) {
+        state.is_established = false;
+        state.settling_since = None;
+        self.is_settled.store(false, Ordering::SeqCst);
     }
 
-    fn votes(&self) -> MutexGuard<'_, BTreeMap<String, Vote>> {
-        self.votes.lock().expect("no holder panics")
+    /// Returns the cluster's time as other nodes have carried it forward, if any has.
+    fn time_of_running_nodes(&self, state: &State) -> Option<u64> {
+        let running = state.votes.iter().filter(|(_, vote)| vote.report.cluster_ms > 0);
+        let readings = running.map(|(address, vote)| {
+            (
+                self.carried_forward(vote, vote.report.cluster_ms),
+                Machine::of(address, vote.report.process),
+            )
+        });
+        most_supported(&Vec::from_iter(
+            readings.filter(|(time_ms, _)| !is_behind(*time_ms, state.saved_ms)),
+        ))
+    }
+
+    /// Returns the vote of each node, this node first.
+    fn clocks<'a>(&'a self, state: &'a State) -> Vec<Reading<'a>> {
+        let current_ms = self.clock.wall_ms();
+        self.readings(state, |wall_ms, steady_ms| {
+            // A step counts if it sets a clock right, so that this needs no restart.
+            let is_set_right = if state.is_established {
+                agree(wall_ms, current_ms)
+            } else {
+                is_behind(steady_ms, state.saved_ms)
+            };
+            if is_set_right { wall_ms } else { steady_ms }
+        })
+    }
+
+    /// Returns a reading of each node, this node first. `choose` gets its wall clock, with and without steps.
+    fn readings<'a>(
+        &'a self,
+        state: &'a State,
+        choose: impl Fn(u64, u64) -> u64,
+    ) -> Vec<Reading<'a>> {
+        let own_ms = choose(self.clock.machine_ms(), self.clock.steady_ms());
+        let mut readings = vec![(own_ms, Machine::of(&self.address, self.process))];
+        for (address, vote) in &state.votes {
+            let wall_ms = self.carried_forward(vote, vote.report.wall_ms);
+            let steady_ms = self.carried_forward(vote, vote.report.steady_ms);
+            readings.push((choose(wall_ms, steady_ms), Machine::of(address, vote.report.process)));
+        }
+        readings
+    }
+
+    /// Returns what a clock shows now that showed `reported_ms` in the report of `vote`.
+    fn carried_forward(&self, vote: &Vote, reported_ms: u64) -> u64 {
+        let steady_ms = self.clock.at_offset(vote.offsets[0].max(vote.offsets[1]));
+        steady_ms.saturating_add(reported_ms).saturating_sub(vote.report.steady_ms)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("no holder panics")
     }
 }
 
@@ -249,6 +439,12 @@ impl MajorityClock {
 enum Machine<'a> {
     Host(&'a str),
     Process(u64),
+}
+
+impl Machine<'_> {
+    fn of(address: &str, process: u64) -> Machine<'_> {
+        host(address).map_or(Machine::Process(process), Machine::Host)
+    }
 }
 
 /// Returns the host of an address, unless it is loopback.
@@ -268,3 +464,6 @@ impl Clock for MajorityClock {
         self.clock.wall_ms()
     }
 }
+
+#[cfg(test)]
+mod tests;

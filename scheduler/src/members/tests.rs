@@ -168,7 +168,11 @@ fn a_tie_is_disputed_until_a_third_clock_breaks_it() {
     let found = [("b:1", 1_000_000), ("c:1", 9_000_000)].map(|(address, wall_ms)| {
         clock.on_hello(&HelloMessage { wall_ms, ..hello(address, 2) });
         clock.settle(&["b:1"], 0);
-        (clock.wall_ms(), clock.is_disputed(), clock.has_jumped_within(Duration::from_secs(1)))
+        (
+            clock.wall_ms(),
+            clock.dispute().is_some(),
+            clock.has_jumped_within(Duration::from_secs(1)),
+        )
     });
     assert_eq!(found, [(1_000_000, true, false), (9_000_000, false, true)]);
     machine.advance_ms(1_000);

@@ -108,6 +108,7 @@ impl Scheduler {
         logger: Logger,
     ) -> Result<Scheduler> {
         let mut scheduler = Scheduler::open(config, engine, clock.clone(), logger)?;
+        clock.begin_to_lead(scheduler.leader_state.cluster().saved_time_ms());
         Arc::get_mut(&mut scheduler.leader_state).expect("it is new").majority_clock = Some(clock);
         Ok(scheduler)
     }

@@ -239,7 +239,9 @@ impl Pd for Placement {
             .leader_state
             .wait_for_time()
             .await
-            .filter(|_| !self.leader_state.is_time_disputed())
+            .filter(|_| self.leader_state.time_dispute().is_none())
+            // Read again, because another heartbeat may just have ended the dispute and moved the time.
+            .map(|_| self.leader_state.now().wall_ms)
             .or(Some(0));
         let quotas = self.leader_state.cluster().quotas_for_stores(now);
         let values = self.leader_state.cluster().overrides().of_store(stats.store_id);

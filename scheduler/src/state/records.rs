@@ -58,6 +58,7 @@ pub enum Record {
     RestartLock(Option<RestartLock>),
     ReadyStores(BTreeMap<String, i64>),
     ManualLearners(BTreeSet<ManualLearner>),
+    SavedTime(u64),
     Timelines(Vec<Timeline>),
     Ownership(Ownership),
     BackupSchedule(Option<Schedule>),
@@ -80,6 +81,8 @@ pub(crate) struct Records {
     /// For each address, the `start_timestamp` of the last store that became ready there.
     pub(crate) ready_stores: BTreeMap<String, i64>,
     pub(crate) manual_learners: BTreeSet<ManualLearner>,
+    /// A recent reading of the cluster's time, in Unix milliseconds.
+    pub(crate) saved_time_ms: Option<u64>,
     /// The oldest first.
     pub(crate) timelines: Vec<Timeline>,
     pub(crate) ownership: Ownership,
@@ -103,6 +106,7 @@ impl Record {
             Record::RestartLock(lock) => ("restart-lock".into(), json!(lock)),
             Record::ReadyStores(stores) => ("ready-stores".into(), json!(stores)),
             Record::ManualLearners(learners) => ("manual-learners".into(), json!(learners)),
+            Record::SavedTime(time_ms) => ("time".into(), json!(time_ms)),
             Record::Timelines(timelines) => ("timelines".into(), json!(timelines)),
             Record::Ownership(ownership) => ("backup/ownership".into(), json!(ownership)),
             Record::BackupSchedule(schedule) => ("backup/schedule".into(), json!(schedule)),
@@ -124,6 +128,7 @@ impl Record {
             "restart-lock" => Record::RestartLock(Some(from_slice(json)?)),
             "ready-stores" => Record::ReadyStores(from_slice(json)?),
             "manual-learners" => Record::ManualLearners(from_slice(json)?),
+            "time" => Record::SavedTime(from_slice(json)?),
             "timelines" => Record::Timelines(from_slice(json)?),
             "backup/ownership" => Record::Ownership(from_slice(json)?),
             // Version 0.1.0 ends a schedule by writing null.
@@ -153,6 +158,7 @@ impl Records {
             Record::RestartLock(lock) => self.restart_lock = lock,
             Record::ReadyStores(stores) => self.ready_stores = stores,
             Record::ManualLearners(learners) => self.manual_learners = learners,
+            Record::SavedTime(time_ms) => self.saved_time_ms = Some(time_ms),
             Record::Timelines(timelines) => self.timelines = timelines,
             Record::Ownership(ownership) => self.ownership = ownership,
             Record::BackupSchedule(schedule) => self.backup_schedule = schedule,

@@ -104,7 +104,7 @@ pub fn is_live(expiry: Option<u64>, now_seconds: u64) -> Result<bool> {
 pub fn check_time(has_expiry: bool, now_seconds: u64) -> Result<()> {
     match has_expiry && now_seconds == 0 {
         true => Err(Error::Refused(Refusal::Busy(
-            "a key with a TTL needs the cluster's time, and this store has not reached the scheduler yet",
+            "a key with a TTL needs the cluster's time, which this store does not know yet; see `skerry ctl health`",
         ))),
         false => Ok(()),
     }

@@ -126,7 +126,7 @@ impl Scheduler {
         }
         let expected = Vec::from_iter(self.stores.iter().map(address));
         let expected = Vec::from_iter(expected.iter().map(String::as_str));
-        clock.settle(&expected, self.cluster.watermark().timestamp_limit_ms);
+        clock.settle(&expected, self.cluster.saved_time_ms());
         self.startup.knows_time = clock.is_settled();
         if self.startup.knows_time {
             self.save_limit(now);

@@ -1,4 +1,4 @@
-//! One wall clock is wrong: by a step, or from the start.
+//! One wall clock is wrong, or most are: by a step, or from the start.
 
 use skerry_base::time::{Clock, SystemClock};
 use skerry_proto::kvrpcpb::ApiVersion;
@@ -8,7 +8,7 @@ use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::process::Launch;
 use skerry_tests::wait::{until, until_async};
 
-use super::{builder, start_paused, until_health};
+use super::{QUICK, builder, start_paused, until_health};
 
 const YEAR: i64 = 365 * 24;
 
@@ -116,11 +116,15 @@ fn a_schedule_outlives_any_clock_and_a_time_that_names_no_moment_is_refused() {
             .assert_clean();
     }
     assert_about_an_hour(&cluster, "copy/session");
-    // No node can know that all clocks are wrong from the start.
+    // No node can know that all clocks are ahead from the start.
     let [wrong_time, _] = [8 * 24, 0].map(|hours| {
         cluster.instances().iter().for_each(Instance::kill);
         set_clocks(hours);
         cluster.instances().iter().for_each(Instance::start);
+        if hours == 0 {
+            until_health(cluster.address(), false, "most clocks are behind");
+            cluster.run("clock confirm");
+        }
         two_more(&cluster)
     });
     until_health(cluster.address(), true, "timestamps are ahead of the clock");
@@ -142,5 +146,74 @@ fn the_wrong_clock_of_a_founder_does_not_become_the_time_of_its_cluster() {
             let time_ms = Ts::from(cluster.timestamp()).physical_ms();
             assert!(time_ms.abs_diff(SystemClock.wall_ms()) < 600_000);
         }
+    }
+}
+
+/// Starts nodes that have a key `expired`, and a key `lease` with an hour to live.
+fn start_nodes_with_keys(count: usize) -> Option<Cluster> {
+    let cluster =
+        start_paused(Cluster::builder().nodes(count).config(QUICK).wrong_clocks().try_build()?);
+    cluster.run("raw cas lease first --ttl 3600");
+    cluster.run("raw put expired 1 --ttl 1");
+    until("the key expires", || (!cluster.ctl("raw get expired").status.success()).then_some(()));
+    Some(cluster)
+}
+
+#[track_caller]
+fn assert_expiry_is_right(cluster: &Cluster) {
+    assert_about_an_hour(cluster, "lease");
+    assert!(!cluster.ctl("raw get expired").status.success());
+    assert!(Ts::from(cluster.timestamp()).physical_ms().abs_diff(SystemClock.wall_ms()) < 60_000);
+}
+
+#[test]
+fn a_majority_that_restarts_with_wrong_clocks_is_named_and_does_not_move_the_time() {
+    let Some(cluster) = start_nodes_with_keys(3) else { return };
+    let (wrong, right) = cluster.instances().split_at(2);
+    for (hours, way) in [(-YEAR, "behind"), (YEAR, "ahead")] {
+        wrong.iter().for_each(Instance::kill);
+        wrong.iter().for_each(|node| node.clock().set_ahead(hours));
+        cluster.start();
+
+        for node in wrong {
+            let report = until_health(
+                cluster.address(),
+                false,
+                &format!("{} is {way}", node.store_address()),
+            );
+            assert!(!report.contains(&format!("{} is", right[0].store_address())), "{report}");
+        }
+        assert_expiry_is_right(&cluster);
+        cluster.run(&format!("raw put {way} 1 --ttl 3600"));
+    }
+
+    wrong.iter().for_each(|node| node.clock().set_ahead(0));
+    until_health(cluster.address(), true, "healthy");
+    assert_expiry_is_right(&cluster);
+    ["behind", "ahead"].iter().for_each(|key| assert_about_an_hour(&cluster, key));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_that_starts_behind_refuses_keys_with_a_ttl_until_its_clocks_are_set() {
+    for (nodes, behind) in [(1, 1), (3, 2)] {
+        let Some(cluster) = start_nodes_with_keys(nodes) else { return };
+        let wrong = &cluster.instances()[..behind];
+        cluster.instances().iter().for_each(Instance::kill);
+        wrong.iter().for_each(|node| node.clock().set_ahead(-YEAR));
+        cluster.start();
+
+        let report = until_health(cluster.address(), false, "most clocks are behind");
+        assert!(!report.contains("is ahead"), "{report}");
+        cluster.run("txn put key 1");
+        until_async("the store refuses the key", async || {
+            let client = RawClient::connect(cluster.address(), ApiVersion::V1).await.ok()?;
+            let error = client.get("lease").await.expect_err("the time is disputed");
+            error.to_string().contains("needs the cluster's time").then_some(())
+        })
+        .await;
+
+        wrong.iter().for_each(|node| node.clock().set_ahead(0));
+        until_health(cluster.address(), true, "healthy");
+        assert_expiry_is_right(&cluster);
     }
 }

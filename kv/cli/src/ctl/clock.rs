@@ -1,0 +1,25 @@
+//! `skerry ctl clock`: lets an operator overrule the [cluster's time](skerry_scheduler::members::clock).
+
+use clap::Subcommand;
+use serde_json::json;
+use skerry_scheduler::api::{calendar, paths};
+
+use super::answer::Answer;
+use crate::error::Result;
+use crate::http::{Http, decoded};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// Make the time that most machines' clocks show the cluster's time
+    ///
+    /// Check the clocks first. If the time moves forward, keys with a TTL expire that much earlier. If it moves back,
+    /// they live that much longer, and expired keys may return.
+    Confirm,
+}
+
+pub(super) async fn run(command: Command, http: &Http) -> Result<Answer> {
+    let Command::Confirm = command;
+    let now_ms: u64 = decoded(http.post(paths::CLOCK_CONFIRM, &json!({})).await?)?;
+    let text = format!("the cluster's time is {}\n", calendar(now_ms));
+    Ok(Answer { text, json: json!({ "now_ms": now_ms }) })
+}

@@ -1,0 +1,49 @@
+//! Saves the cluster's time now and then, so that clocks that start behind it are noticed ([`crate::members::clock`]).
+//! The limit of timestamps will not do: it stands still in an idle cluster, and a restore can put it years ahead.
+
+use super::{Cluster, Decision};
+use crate::state::moment::Moment;
+use crate::state::records::Record;
+
+const SAVE_INTERVAL_MS: u64 = 30_000;
+
+/// The limit of timestamps may be this far ahead of a right clock, as it is after a recovery.
+const LIMIT_LEAD_MS: u64 = 70_000;
+
+/// Clocks that are further apart dispute the time, and a larger correction is a jump.
+pub(crate) const DISPUTE_MS: u64 = 30_000;
+
+/// Why the time is not good for expiry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dispute {
+    /// Clocks are far apart, and no two machines agree.
+    NoMajority,
+    /// Most clocks are behind the time that the cluster had reached.
+    BehindSavedTime { saved_ms: u64 },
+}
+
+/// Whether a clock that shows `wall_ms` contradicts the saved time.
+pub(crate) fn is_behind(wall_ms: u64, saved_ms: u64) -> bool {
+    wall_ms < saved_ms.saturating_sub(DISPUTE_MS)
+}
+
+impl Cluster {
+    /// Returns a time that the cluster has reached, in Unix milliseconds; 0 for a new cluster.
+    pub fn saved_time_ms(&self) -> u64 {
+        // A rebuilt scheduler, and the data of version 0.1.0, have only their timestamps to go by.
+        self.records.saved_time_ms.unwrap_or(match self.timestamp_lead {
+            Some([start_ms, end_ms]) if end_ms >= self.timestamps_ms => start_ms,
+            _ => self.timestamps_ms.saturating_sub(LIMIT_LEAD_MS),
+        })
+    }
+
+    /// Saves `now`, which must be an established time, unless the saved time is close to it.
+    pub(crate) fn save_time(&self, now: Moment) -> Decision<()> {
+        match self.records.saved_time_ms {
+            Some(saved_ms) if saved_ms.abs_diff(now.wall_ms) < SAVE_INTERVAL_MS => {
+                Decision { answer: (), changes: Vec::new() }
+            }
+            _ => Decision::saving(Record::SavedTime(now.wall_ms)),
+        }
+    }
+}
