@@ -14,8 +14,9 @@ use super::WENT_BACK;
 use super::cache::Cache;
 use super::catch_up::LogIndex;
 use super::group::Wanted;
+use super::old_events::EventId;
 use super::output::{StreamMemory, field_len};
-use super::segment::Runs;
+use super::segment::Match;
 use crate::Result;
 use crate::host::Config;
 use crate::reader::{Change, Reader};
@@ -23,8 +24,8 @@ use crate::rows::{Position, stop_if};
 
 /// A batch holds this fraction of `batch_bytes`.
 const HELD_DIVISOR: usize = 8;
-/// etcd sends a short backlog as one response, however large its values are, and the tests of its client expect that. So
-/// a response takes further revisions until it has this many events, or this many times `batch_bytes`.
+/// etcd sends a short backlog as one response, however large its values are, and the tests of its client expect that.
+/// So a response takes further revisions until it has this many events, or this many times `batch_bytes`.
 const BACKLOG_EVENTS: usize = 12;
 /// No gRPC library takes a message of 2 GiB. The margin is for the header.
 pub(super) const RESPONSE_BYTES_MAX: usize = if cfg!(test) { 1 << 20 } else { (2 << 30) - 1024 };
@@ -81,8 +82,10 @@ pub(super) struct Batch {
     /// Set if it continues a response. Then `revision` is fixed, and the batch may end at any event.
     pub(super) is_continuation: bool,
     /// The watcher's unread events before `searched`, according to the index.
-    runs: Runs,
+    matches: Vec<Match>,
     searched: Position,
+    /// All events that this turn has read from the log, for other watchers and for the next batch.
+    pub(super) newly_read: Vec<(EventId, Bytes)>,
     /// The revision of the last event.
     newest_revision: i64,
     /// The number and the encoded length of all events, including the rest.
@@ -109,7 +112,8 @@ impl Batch {
             events: Vec::new(),
             rest: None,
             is_continuation: false,
-            runs: Runs::new(),
+            matches: Vec::new(),
+            newly_read: Vec::new(),
             newest_revision: 0,
             count: 0,
             encoded_bytes: 0,
@@ -151,10 +155,9 @@ impl Batch {
         Some(Step::Finish(End::Whole))
     }
 
-    /// Passes over the rows that are no events of the watcher, and notes the next ones that are.
+    /// Passes over the rows that are no events of the watcher, and takes the events that other watchers have read.
     fn search_index(&mut self, index: &LogIndex) -> Step {
         let end = self.rows.end.min(Position::first_of(self.revision + 1));
-        self.runs.clear();
         while self.rows.start < end {
             let Some(segment) = index.segment_at(self.rows.start) else {
                 // The client gets whole revisions now, and need not wait for the scan.
@@ -166,14 +169,30 @@ impl Batch {
                 }
                 return Step::Search;
             };
-            self.searched = segment.search(&self.wanted, self.rows.start..end, &mut self.runs);
-            if let Some(run) = self.runs.front() {
-                self.rows.start = *run.start();
-                return Step::Read;
+            (self.matches, self.searched) = segment.search(&self.wanted, self.rows.start..end);
+            match self.fill_from_old_events(index) {
+                Some(Step::Search) => {}
+                step => return step.unwrap_or(Step::Read),
             }
-            self.rows.start = self.searched;
         }
         Step::Finish(End::Whole)
+    }
+
+    /// Takes the matches that other watchers have read. Returns `None` if the next one must come from the log.
+    pub(super) fn fill_from_old_events(&mut self, index: &LogIndex) -> Option<Step> {
+        let mut matches = std::mem::take(&mut self.matches);
+        for (number, found) in matches.iter().enumerate() {
+            self.rows.start = found.position;
+            let Some(event) = index.event(self.event_id()) else {
+                self.matches = matches.split_off(number);
+                return None;
+            };
+            if let Some(step) = self.push(event) {
+                return Some(step);
+            }
+        }
+        self.rows.start = self.searched;
+        Some(Step::Search)
     }
 
     /// Reads the events that [`Batch::search`] has found, for one turn on a blocking thread.
@@ -186,14 +205,16 @@ impl Batch {
         }
 
         let bytes_max = self.encoded_bytes + READ_BATCHES * self.batch_bytes;
-        for run in std::mem::take(&mut self.runs) {
+        for run in std::mem::take(&mut self.matches).chunk_by(|_, next| next.follows_match) {
+            let first = run[0].position;
+            let last = run[run.len() - 1].position;
             let mut early = None;
-            if run.start() == run.end() {
-                early = self.push_change(reader, &reader.change_at(*run.start())?, bytes_max)?;
+            if first == last {
+                early = self.push_change(reader, &reader.change_at(first)?, bytes_max)?;
             } else {
-                reader.changes(*run.start(), |change| {
+                reader.changes(first, |change| {
                     early = self.push_change(reader, &change, bytes_max)?;
-                    stop_if(early.is_some() || change.position >= *run.end())
+                    stop_if(early.is_some() || change.position >= last)
                 })?;
             }
             if let Some(step) = early {
@@ -215,8 +236,15 @@ impl Batch {
         if self.encoded_bytes >= bytes_max {
             return Ok(Some(Step::Search));
         }
-        let event = reader.event(change, self.has_prev_kv())?;
-        Ok(self.push(event.encode_to_vec().into()))
+        let id = self.event_id();
+        let event = Bytes::from(reader.event(change, id.has_prev_kv)?.encode_to_vec());
+        self.newly_read.push((id, event.clone()));
+        Ok(self.push(event))
+    }
+
+    /// Identifies the event at the start of `rows`.
+    fn event_id(&self) -> EventId {
+        EventId { position: self.rows.start, has_prev_kv: self.has_prev_kv() }
     }
 
     /// Whether the event at the start of `rows` gets one. In etcd, those of the compacted revision have lost it, and

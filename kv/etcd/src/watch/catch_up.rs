@@ -2,14 +2,15 @@
 //!
 //! 1. A stream looks for a watcher's events in the [`LogIndex`]. If that lacks the position, the stream requests it.
 //! 2. The tenant's task ([`run`]) reads one [`Segment`] at a time, and wakes the streams whose positions it covers.
-//! 3. Each stream reads only the rows that are its events, and only when its client takes them.
+//! 3. Each stream reads only the rows that are its events, and only when its client takes them. Other watchers
+//!    of the same keys then find them among the [`OldEvents`].
 //!
 //! Segments stay for a while, so watchers share the scan even if they arrive one after another. If the index outgrows
 //! its memory, late watchers need a scan of their own. The lowest position is served first, so they catch up with the
 //! others, and share the rest.
 //!
-//! **Invariant.** While the index fits, a row is read once, and once more for each watcher that gets it. Checked by
-//! `resuming_watchers_share_one_scan`.
+//! **Invariant.** While the index fits, a row is read once, and at most once more for each watcher that gets it.
+//! Checked by `resuming_watchers_share_one_scan`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -18,10 +19,12 @@ use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_channel::mpsc;
 use futures_util::StreamExt as _;
 
 use super::group::{Group, StreamId};
+use super::old_events::{EventId, OldEvents};
 use super::segment::Segment;
 use super::{NO_REPLICA, WENT_BACK, pause};
 use crate::host::{Config, Consistency, Host, Lane, lock};
@@ -44,14 +47,15 @@ pub(super) struct LogIndex {
     /// Shared with the indexes and caches of all tenants.
     store_bytes: Arc<AtomicUsize>,
     config: Config,
+    events: OldEvents,
     /// Compaction has removed the rows before this revision, so they cannot be indexed.
     pub(super) removed_before: i64,
     /// The tenant's compacted revision when `removed_before` was read.
     pub(super) compacted: i64,
     requests: BTreeMap<StreamId, Request>,
     scan_count: u64,
-    /// Rises when the index is cleared, which voids a scan in progress.
-    generation: u64,
+    /// Rises when the index is cleared, which voids the reads in progress.
+    pub(super) generation: u64,
     /// Wakes the task. Full means that it has a notice already.
     notices: mpsc::Sender<()>,
 }
@@ -84,6 +88,7 @@ impl LogIndex {
             segments: BTreeMap::new(),
             eviction_order: VecDeque::new(),
             bytes: 0,
+            events: OldEvents::new(store_bytes.clone(), config.watch_cache_bytes),
             store_bytes,
             config,
             removed_before: 0,
@@ -100,6 +105,18 @@ impl LogIndex {
         segment.positions.contains(&position).then_some(segment)
     }
 
+    pub(super) fn event(&self, id: EventId) -> Option<Bytes> {
+        self.events.get(id)
+    }
+
+    /// Keeps events that a watcher has read for the others.
+    pub(super) fn share(&mut self, events: Vec<(EventId, Bytes)>, generation: u64) {
+        // Without a segment, no timer would remove them.
+        if generation == self.generation && !self.segments.is_empty() {
+            events.into_iter().for_each(|(id, event)| self.events.insert(id, event));
+        }
+    }
+
     /// Asks for the missing segment at `position`, unless the stream has a request already. The stream is woken when
     /// its request is served.
     pub(super) fn request(&mut self, stream: StreamId, position: Position) {
@@ -114,6 +131,7 @@ impl LogIndex {
     /// Forgets all that was read. The requests stay.
     pub(super) fn clear(&mut self) {
         while self.evict_oldest() {}
+        self.events.clear();
         self.removed_before = 0;
         self.generation += 1;
     }

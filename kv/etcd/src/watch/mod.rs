@@ -24,6 +24,7 @@ mod catch_up;
 mod follow;
 mod group;
 mod index;
+mod old_events;
 mod output;
 mod segment;
 mod stream;
@@ -99,8 +100,8 @@ impl Watches {
         }))
     }
 
-    /// Like [`Watches::open_in_parts`], but joins the parts, outside `memory`. So the size of a response is bounded only
-    /// if its watcher asks for fragments.
+    /// Like [`Watches::open_in_parts`], but joins the parts, outside `memory`. So the size of a response is bounded
+    /// only if its watcher asks for fragments.
     pub fn open(
         self: &Arc<Self>,
         tenant: TenantId,

@@ -10,8 +10,8 @@ use crate::Result;
 
 /// A response, or a piece of one that is too large to hold in memory.
 ///
-/// `events` is the last field of a response, and the later parts have no other. So the encodings of the parts, one after
-/// another, are the encoding of the whole response.
+/// `events` is the last field of a response, and the later parts have no other. So the encodings of the parts, one
+/// after another, are the encoding of the whole response.
 #[derive(Debug)]
 pub struct Part {
     pub response: WatchResponse,

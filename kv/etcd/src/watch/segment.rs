@@ -1,8 +1,7 @@
 //! The keys of consecutive rows of a tenant's log. `catch_up` reads a segment once, and any number of watchers then
 //! find their events in it by a binary search.
 
-use std::collections::VecDeque;
-use std::ops::{ControlFlow, Range, RangeInclusive};
+use std::ops::{ControlFlow, Range};
 
 use bytes::Bytes;
 
@@ -20,8 +19,12 @@ const VALUES_FACTOR: usize = 16;
 /// One search returns at most this many rows. It runs under the lock of the group.
 const MATCHES_MAX: usize = 256;
 
-/// Each is the first and the last of consecutive rows that are all events of a watcher.
-pub(super) type Runs = VecDeque<RangeInclusive<Position>>;
+/// A row that is an event of a watcher.
+pub(super) struct Match {
+    pub(super) position: Position,
+    /// Whether the row before it is one too, so that one scan reads both.
+    pub(super) follows_match: bool,
+}
 
 pub(super) struct Segment {
     /// It has every row of the log within these positions.
@@ -86,39 +89,34 @@ impl Segment {
         Ok(Segment { positions, bytes: SEGMENT_BYTES + bytes, keys, rows })
     }
 
-    /// Appends the first events of a watcher within `positions` to `runs`. Returns where the search goes on.
+    /// Returns the first events of a watcher within `positions`, and where the search goes on.
     pub(super) fn search(
         &self,
         wanted: &Wanted,
         positions: Range<Position>,
-        runs: &mut Runs,
-    ) -> Position {
+    ) -> (Vec<Match>, Position) {
         let end = positions.end.min(self.positions.end);
         let first_key = self.keys.partition_point(|key| *key < wanted.range.start);
         let key_count = self.keys[first_key..].partition_point(|key| wanted.range.contains(key));
         if key_count == 0 {
-            return end;
+            return (Vec::new(), end);
         }
 
         let keys = first_key as u32..(first_key + key_count) as u32;
         let row_at = |position| self.rows.partition_point(|row| row.position < position);
-        let mut matches = 0;
+        let mut matches = Vec::new();
         let mut follows_match = false;
         for row in &self.rows[row_at(positions.start)..row_at(end)] {
             if !keys.contains(&row.key) || !wanted.passes_filters(row.is_delete) {
                 follows_match = false;
                 continue;
             }
-            if matches == MATCHES_MAX {
-                return row.position;
+            if matches.len() == MATCHES_MAX {
+                return (matches, row.position);
             }
-            match runs.back_mut() {
-                Some(run) if follows_match => *run = *run.start()..=row.position,
-                _ => runs.push_back(row.position..=row.position),
-            }
-            matches += 1;
+            matches.push(Match { position: row.position, follows_match });
             follows_match = true;
         }
-        end
+        (matches, end)
     }
 }

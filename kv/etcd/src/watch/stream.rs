@@ -52,7 +52,8 @@ pub(super) struct Stream {
     /// The revision of its last `created` response. A group without watchers does not know the revision.
     created_revision: i64,
     watchers_bytes: usize,
-    /// The ids of watchers that the store has canceled. As in etcd, the client's own cancel request gets a response too.
+    /// The ids of watchers that the store has canceled. As in etcd, the client's own cancel request gets a response
+    /// too.
     ended: VecDeque<i64>,
     /// Comes before all other work.
     due: Option<Box<Work>>,
@@ -179,7 +180,8 @@ impl Stream {
         let oldest = group.first_unsynced(self.id, 0..=revision);
         planted!(ProgressOvertakesEvents if self.progress == Some(revision), let oldest = None);
         if oldest.is_some() {
-            // A watcher far in the past must not hold up the others, neither with its events nor while it awaits a scan.
+            // A watcher far in the past must not hold up the others, neither with its events nor while it awaits a
+            // scan.
             let cache_start = group.cache.start();
             let cached = cache_start
                 .and_then(|start| group.first_unsynced(self.id, start.revision..=revision));
@@ -295,6 +297,8 @@ impl Stream {
     /// Continues a batch from the log, for one turn on a blocking thread.
     async fn read(&mut self, id: i64, mut batch: Box<Batch>) -> Result<Work> {
         let (host, tenant) = (&self.watches.host, self.tenant);
+        let group = self.group.clone();
+        let generation = lock(&group).log_index.generation;
         let view = match host.replicas.view(tenant, Consistency::Serializable).await {
             Err(error) if error == Error::REFUSED => {
                 // A snapshot may take minutes, so the batch gives up its memory and starts over.
@@ -304,9 +308,16 @@ impl Stream {
             view => view?,
         };
         let reading = host.read_blocking(tenant, Lane::CatchUp, move || {
+            // Another watcher may have read the same events while this one has waited for a thread.
+            let shared = batch.fill_from_old_events(&lock(&group).log_index);
+            if let Some(step) = shared {
+                return Ok(Work::Continue(id, batch, step));
+            }
+
             let reader = Reader::new(view.view, tenant)?;
             reader.check_open(None)?;
             let step = batch.fill_from_log(&reader)?;
+            lock(&group).log_index.share(std::mem::take(&mut batch.newly_read), generation);
             Ok(Work::Continue(id, batch, step))
         });
         reading.await

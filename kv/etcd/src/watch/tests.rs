@@ -263,8 +263,9 @@ fn compaction_cancels_new_watchers_at_once_and_others_only_when_their_events_are
         fixture.client(&watches).create(all_from(30)).create(all_from(31)).read(),
         ["0@31 created", "0@0 canceled compacted=31", "1@31 created", "1@31 k29=vvvv"]
     );
-    assert_eq!(slow.read()[..3], ["0@13 12 events", "0@25 12 events", "0@26 k24=vvvv"]);
-    fixture.wait(5 * SECOND);
+    assert_eq!(slow.read()[..3], ["0@13 12 events", "0@14 k12=vvvv", "0@15 k13=vvvv"]);
+    // Long enough for the events to expire that `slow` has read.
+    fixture.wait(100 * SECOND);
     assert_eq!(slower.read(), ["0@0 canceled compacted=31"]);
     assert_eq!(slower.cancel(0).cancel(0).read(), ["0@31 canceled"]);
     assert_eq!(quiet.progress().read(), ["-1@31"]);

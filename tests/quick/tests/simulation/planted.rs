@@ -206,8 +206,8 @@ fn bugs_planted_in_watches_are_found() {
         (Client(FrontierIgnoresGap), WATCH.settings, 1),
         (Client(OldLocksNotPushed), WATCH.settings, 1),
         (Client(LockDroppedOnAnswer), WATCH.settings, 2),
-        (Client(LargeCommitPartlyReloaded), WATCH.settings, 1),
-        (Client(SkippedBacklogNotReloaded), WATCH.settings, 1),
+        (Client(LargeCommitPartlyReloaded), WATCH.settings, 2),
+        (Client(SkippedBacklogNotReloaded), WATCH.settings, 9),
         (Client(DroppedCommitsNotReread), WATCH.settings, 1),
     ]);
 }

@@ -91,5 +91,17 @@ fn watchers_share_scans_of_a_log_whose_index_does_not_fit_into_memory() {
 
     let mut client = fixture.client(&watches);
     fixture.run(receive_events(client.create(request(0)), 2));
-    assert!((1..=memory_bytes / 2).contains(&watches.cached_bytes.load(Relaxed)));
+    assert!((1..=memory_bytes * 2 / 3).contains(&watches.cached_bytes.load(Relaxed)));
+}
+
+#[test]
+fn watchers_of_the_same_keys_share_their_events() {
+    let changes = 2_000;
+    let (fixture, watches) = history(changes, 16 << 20);
+    let mut clients = Vec::from_iter((0..20).map(|_| fixture.client(&watches)));
+    for client in &mut clients {
+        client.create(Create { start_revision: 2, ..keys("k", "l") });
+    }
+    fixture.run(join_all(clients.iter_mut().map(|client| receive_events(client, changes))));
+    assert_scans_at_most(2, changes);
 }

@@ -1,0 +1,77 @@
+//! The events that watchers have last read from a tenant's log, as part of the index of `catch_up`. Watchers of the
+//! same keys tend to resume together. The first one reads and encodes an event, and the others find it here.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use bytes::Bytes;
+
+use crate::rows::Position;
+
+/// The memory of an event besides its bytes.
+const ENTRY_BYTES: usize = 160;
+/// A tenant may hold this fraction of what is free. Segments and new events matter more.
+const SHARE: usize = 4;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct EventId {
+    pub(super) position: Position,
+    pub(super) has_prev_kv: bool,
+}
+
+pub(super) struct OldEvents {
+    events: BTreeMap<EventId, Bytes>,
+    /// The keys of `events`, the oldest first.
+    eviction_order: VecDeque<EventId>,
+    bytes: usize,
+    /// Shared with the indexes and caches of all tenants.
+    store_bytes: Arc<AtomicUsize>,
+    store_bytes_max: usize,
+}
+
+impl OldEvents {
+    pub(super) fn new(store_bytes: Arc<AtomicUsize>, store_bytes_max: usize) -> OldEvents {
+        OldEvents {
+            events: BTreeMap::new(),
+            eviction_order: VecDeque::new(),
+            bytes: 0,
+            store_bytes,
+            store_bytes_max,
+        }
+    }
+
+    pub(super) fn get(&self, id: EventId) -> Option<Bytes> {
+        self.events.get(&id).cloned()
+    }
+
+    pub(super) fn insert(&mut self, id: EventId, event: Bytes) {
+        if self.events.contains_key(&id) {
+            return;
+        }
+        self.bytes += ENTRY_BYTES + event.len();
+        self.store_bytes.fetch_add(ENTRY_BYTES + event.len(), Ordering::Relaxed);
+        self.events.insert(id, event);
+        self.eviction_order.push_back(id);
+
+        while self.exceeds_share() && self.evict_oldest() {}
+    }
+
+    pub(super) fn clear(&mut self) {
+        while self.evict_oldest() {}
+        self.eviction_order.shrink_to_fit();
+    }
+
+    fn exceeds_share(&self) -> bool {
+        SHARE * self.bytes + self.store_bytes.load(Ordering::Relaxed) > self.store_bytes_max
+    }
+
+    /// Returns `false` if there is no event.
+    fn evict_oldest(&mut self) -> bool {
+        let Some(id) = self.eviction_order.pop_front() else { return false };
+        let event = self.events.remove(&id).expect("both have the same events");
+        self.bytes -= ENTRY_BYTES + event.len();
+        self.store_bytes.fetch_sub(ENTRY_BYTES + event.len(), Ordering::Relaxed);
+        true
+    }
+}
