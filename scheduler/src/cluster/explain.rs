@@ -105,12 +105,15 @@ impl Cluster {
         Some(format!("no leader: {silent} {is_missing}; nothing can be done before {back}"))
     }
 
-    /// Describes the unresponsive replicas, and when each will be replaced.
+    /// Describes the unresponsive replicas, and when each will be replaced. Also names those that lag on full disks.
     fn silences(&self, record: &RegionRecord, now: Moment) -> Vec<String> {
         let view = self.view(now);
         let mut sentences = Vec::new();
         for peer in &record.region.peers {
             let Some(store) = self.stores.get(peer.store()) else { continue };
+            if store.has_full_disk() && record.pending_since(peer).is_some() {
+                sentences.push(format!("{peer} lags because its disk is full"));
+            }
             let Some((absence, ends)) = self.absence(record, peer, store, now) else { continue };
             let Some(ends) = ends else {
                 sentences.push(format!("{absence}, but {peer} responds to its leader: it is kept"));
