@@ -38,7 +38,7 @@ enum Command {
         #[arg(long)]
         etcd: bool,
         #[command(flatten)]
-        arguments: LoadArguments,
+        arguments: Box<LoadArguments>,
     },
     /// Measure an event: a dead store, a split, a restart...
     #[command(arg_required_else_help = true)]

@@ -11,7 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use skerry_base::time::splitmix64;
+use skerry_proto::kvrpcpb::UnsafeDestroyRangeRequest;
 use skerry_proto::metapb::Peer;
+use skerry_proto::tikvpb::tikv_client::TikvClient;
 use skerry_tests::client::{Failure, Router};
 use skerry_tests::cluster::{Cluster, Instance};
 use skerry_tests::etcd::{Etcd, block_on, next};
@@ -216,6 +218,13 @@ fn one_full_disk_of_three_stops_no_write_and_its_store_catches_up() {
     assert_all_apis_write(&cluster, full);
     let growth = cluster.store(full).disk_bytes().saturating_sub(before);
     assert!(growth < 4 << 20, "the full store has grown by {growth} bytes");
+
+    // It would apply the writes that it has missed after the destruction.
+    let mut store = TikvClient::new(Etcd::at(cluster.store(full).addresses().store).channel());
+    let destroy =
+        UnsafeDestroyRangeRequest { context: None, start_key: "y".into(), end_key: "z".into() };
+    let error = block_on(store.unsafe_destroy_range(destroy)).unwrap().into_inner().error;
+    assert!(error.contains("behind its leader"), "{error}");
 
     std::fs::remove_file(filler).expect("it is there");
     wait::until("it has caught up", || ledger.read_through(&cluster, full));

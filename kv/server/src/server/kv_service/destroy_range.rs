@@ -28,8 +28,9 @@ use super::store::StoreCalls;
 use super::txn::into_text;
 use super::{KvService, Reply};
 
-/// How long a replica may take to catch up before a range is destroyed. One without a leader would take forever.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the replicas may take to catch up before a range is destroyed. One without a leader would take forever.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
+const CATCH_UP_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Replicas that catch up concurrently.
 const CATCH_UP_TOGETHER: usize = 64;
 
@@ -60,7 +61,7 @@ impl StoreCalls {
             checked.map_err(|error| txn::Error::Invalid(error.to_string()))?;
             let raw_ranges = command.raw_ranges(self.txn.keys().version)?;
             call.until_deletions_allowed(raw_store).await.map_err(incomplete)?;
-            self.catch_up(&command).await;
+            let has_caught_up = self.catch_up(&command).await;
             self.destroy_raw_pairs(&command, raw_ranges, raw_store).await?;
 
             let mut regions = self.storage.regions();
@@ -69,7 +70,15 @@ impl StoreCalls {
             let deletions = Vec::from_iter(regions.into_iter().map(delete));
             let deleted =
                 stream::iter(deletions).buffer_unordered(DELETIONS_TOGETHER).try_collect::<()>();
-            deleted.await.map_err(incomplete)
+            deleted.await.map_err(incomplete)?;
+
+            // Only now, because a store that lags for its full disk needs the space. It may still apply older writes
+            // to the range, so the caller must not take those keys for destroyed.
+            if !has_caught_up {
+                let reason = format!("a replica on {} is behind its leader", self.store_id);
+                return Err(incomplete(txn::Error::Invalid(reason)));
+            }
+            Ok(())
         };
         finish(
             call.read(destroy).await.map_err(into_text),
@@ -78,18 +87,29 @@ impl StoreCalls {
         )
     }
 
-    /// Waits until the range's local replicas have applied all writes acknowledged before this call.
-    async fn catch_up(&self, command: &UnsafeDestroyRange) {
+    /// Waits until the range's local replicas have applied all writes acknowledged before this call. Returns
+    /// `false` if one has not.
+    async fn catch_up(&self, command: &UnsafeDestroyRange) -> bool {
+        // An election or a split fails an attempt only briefly.
+        let attempts = async {
+            while !self.try_to_catch_up(command).await {
+                tokio::time::sleep(CATCH_UP_RETRY_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(CATCH_UP_TIMEOUT, attempts).await.is_ok()
+    }
+
+    async fn try_to_catch_up(&self, command: &UnsafeDestroyRange) -> bool {
         let version = self.txn.keys().version;
         let regions = self.storage.regions().into_iter().filter(|region| command.overlaps(region));
         let views = regions.map(|region| {
             let context = RequestContext::inside(&region, self.store_id, version);
-            let view =
-                self.storage.async_snapshot(&RequestContext { replica_read: true, ..context });
-            tokio::time::timeout(CATCH_UP_TIMEOUT, view)
+            self.storage.async_snapshot(&RequestContext { replica_read: true, ..context })
         });
-        // Skip replicas that fail or time out: the command is called unsafe for a reason.
-        stream::iter(views).buffer_unordered(CATCH_UP_TOGETHER).for_each(|_| async {}).await;
+        stream::iter(views)
+            .buffer_unordered(CATCH_UP_TOGETHER)
+            .all(|view| std::future::ready(view.is_ok()))
+            .await
     }
 
     /// Step 2. Returns once it is durable.
