@@ -40,6 +40,7 @@ use slog::Logger;
 use tokio::net::TcpListener;
 use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
+use tokio::task::JoinError;
 
 use super::scheduler::{LocalTimestamps, Opened, Port, in_process_port};
 use super::settings::Settings;
@@ -203,12 +204,17 @@ async fn serve(
     let leader_state = Arc::downgrade(&handle.leader_state);
     let has_ports = matches!(port, Port::Tcp(_));
     let (stop, stop_scheduler) = oneshot::channel::<()>();
-    let scheduler = tokio::spawn(async {
+    let mut scheduler = tokio::spawn(async {
         // An error means that the sender was dropped, which is also a shutdown.
         opened.serve(port, async { stop_scheduler.await.unwrap_or_default() }).await
     });
     let mut nodes = Vec::new();
-    let served = match start_stores(handle, members, &mut nodes).await {
+    let starting = tokio::select! {
+        starting = start_stores(handle, members, &mut nodes) => starting,
+        // The stores would wait for it for ever.
+        ended = &mut scheduler => return scheduler_result(ended).and(together::stop(nodes).await),
+    };
+    let served = match starting {
         Ok(running) => {
             // Only a cluster with ports can be given a schedule.
             for node in nodes.iter().filter(|_| has_ports) {
@@ -233,10 +239,13 @@ async fn serve(
     };
     let stopping = together::stop(nodes).await;
     let _ = stop.send(());
-    let ended = scheduler
-        .await
-        .map_err(|error| ServerError::Startup(format!("the scheduler failed: {error}")));
-    served.and(stopping).and(ended?)
+    served.and(stopping).and(scheduler_result(scheduler.await))
+}
+
+fn scheduler_result(
+    ended: std::result::Result<skerry_server::Result<()>, JoinError>,
+) -> skerry_server::Result<()> {
+    ended.map_err(|error| ServerError::Startup(format!("the scheduler failed: {error}")))?
 }
 
 /// Binds the ports of all servers, unless there is only one.

@@ -434,3 +434,18 @@ fn a_new_database_listens_beyond_loopback_only_if_it_is_declared_insecure() {
     open(&home).close().unwrap();
     check(&settings).expect("an existing database only gets a warning");
 }
+
+#[test]
+fn opening_fails_if_the_scheduler_cannot_serve() {
+    let home = home();
+    // A scheduler cannot advertise this host.
+    let address = "0".to_string();
+    let settings = Settings {
+        servers: 3,
+        address,
+        port: 0,
+        insecure: true,
+        ..Settings::at(home.path().join("db"))
+    };
+    assert!(matches!(Db::with(&settings), Err(Error::Open(_))));
+}
