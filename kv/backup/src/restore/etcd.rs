@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use skerry_proto::etcdpb::Load;
+use skerry_proto::metapb::DiskUsage;
+use skerry_proto::pdpb::StoreStats;
 use skerry_raftstore::engine::format;
 use skerry_scheduler::api::etcd::EtcdTenantShape;
 use skerry_scheduler::cluster::etcd_tenants::NewEtcdTenant;
@@ -175,6 +177,7 @@ impl EtcdRestore {
         for found in living_tenants(cluster).await? {
             let name = &found.name;
             if self.has(name) && self.may_replace {
+                self.check_replacement(name, cluster.id(), &stores)?;
                 self.replaced = Some(found);
                 continue;
             }
@@ -199,6 +202,24 @@ impl EtcdRestore {
             }
         }
         Ok(left_out)
+    }
+
+    /// Refuses to delete a tenant for a backup that may not be meant, or that could not be written.
+    fn check_replacement(&self, name: &str, cluster_id: u64, stores: &[StoreStats]) -> Result<()> {
+        if self.cluster_id != cluster_id {
+            return Err(Error::Refused(format!(
+                "this backup is of another cluster, so it does not replace the etcd tenant {name}; restore it under \
+                 another name, or delete that tenant first"
+            )));
+        }
+
+        if stores.iter().any(|store| store.disk_usage() >= DiskUsage::Full) {
+            return Err(Error::Refused(format!(
+                "the etcd tenant {name} is not replaced while a store has a full disk, because its backup might not \
+                 fit; free some space first"
+            )));
+        }
+        Ok(())
     }
 
     /// Leaves out the tenants with a corrupted file, and returns the reasons.
@@ -278,7 +299,12 @@ impl EtcdRestore {
 
     /// Returns the request that creates a tenant of the backup, and decides which certificates will open it.
     fn new_tenant(&self, cluster: &dyn Admin, tenant: &EtcdTenant) -> Result<NewEtcdTenant> {
-        let mut settings = settings_of(&tenant.settings)?;
+        // A rollback undoes writes, and not what the operator has configured since.
+        let mut settings = match &self.replaced {
+            Some(replaced) => replaced.settings,
+            None => settings_of(&tenant.settings)?,
+        };
+
         if self.has_old_stores {
             settings.certificate_id = None;
         } else if let Some(replaced) = &self.replaced {
@@ -362,5 +388,21 @@ async fn load_change(
             load_parts(cluster, repository, tenant_id, &parts_of(&json)?, &Meter::silent()).await
         }
         TenantChange::Revisions(_) | TenantChange::Deleted(()) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_is_replaced_only_from_its_own_cluster_and_with_disk_space() {
+        let restore = EtcdRestore { cluster_id: 7, ..EtcdRestore::default() };
+        let store =
+            |usage: DiskUsage| StoreStats { disk_usage: usage.into(), ..StoreStats::default() };
+
+        assert!(restore.check_replacement("shop", 7, &[store(DiskUsage::Short)]).is_ok());
+        assert!(restore.check_replacement("shop", 8, &[store(DiskUsage::Enough)]).is_err());
+        assert!(restore.check_replacement("shop", 7, &[store(DiskUsage::Full)]).is_err());
     }
 }

@@ -374,8 +374,12 @@ impl<'a> Plan<'a> {
     /// Fails unless what is corrupted may be left out.
     fn skipped(&self, corrupted: Vec<String>) -> Result<Vec<String>> {
         if !corrupted.is_empty() && !self.request.skip_corrupted {
+            let advice = match self.request.tenant {
+                Some(_) => "--backup chooses another backup",
+                None => "--skip-corrupted restores the rest",
+            };
             return Err(Error::Refused(format!(
-                "cannot restore {}. Nothing was written; --skip-corrupted restores the rest",
+                "cannot restore {}. Nothing was written; {advice}",
                 some_of(corrupted)
             )));
         }
