@@ -11,6 +11,8 @@
 //!    ([`crate::shared::disk_space`]), but deletes and membership changes must still commit.
 //! 5. It also resumes if the region has become smaller than its own copy. Otherwise a disk that is full of data that
 //!    clients have since deleted would stay full for ever.
+//! 6. No leader knows what the others send, so the follower drops appends that exceed its store's budget. It tells the
+//!    leader, which pauses it for a while before it tries again.
 //!
 //! Raft has no switch for step 2. Only its progress state `Snapshot` sends nothing and is not ended by a heartbeat
 //! response, so a paused follower is in that state, waiting for a snapshot whose index it can never reach.
@@ -20,10 +22,13 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use raft::eraftpb::Message;
 use raft::{Progress, ProgressState};
 use skerry_proto::metapb::{self, DiskUsage};
 use skerry_proto::raft_serverpb::{ExtraMessage, ExtraMessageType};
+use skerry_proto::types::PeerId;
 
 use super::Peer;
 use crate::message::effects::Effects;
@@ -40,6 +45,15 @@ const EXHAUSTED_BACKLOG_BYTES_MAX: u64 = 512 << 10;
 /// Step 5 needs a saving of one part in this many, because sizes are estimates.
 const SAVING_PART: u64 = 8;
 
+/// A follower that lacks no more bytes than this still counts as caught up.
+const CAUGHT_UP_BYTES_MAX: u64 = 64 << 10;
+
+/// The catch-up limit that reports a dropped append. No real limit is this large.
+const APPEND_DROPPED: u64 = u64::MAX;
+
+/// For how many election timeouts a follower is paused after it has dropped an append.
+const BACKOFF_TIMEOUTS: u64 = 2;
+
 /// A replica's state for followers on full disks.
 #[derive(Debug, Default)]
 pub(super) struct FullDisks {
@@ -49,6 +63,8 @@ pub(super) struct FullDisks {
     has_paused: bool,
     /// Leader: by peer id, the index up to which a follower may catch up because that frees space (step 5).
     shrinking: BTreeMap<u64, u64>,
+    /// Leader: by peer id, until when a follower that has dropped an append stays paused (step 6).
+    backoff_until: BTreeMap<u64, Duration>,
     /// Follower: the applied index at which it last had its copy measured.
     measured_index: u64,
 }
@@ -127,7 +143,7 @@ impl Peer {
         self.update_paused_followers();
     }
 
-    /// Pauses and resumes followers (steps 2 to 5).
+    /// Pauses and resumes followers (steps 2 to 6).
     pub(super) fn update_paused_followers(&mut self) {
         let is_relevant = self.full_disks.has_paused || self.environment.space.is_any_other_full();
         if !is_relevant || !self.is_leader() {
@@ -196,6 +212,7 @@ impl Peer {
 
         match self.fullness(follower) {
             DiskUsage::Enough | DiskUsage::Short => true,
+            _ if self.is_backing_off(follower.id) => false,
             DiskUsage::Full => {
                 let shrinks_until = self.full_disks.shrinking.get(&follower.id);
                 let would_shrink = shrinks_until.is_some_and(|index| progress.matched < *index);
@@ -217,6 +234,59 @@ impl Peer {
         if self.full_disks.has_paused && self.region().peers.iter().any(is_unreported) {
             self.report(effects);
         }
+    }
+
+    // ---- The budget for appends (step 6) ------------------------------------------------------------
+
+    /// Charges the entries that an append would add to a full disk. Returns `false` if it must be dropped.
+    pub(super) fn charge_append(&self, message: &Message) -> bool {
+        let space = &self.environment.space;
+        if space.own() < DiskUsage::Full {
+            return true;
+        }
+
+        // Raft stores nothing of these, and the leader needs the response to find the end of this log.
+        let raft = &self.raft_group.raft;
+        let log = &raft.raft_log;
+        let is_stale = message.term < raft.term || message.index < log.committed;
+        if is_stale || !log.match_term(message.index, message.log_term) {
+            return true;
+        }
+
+        let new_entries =
+            message.entries.iter().filter(|entry| !log.match_term(entry.index, entry.term));
+        let bytes: u64 = new_entries.map(|entry| entry.data.len() as u64).sum();
+        let reaches_commit =
+            message.entries.last().is_some_and(|entry| entry.index >= message.commit);
+        let is_caught_up =
+            message.index >= message.commit || (reaches_commit && bytes <= CAUGHT_UP_BYTES_MAX);
+
+        // A new leader serves no read until its empty entry is committed.
+        bytes == 0 || space.charge_append(bytes, is_caught_up)
+    }
+
+    /// Asks the leader to back off. Otherwise it would repeat the append after every heartbeat.
+    pub(super) fn report_dropped_append(&mut self, leader_id: u64, effects: &mut Effects) {
+        let Some(leader) = self.find_peer(PeerId::new(leader_id)) else { return };
+        let response = ExtraMessage {
+            r#type: ExtraMessageType::MsgCatchUpLimitResponse.into(),
+            region_bytes_max: APPEND_DROPPED,
+            ..ExtraMessage::default()
+        };
+        self.send_beside_raft(leader, response, effects);
+    }
+
+    fn back_off(&mut self, peer_id: u64) {
+        let now = self.environment.clock.monotonic();
+        let pause = Duration::from_millis(BACKOFF_TIMEOUTS * self.environment.config.election_ms());
+        self.full_disks.backoff_until.retain(|_, until| now < *until);
+        self.full_disks.backoff_until.insert(peer_id, now + pause);
+        self.update_paused_followers();
+    }
+
+    fn is_backing_off(&self, peer_id: u64) -> bool {
+        let until = self.full_disks.backoff_until.get(&peer_id);
+        until.is_some_and(|until| self.environment.clock.monotonic() < *until)
     }
 
     // ---- Catching up to free space (step 5) ---------------------------------------------------------
@@ -265,6 +335,9 @@ impl Peer {
     pub(super) fn note_catch_up_limit(&mut self, peer_id: u64, version: u64, bytes_max: u64) {
         let progress = self.raft_group.raft.prs().get(peer_id).filter(|_| self.is_leader());
         let Some(next_index) = progress.map(|progress| progress.next_idx) else { return };
+        if bytes_max == APPEND_DROPPED {
+            return self.back_off(peer_id);
+        }
         if !self.size.is_bound || self.size.region_size.bytes >= bytes_max {
             self.full_disks.shrinking.remove(&peer_id);
             return;

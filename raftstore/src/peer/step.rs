@@ -273,6 +273,10 @@ impl Peer {
             // A follower read may have to wait for commits in flight before raft picks its index.
             return self.step_read_index(message);
         }
+        if kind == MessageType::MsgAppend && !self.charge_append(&message) {
+            // A rejection would make raft send the entries again at once.
+            return self.report_dropped_append(message.from, effects);
+        }
         let stepped = self.raft_group.step(message);
         if let Err(error) = stepped {
             debug!(self.environment.logger, "raft refuses a message"; "kind" => ?kind, "error" => %error);

@@ -11,6 +11,7 @@
 //!    while all regions sleep.
 //! 3. The leader rejects a write before proposing it if it could not commit without a store that lacks space. Learners
 //!    and silent stores do not count, and a joint configuration needs both of its majorities.
+//! 4. Whatever leaders send, a full store appends entries only within a budget ([`DiskSpace::charge_append`]).
 //!
 //! **Invariant.** A rejected write has certainly not happened. Checked by
 //! `a_leader_with_a_full_disk_refuses_new_data_without_proposing_it`.
@@ -37,6 +38,53 @@ const SILENT_AFTER_TIMEOUTS: u64 = 2;
 /// The last report of a silent store is kept this much longer. The store may have left the cluster.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
 
+/// An entry is written to the raft log, to the data engine's write-ahead log, and to a table.
+const COPIES_OF_ENTRY: u64 = 3;
+/// An append stays charged for one to two such periods. A disk check sees its cost only once it has been applied.
+const CHARGE_PERIOD: Duration = Duration::from_secs(5);
+
+/// How many bytes of a full disk the entries from leaders may take, as of the last disk check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AppendLimits {
+    /// For any replica.
+    pub general: u64,
+    /// In addition, for replicas that have caught up, so that the backlog of others does not stop their deletes.
+    pub caught_up: u64,
+}
+
+/// Disk space promised to recent appends, which the last disk check may not have seen.
+#[derive(Default)]
+struct Charges {
+    period: u64,
+    current: u64,
+    previous: u64,
+}
+
+impl Charges {
+    /// Adds `bytes`, unless that would exceed `limit`.
+    fn try_add(&mut self, bytes: u64, limit: u64, now: Duration) -> bool {
+        let period = now.as_secs() / CHARGE_PERIOD.as_secs();
+        if period > self.period {
+            let previous = if period == self.period + 1 { self.current } else { 0 };
+            *self = Charges { period, current: 0, previous };
+        }
+
+        let fits = self.previous + self.current + bytes <= limit;
+        if fits {
+            self.current += bytes;
+        }
+        fits
+    }
+}
+
+/// The [`AppendLimits`], if any, and what is charged to each.
+#[derive(Default)]
+struct AppendBudget {
+    limits: Option<AppendLimits>,
+    general: Charges,
+    caught_up: Charges,
+}
+
 /// Why a write is not admitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NoSpace {
@@ -58,6 +106,7 @@ pub struct DiskSpace {
     /// A [`DiskUsage`].
     own: AtomicI32,
     snapshot_bytes_max: AtomicU64,
+    append_budget: Mutex<AppendBudget>,
     /// Whether any of `reports` is full or exhausted. Lets almost all writes skip the mutex.
     is_any_other_full: AtomicBool,
     reports: Mutex<BTreeMap<StoreId, Report>>,
@@ -82,6 +131,7 @@ impl DiskSpace {
             store_id,
             own: AtomicI32::new(DiskUsage::Enough.into()),
             snapshot_bytes_max: AtomicU64::new(u64::MAX),
+            append_budget: Mutex::default(),
             is_any_other_full: AtomicBool::new(false),
             reports: Mutex::default(),
             silent_after: Duration::from_millis(SILENT_AFTER_TIMEOUTS * config.election_ms()),
@@ -107,6 +157,22 @@ impl DiskSpace {
 
     pub fn set_snapshot_bytes_max(&self, bytes: u64) {
         self.snapshot_bytes_max.store(bytes, Ordering::Relaxed);
+    }
+
+    /// Records the result of a disk check. Recent appends stay charged.
+    pub fn set_append_limits(&self, limits: Option<AppendLimits>) {
+        self.append_budget.lock().unwrap_or_else(PoisonError::into_inner).limits = limits;
+    }
+
+    /// Charges entries that a full store has received. Returns `false`, and charges nothing, if they do not fit.
+    pub fn charge_append(&self, entry_bytes: u64, is_caught_up: bool) -> bool {
+        let mut budget = self.append_budget.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(limits) = budget.limits else { return true };
+        let bytes = entry_bytes * COPIES_OF_ENTRY;
+        let now = self.clock.monotonic();
+
+        budget.general.try_add(bytes, limits.general, now)
+            || (is_caught_up && budget.caught_up.try_add(bytes, limits.caught_up, now))
     }
 
     /// Records the state that another store reported.
@@ -278,6 +344,27 @@ mod tests {
         clock.advance_ms(62_000);
         space.on_report(StoreId::new(3), Enough);
         assert!(!space.is_any_other_full(), "store 2 may have left");
+    }
+
+    #[test]
+    fn appends_stay_charged_across_disk_checks_and_a_backlog_leaves_space_for_deletes() {
+        let clock = ManualClock::default();
+        let space = space_with(&[Full], &clock);
+        assert!(space.charge_append(1 << 40, false), "no limits are set");
+
+        let limits = Some(AppendLimits { general: 300, caught_up: 30 });
+        space.set_append_limits(limits);
+        assert!(!space.charge_append(101, false));
+        assert!(space.charge_append(100, false));
+
+        clock.advance_ms(5_000);
+        space.set_append_limits(limits);
+        assert!(!space.charge_append(1, false));
+        assert!(space.charge_append(10, true));
+        assert!(!space.charge_append(1, true));
+
+        clock.advance_ms(5_000);
+        assert!(space.charge_append(100, false));
     }
 
     #[test]

@@ -28,6 +28,7 @@ use skerry_proto::metapb::DiskUsage;
 use skerry_raftstore::engine::disk::{Disk, Reserve};
 use skerry_raftstore::engine::log::LogEngine;
 use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_raftstore::shared::disk_space::AppendLimits;
 use skerry_storage::storage::DiskSpace;
 use slog::{Logger, error, info, warn};
 use tokio::sync::watch;
@@ -98,6 +99,16 @@ impl Limits {
     /// would also stop the deletes that free space.
     fn snapshot_bytes_max(self, free: u64) -> u64 {
         if self.free_min == 0 { u64::MAX } else { free.saturating_sub(2 * self.exhausted()) }
+    }
+
+    /// Returns how much of the `free` bytes of a full disk entries may take, given the bytes `held` in the reserve.
+    /// A backlog stops where snapshots do, and gets nothing of a released reserve.
+    fn append_limits(self, free: u64, held: u64) -> AppendLimits {
+        let spare = free.saturating_sub(self.reserve.saturating_sub(held));
+        AppendLimits {
+            general: self.snapshot_bytes_max(spare),
+            caught_up: free.saturating_sub(self.exhausted() / 2).min(self.exhausted()),
+        }
     }
 
     /// Returns the new state, given the `free` bytes, the bytes `held` in the reserve and the previous state.
@@ -214,6 +225,7 @@ pub(super) struct DiskMonitor {
     reserve: Reserve,
     state: DiskUsage,
     snapshot_bytes_max: u64,
+    append_limits: Option<AppendLimits>,
     logger: Logger,
 }
 
@@ -227,6 +239,7 @@ impl DiskMonitor {
             reserve,
             state: DiskUsage::Enough,
             snapshot_bytes_max: u64::MAX,
+            append_limits: None,
             logger,
         }
     }
@@ -258,6 +271,7 @@ impl DiskMonitor {
         loop {
             self.limits = Limits::of_store(&config.borrow().storage);
             let pause = self.check().await;
+            space.set_append_limits(self.append_limits);
             space.set_own(self.state);
             space.set_snapshot_bytes_max(self.snapshot_bytes_max);
             if let Some(ended) = step.take_if(|step| step.is_finished()) {
@@ -294,6 +308,7 @@ impl DiskMonitor {
         let (limits, held) = (self.limits.on(capacity), self.reserve.held());
         self.enter(limits.classify(free, held, self.state), free);
         self.snapshot_bytes_max = limits.snapshot_bytes_max(free);
+        self.append_limits = Some(limits.append_limits(free, held));
         let wanted = if free < held / 2 { 0 } else { limits.reserve };
         // Creating the reserve must not make the disk look nearly full to the scheduler.
         let has_space = free >= 2 * limits.free_min.max(limits.reserve) + limits.reserve;
@@ -366,6 +381,14 @@ mod tests {
         let limits = Limits::of_store(&StorageConfig::default());
         assert_eq!(limits.on(1_000 * GIB), Limits { free_min: 5 * GIB, reserve: GIB });
         assert_eq!(limits.on(GIB), Limits { free_min: GIB / 5, reserve: GIB / 10 });
+    }
+
+    #[test]
+    fn a_backlog_gets_neither_the_last_space_nor_a_released_reserve() {
+        let limits = Limits { free_min: 800, reserve: 160 };
+        assert_eq!(limits.append_limits(700, 160), AppendLimits { general: 600, caught_up: 50 });
+        assert_eq!(limits.append_limits(239, 0), AppendLimits { general: 0, caught_up: 50 });
+        assert_eq!(limits.append_limits(25, 0), AppendLimits { general: 0, caught_up: 0 });
     }
 
     #[test]

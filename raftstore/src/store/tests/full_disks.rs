@@ -3,6 +3,7 @@
 use skerry_proto::metapb::DiskUsage::{self, Enough, Exhausted, Full};
 
 use super::*;
+use crate::shared::disk_space::AppendLimits;
 
 impl Cluster {
     /// A cluster in which store 1 leads, and regions are measured soon after deletes.
@@ -110,6 +111,28 @@ fn a_full_follower_catches_up_to_commit_deletes_when_another_store_dies() {
         assert_eq!(cluster.stores_with("k0"), [dead]);
         assert_eq!(cluster.stores_with("k1"), [1, 2, 3]);
     }
+}
+
+#[test]
+fn a_full_follower_drops_a_backlog_beyond_its_budget_and_takes_the_deletes_of_other_regions() {
+    let mut cluster = Cluster::led_by_first(3, 3);
+    done(cluster.put(1, "a", "v"));
+    cluster.split(1, "b", 2);
+    cluster.run(30);
+    let space = cluster.machine(3).store.handle().disk_space().clone();
+    space.set_append_limits(Some(AppendLimits { general: 0, caught_up: 1 << 20 }));
+    cluster.set_disk(3, Full);
+    done(cluster.put(1, "large", &"v".repeat(100_000)));
+    assert_eq!(cluster.stores_with("large"), [1, 2]);
+
+    cluster.machine(2).is_cut_off = true;
+    cluster.run(150);
+    cluster.delete_key(2, "a");
+    assert_eq!(cluster.stores_with("a"), [2]);
+    assert_eq!(cluster.stores_with("large"), [1, 2]);
+
+    space.set_append_limits(Some(AppendLimits { general: 1 << 20, caught_up: 0 }));
+    assert_eq!(cluster.stores_with("large"), [1, 2, 3]);
 }
 
 #[test]
