@@ -48,7 +48,7 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry ctl backup restore s3:// ...", Understood(ELSEWHERE)),
     ("skerry ctl backup every 1h s3:// ...", Understood(ELSEWHERE)),
     ("skerry ctl backup promote", Understood(ELSEWHERE)),
-    ("skerry ctl backup promote --detach", Understood(ELSEWHERE)),
+    ("skerry ctl backup promote -- ...", Understood(ELSEWHERE)),
     ("skerry ctl backup allow-writes", Understood(ELSEWHERE)),
     ("skerry ctl backup confirm-move", Understood(ELSEWHERE)),
     ("skerry ctl import tikv://10.0.0.1:2379 --txn", Understood(ELSEWHERE)),
@@ -70,6 +70,10 @@ pub(super) const LISTED: &[(&str, Care)] = &[
         After("TIMESTAMP=$(skerry ctl tso | head -n 1)"),
     ),
     ("skerry config check FILE", After("FILE=skerry.toml; skerry config default > $FILE")),
+    (
+        "skerry ctl operator add split-region REGION --key KEY",
+        Understood("tests/tests/processes/boundaries.rs runs it"),
+    ),
     ("skerry config explain KEY", After("KEY=raftstore.split-size")),
     ("skerry ctl config set NAME VALUE", After("NAME=max-replicas; VALUE=3")),
     ("skerry ctl config set LIVE VALUE", After("LIVE=max-replicas; VALUE=3")),
@@ -98,7 +102,9 @@ pub(super) fn care(command: &str) -> Option<(&'static str, Care)> {
 }
 
 /// Placeholder values that suit any cluster; [`super::Stage::values`] has the others.
-pub(super) const VALUES: [(&str, &str); 7] = [
+pub(super) const VALUES: [(&str, &str); 9] = [
+    ("KEY", "apple"),
+    ("ADDRESSES", "10.0.0.1:20180"),
     ("NAME", "backup"),
     ("SECONDS", "60"),
     ("LEADERS", "2"),
