@@ -172,6 +172,10 @@ pub(crate) fn task(
     if spread_of(target) > spread_of(source) {
         return Err(format!("the replicas of {} are closer together", target.id()));
     }
+    // The source takes the target's placement, so it would lose a voter while the target waits for its repair.
+    if target.voters().count() < source.voters().count() {
+        return Err(format!("{} has fewer voters", target.id()));
+    }
     // Each replica merges locally, so the source needs one on every store of the target.
     for peer in
         target.region.peers.iter().filter(|it| source.region.peer_on_store(it.store()).is_none())
