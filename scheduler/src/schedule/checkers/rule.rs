@@ -97,7 +97,9 @@ impl<'a> Case<'a> {
         let goal = Goal::unchanged(self.record).with(new.store.id(), new.votes);
         let after = self.fit.with(new);
         // With the redundant voter in the same goal the two are swapped, and the number of voters stays constant.
-        let Some(old) = self.spare(&after, |peer| new.votes && !peer.is_learner()) else {
+        let is_redundant =
+            |peer: &Peer| new.votes && !peer.is_learner() && !self.is_needed_copy(peer);
+        let Some(old) = self.spare(&after, is_redundant) else {
             return Verdict::Do(self.plan("add-by-rule", goal));
         };
         let name = match self.view.must_leave(self.record, old) {
@@ -109,11 +111,19 @@ impl<'a> Case<'a> {
         Verdict::Do(self.plan(name, goal.without(old.store())))
     }
 
+    /// Whether `peer` is a working voter of a region with too few. It is replaced after the others are added.
+    fn is_needed_copy(&self, peer: &Peer) -> bool {
+        let rules = self.view.rules.at(&self.record.region.start_key);
+        let wanted: usize = rules.filter(|rule| rule.votes()).map(|rule| rule.count as usize).sum();
+        self.record.voters().count() < wanted && self.view.is_working(self.record, peer)
+    }
+
     /// The best voter or learner for a free slot of `fit`, or why no store will do.
     fn recruit(&self, fit: &Fit<'a>, votes: bool) -> Result<Replica<'a>, Vec<Refusal>> {
         let Case { view, record, leader, .. } = *self;
         // The rules decide the location. Where they do not care, the voters of all rules are kept apart.
-        let replaced = self.spare(fit, |peer| votes && !peer.is_learner());
+        let replaced =
+            self.spare(fit, |peer| votes && !peer.is_learner() && !self.is_needed_copy(peer));
         let location = |after: Fit<'_>, store: StoreId| {
             let voters =
                 crowding_after(view, record, replaced.map(Peer::store), votes.then_some(store));

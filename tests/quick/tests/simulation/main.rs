@@ -132,7 +132,9 @@ const ZONES: Kind = Kind {
         ..Settings::of_seed(seed)
     },
     usual: 15,
-    kept: &[],
+    // 7,900,032: a rule replaced a voter of a region that had too few.
+    // 7,900,230: a region was merged into one that lacked a voter.
+    kept: &[7_900_032, 7_900_230],
     is_thin: |summary| has_less_than(300, summary),
     events: &[
         "fault: zone loss",
