@@ -211,8 +211,9 @@ async fn serve(
     let mut nodes = Vec::new();
     let starting = tokio::select! {
         starting = start_stores(handle, members, &mut nodes) => starting,
-        // The stores would wait for it for ever.
-        ended = &mut scheduler => return scheduler_result(ended).and(together::stop(nodes).await),
+        // The stores would wait for it for ever. Without ports, it ends because its store has failed, and that
+        // store has the reason.
+        ended = &mut scheduler, if has_ports => return scheduler_result(ended).and(together::stop(nodes).await),
     };
     let served = match starting {
         Ok(running) => {

@@ -394,8 +394,10 @@ fn a_missing_store_is_refused_until_it_is_put_back() {
     db.put("raw", "old").and_then(|()| db.close()).unwrap();
     let (store, aside) = (home.path().join("db/store-1"), home.path().join("aside"));
     std::fs::rename(&store, &aside).unwrap();
+    let refusal = Db::open(home.path().join("db")).err();
     assert!(
-        matches!(Db::open(home.path().join("db")), Err(Error::Open(text)) if text.contains("put the original back"))
+        matches!(&refusal, Some(Error::Open(text)) if text.contains("put the original back")),
+        "{refusal:?}"
     );
     std::fs::remove_dir_all(&store).and_then(|()| std::fs::rename(&aside, &store)).unwrap();
     assert_eq!(open(&home).get("raw"), Ok(value("old")));
