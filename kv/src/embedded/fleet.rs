@@ -42,7 +42,7 @@ use tokio::runtime::Builder;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinError;
 
-use super::scheduler::{LocalTimestamps, Opened, Port, in_process_port};
+use super::scheduler::{LocalTimestamps, Opened, Port, in_process_port, keep_saving_time};
 use super::settings::Settings;
 use super::{Error, Result, from_server_error};
 
@@ -75,6 +75,7 @@ pub(super) struct Plan {
     pub(super) stores: Vec<Config>,
     /// The source of timestamps.
     pub(super) clock: Arc<dyn Clock>,
+    trust_clock: bool,
     path: PathBuf,
     logger: Logger,
 }
@@ -161,6 +162,7 @@ impl Plan {
             None => Ok(Plan {
                 stores,
                 clock: Arc::new(ClusterClock::new(Arc::new(SystemClock))),
+                trust_clock: settings.trust_clock,
                 path: path.clone(),
                 logger,
             }),
@@ -200,6 +202,11 @@ async fn serve(
         plan.clock.clone(),
         plan.logger.clone(),
     )?;
+    if !plan.trust_clock {
+        opened.check_clock()?;
+    }
+    opened.scheduler.leader_state.save_trusted_time().await?;
+
     let handle = opened.scheduler.clone();
     let leader_state = Arc::downgrade(&handle.leader_state);
     let has_ports = matches!(port, Port::Tcp(_));
@@ -231,6 +238,7 @@ async fn serve(
             if started.send(running).is_ok() {
                 tokio::select! {
                     _ = stopped => {}
+                    never = keep_saving_time(&leader_state, &plan.logger) => match never {},
                     never = backups.run(|| leader_state.upgrade()), if has_ports => match never {},
                 }
             }

@@ -1,7 +1,8 @@
 //! The scheduler of an embedded database, which other schedulers cannot join.
 
+use std::convert::Infallible;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -11,14 +12,16 @@ use skerry_proto::types::Ts;
 use skerry_raftstore::engine::Engine;
 use skerry_raftstore::engine::directory::{DataDirectory, Identity};
 use skerry_raftstore::engine::rocks::RocksEngine;
+use skerry_scheduler::api::calendar;
 use skerry_scheduler::config::SchedulerConfig;
+use skerry_scheduler::leader_state::LeaderState;
 use skerry_scheduler::members::identity;
 use skerry_scheduler::server::Scheduler;
 use skerry_security::Connection;
 use skerry_server::node::{VIEWS_TIMEOUT, member};
 use skerry_server::{Error, Result};
 use skerry_storage::txn::Timestamps;
-use slog::Logger;
+use slog::{Logger, warn};
 use tokio::io::{DuplexStream, duplex};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -28,6 +31,8 @@ use tonic::transport::{Channel, Endpoint};
 
 /// The buffer of an in-process connection.
 const PIPE_BYTES: usize = 64 << 10;
+/// How often the saved time is brought up to date.
+const SAVE_TIME_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The source of a scheduler's connections.
 pub(super) enum Port {
@@ -91,6 +96,20 @@ impl Opened {
         Ok(Opened { scheduler, engine, _directory: directory })
     }
 
+    /// Refuses a clock that is behind the saved time. Unlike a cluster, the database has no other clock to go by.
+    pub(super) fn check_clock(&self) -> Result<()> {
+        let leader_state = &self.scheduler.leader_state;
+        let Some(saved_ms) = leader_state.saved_time_ahead_of_clock() else { return Ok(()) };
+
+        Err(Error::Startup(format!(
+            "the clock shows {}, but this database was already open at {}, so keys written with a TTL would expire \
+             early. Set the clock. If it is right, or if you use no TTL, open the database with `trustClock: true` \
+             (`Settings::trust_clock`)",
+            calendar(leader_state.now().wall_ms),
+            calendar(saved_ms)
+        )))
+    }
+
     /// Serves until `stop` is ready, then closes the engine.
     pub(super) async fn serve(
         self,
@@ -105,5 +124,20 @@ impl Opened {
             }
         }
         Ok(self.engine.close(VIEWS_TIMEOUT)?)
+    }
+}
+
+/// Keeps the saved time up to date for [`Opened::check_clock`], for as long as it is polled.
+pub(super) async fn keep_saving_time(
+    leader_state: &Weak<LeaderState>,
+    logger: &Logger,
+) -> Infallible {
+    loop {
+        tokio::time::sleep(SAVE_TIME_INTERVAL).await;
+        if let Some(leader_state) = leader_state.upgrade()
+            && let Err(error) = leader_state.save_trusted_time().await
+        {
+            warn!(logger, "the time could not be saved: {}", error);
+        }
     }
 }

@@ -9,6 +9,7 @@
 //! persistPath: ./data       # made if it is not there
 //! debug: false              # whether every change of state is logged on stderr
 //! gcLifeTimeMs: 600000      # for how long old versions can be read: the longest life of a transaction
+//! trustClock: false         # whether to open with a clock that is behind the saved time
 //! ```
 //!
 //! The whole file is rejected if it has invalid YAML, an unknown key or an invalid value.
@@ -59,6 +60,9 @@ pub struct Settings {
     pub debug: bool,
     /// How long old versions stay readable, which limits the length of a transaction. 0 means forever.
     pub gc_life_time_ms: u64,
+    /// Opens the database even if the clock is behind the time at which it was last open. If that clock is wrong, keys
+    /// written with a TTL expire early once it is corrected.
+    pub trust_clock: bool,
 }
 
 impl Default for Settings {
@@ -71,6 +75,7 @@ impl Default for Settings {
             path: PathBuf::from("./data"),
             debug: false,
             gc_life_time_ms: SchedulerConfig::default().gc_life_time_ms,
+            trust_clock: false,
         }
     }
 }
@@ -87,6 +92,7 @@ struct File {
     persist_path: Option<PathBuf>,
     debug: Option<bool>,
     gc_life_time_ms: Option<u64>,
+    trust_clock: Option<bool>,
 }
 
 impl Settings {
@@ -116,6 +122,7 @@ impl Settings {
             path: file.persist_path.unwrap_or(built_in.path),
             debug: file.debug.unwrap_or(built_in.debug),
             gc_life_time_ms: file.gc_life_time_ms.unwrap_or(built_in.gc_life_time_ms),
+            trust_clock: file.trust_clock.unwrap_or(built_in.trust_clock),
         };
         settings.check()?;
         Ok(match file.mode {
@@ -178,7 +185,7 @@ mod tests {
     #[test]
     fn the_mode_decides_whose_values_count() {
         let text = "mode: config\nserversNum: 3\naddress: 10.0.0.1\nport: 4000\npersistPath: /d\ndebug: true\n\
-            gcLifeTimeMs: 5000\n";
+            gcLifeTimeMs: 5000\ntrustClock: true\n";
         let expected = Settings {
             insecure: false,
             servers: 3,
@@ -187,6 +194,7 @@ mod tests {
             path: PathBuf::from("/d"),
             debug: true,
             gc_life_time_ms: 5_000,
+            trust_clock: true,
         };
         assert_eq!(Settings::parse(text), Ok(expected));
         let text = text.replace("mode: config", "mode: default");

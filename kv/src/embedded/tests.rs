@@ -13,6 +13,7 @@ use tempfile::TempDir;
 
 use super::*;
 
+mod clock;
 mod garbage;
 mod locking;
 mod scans;

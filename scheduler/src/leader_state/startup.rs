@@ -11,7 +11,7 @@ use skerry_raftstore::engine::format;
 use slog::{error, warn};
 
 use super::LeaderState;
-use crate::cluster::saved_time::Dispute;
+use crate::cluster::saved_time::{Dispute, is_behind};
 use crate::members::clock::MajorityClock;
 use crate::{Error, Result};
 
@@ -34,7 +34,18 @@ impl LeaderState {
         if !self.majority_clock.as_ref().is_some_and(|clock| clock.is_established()) {
             return Ok(());
         }
+        self.save_trusted_time().await
+    }
+
+    /// Saves the time of the clock, for which the caller vouches, if the saved time is out of date.
+    pub async fn save_trusted_time(self: &Arc<Self>) -> Result<()> {
         self.decide(|cluster, now| Ok(cluster.save_time(now))).await
+    }
+
+    /// Returns the saved time, in Unix milliseconds, if the clock is too far behind it for both to be right.
+    pub fn saved_time_ahead_of_clock(&self) -> Option<u64> {
+        let saved_ms = self.cluster().saved_time_ms();
+        is_behind(self.now().wall_ms, saved_ms).then_some(saved_ms)
     }
 
     /// Makes the time of most machines' clocks the cluster's time, and returns it. Returns `None` without a majority.
