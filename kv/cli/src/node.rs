@@ -81,6 +81,7 @@ pub(super) fn run(arguments: Arguments) -> Result<()> {
         let process = Process::Node { port: port_of(&config.scheduler.addr) };
         let data_dir =
             locate_data(arguments.data_dir.as_deref(), &config.storage, process, &logger);
+        data_dir.check_not_taken()?;
         data_dir.check_start(&config.scheduler.join, config.scheduler.advertised())?;
         let data = data_dir.path();
 

@@ -29,6 +29,8 @@ pub const STORE: &str = "store";
 const FIRST_STORE: &str = "store-1";
 const SECOND_SCHEDULER: &str = "scheduler-2";
 const NODE_PREFIX: &str = "node-";
+/// A name such as `node-1` was chosen by a person, and does not show that its parent is a shared `data-dir`.
+const NODE_PORT_MIN: u16 = 1024;
 
 /// From `/var/lib`, this reaches `skerry/node-2379/store`.
 const SEARCH_DEPTH: usize = 3;
@@ -122,11 +124,33 @@ impl DataDir {
     /// Makes the checks that need no other process, before any file is created. `join` lists the schedulers to join,
     /// which may include the one at `own_address`.
     pub fn check_start(&self, join: &[String], own_address: &str) -> Result<()> {
-        if let Some(store) = self.store_left_out(join) {
-            return Err(self.refusal(&store, "start an empty store"));
-        }
+        self.check_no_store_left_out(join)?;
         let founds_alone = join.iter().all(|address| address == own_address);
         if founds_alone { self.check_cluster(None) } else { Ok(()) }
+    }
+
+    /// Refuses a node whose shared `data-dir` directly holds the data of a running node. It must not fall back to its
+    /// subdirectory: the running process may be its own predecessor, which is still shutting down.
+    pub fn check_not_taken(&self) -> Result<()> {
+        let subdirectory = self.process.path(&self.root, Layout::Shared);
+        let is_in_root = self.layout == Layout::Shared && self.path != subdirectory;
+        if !is_in_root || !is_locked(&self.path.join(SCHEDULER)) {
+            return Ok(());
+        }
+
+        Err(Error::Startup(format!(
+            "{} is in use by another process, a node that keeps its data directly in it. To restart that node, stop \
+             it first. To add a second node, start this one with `--data-dir {}`",
+            self.root.display(),
+            subdirectory.display()
+        )))
+    }
+
+    fn check_no_store_left_out(&self, join: &[String]) -> Result<()> {
+        match self.store_left_out(join) {
+            Some(store) => Err(self.refusal(&store, "start an empty store")),
+            None => Ok(()),
+        }
     }
 
     /// Checks the cluster that a store would join. Waits for the scheduler only if the store is new and near old data.
@@ -136,6 +160,7 @@ impl DataDir {
         dialer: Dialer,
         logger: &Logger,
     ) -> Result<()> {
+        self.check_no_store_left_out(&[])?;
         if self.check_cluster(None).is_ok() {
             return Ok(());
         }
@@ -193,16 +218,17 @@ impl DataDir {
             return None;
         }
         let candidates = match self.process {
-            Process::Store | Process::Scheduler => Vec::new(),
+            Process::Scheduler => Vec::new(),
             Process::Cluster => vec![self.path.join(STORE)],
             // It replaces a lost store in a known cluster, unless the scheduler is that of a playground.
             Process::Node { .. } if self.has_cluster() => vec![self.path.join(FIRST_STORE)],
-            Process::Node { .. } => {
+            Process::Store | Process::Node { .. } => {
                 let is_unlisted = |port| join.iter().all(|address| port_of(address) != port);
                 let nodes = subdirectories(&self.root).into_iter();
                 nodes
                     .filter(|node| node_port(node).is_some_and(is_unlisted))
                     .map(|node| node.join(STORE))
+                    .chain([self.root.join(STORE), self.root.join(FIRST_STORE)])
                     .collect()
             }
         };
@@ -225,6 +251,13 @@ impl DataDir {
                 [STORE, FIRST_STORE].iter().any(|name| inspect(&ancestor.join(name)).is_some());
             if has_store {
                 found.extend(search(&ancestor.join(SCHEDULER), 0));
+            }
+
+            // The ancestor may also be the shared `data-dir` of nodes, on any ports.
+            for node in subdirectories(ancestor) {
+                if node_port(&node).is_some_and(|port| port >= NODE_PORT_MIN) {
+                    found.extend(search(&node, 1));
+                }
             }
         }
 

@@ -79,9 +79,9 @@ fn no_start_founds_a_cluster_beside_old_data() {
 
 #[test]
 fn no_command_founds_a_cluster_inside_a_stopped_node_or_playground() {
-    for old in [NODE, Process::Cluster] {
+    for (old, old_layout) in [(NODE, Direct), (NODE, Shared), (Process::Cluster, Direct)] {
         let root = tempfile::tempdir().unwrap();
-        run(root.path(), old, Direct);
+        run(root.path(), old, old_layout);
 
         for (new, layout) in all_starts() {
             let inside = locate(&root.path().join("x/y"), new, layout);
@@ -109,6 +109,7 @@ fn a_new_store_does_not_take_the_place_of_a_stopped_one() {
     let join = ["a:2380".to_string(), "b:2380".to_string()];
     for (old, new, layout) in [
         (NODE, MOVED_NODE, Shared),
+        (Process::Store, NODE, Shared),
         (NODE, Process::Cluster, Direct),
         (Process::Cluster, NODE, Direct),
     ] {
@@ -146,4 +147,34 @@ fn an_unfinished_first_start_hides_no_data_and_two_sets_of_data_stay_apart() {
     run(root.path(), Process::Scheduler, Shared);
     assert_eq!(locate(root.path(), Process::Scheduler, Direct).path(), root.path());
     assert_eq!(locate(root.path(), Process::Scheduler, Shared).path(), root.path().join(SCHEDULER));
+}
+
+#[tokio::test]
+async fn a_server_starts_no_empty_store_beside_that_of_a_stopped_node() {
+    let logger = Logger::root(slog::Discard, slog::o!());
+    for layout in [Direct, Shared] {
+        let root = tempfile::tempdir().unwrap();
+        let mut running = run(root.path(), NODE, layout);
+        let server = locate(root.path(), Process::Store, Shared);
+        server.check_store(&[], Dialer::default(), &logger).await.expect("an additional store");
+
+        // Only the store stops, as if `skerry scheduler` had taken over the other half of the node.
+        running.pop();
+        let error = server.check_store(&[], Dialer::default(), &logger).await.unwrap_err();
+        assert!(error.to_string().contains("start an empty store"), "{error}");
+    }
+}
+
+#[test]
+fn a_second_node_in_the_directory_of_a_running_one_is_told_the_way_out() {
+    let root = tempfile::tempdir().unwrap();
+    let _running = run(root.path(), NODE, Direct);
+    let advised = root.path().join("node-2380");
+
+    let error = locate(root.path(), MOVED_NODE, Shared).check_not_taken().unwrap_err();
+    assert!(error.to_string().contains(&format!("--data-dir {}", advised.display())), "{error}");
+
+    locate(&advised, MOVED_NODE, Direct).check_start(&[], "").unwrap();
+    run(&advised, MOVED_NODE, Direct);
+    locate(root.path(), MOVED_NODE, Shared).check_not_taken().expect("it finds its own data");
 }
