@@ -402,14 +402,18 @@ impl Cluster {
             )));
         }
 
+        // These errors go only to the administrator who sent the keys, so they are not redacted.
+        let formatter = KeyFormatter {
+            has_keyspaces: self.has_keyspaces(),
+            escape: |key| key.escape_ascii().to_string(),
+        };
         let raw_boundaries = view.raw_boundaries();
         let mut keys = keys
             .iter()
-            .map(|key| self.boundary_for(key, raw_boundaries))
+            .map(|key| self.boundary_for(key, raw_boundaries, formatter))
             .collect::<Result<Vec<_>>>()?;
         let range = record.region.bounds();
         if let Some(key) = keys.iter().find(|key| **key == range.start || !range.contains(key)) {
-            let formatter = KeyFormatter::redacted(self.has_keyspaces());
             let [key, start, end] =
                 [&key[..], range.start, range.end].map(|key| formatter.boundary(key));
             let end = if end.is_empty() { "∞" } else { &end };

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use skerry_proto::boundary::{BoundaryError, KeyFormatter};
 use skerry_proto::etcd::is_reserved;
 use skerry_proto::nodepb::RawBoundaries;
 use skerry_proto::pdpb::CheckPolicy;
@@ -230,15 +231,28 @@ impl Cluster {
     }
 
     /// Returns the boundary that a request to split at `key` gets, or the error with which a leader would refuse it.
+    /// `formatter` decides whether that error shows the key.
     /// The result is a copy: a slice would keep its whole request for as long as the operator is remembered.
-    pub(super) fn boundary_for(&self, key: &[u8], policy: RawBoundaries) -> Result<Bytes> {
+    pub(super) fn boundary_for(
+        &self,
+        key: &[u8],
+        policy: RawBoundaries,
+        formatter: KeyFormatter,
+    ) -> Result<Bytes> {
         let region =
             self.regions.by_key(key).map_or(KeyBounds::ALL, |record| record.region.bounds());
         if is_reserved(key) && key != region.start {
             return Err(super::invalid(NOT_SPLIT));
         }
-        boundary::for_request(key, region, policy)
-            .map_err(|error| super::invalid(error.to_string()))
+        boundary::for_request(key, region, policy).map_err(|error| match error {
+            BoundaryError::Raw(key) => super::invalid(format!(
+                "a split at the raw key \"{}\" would break TiKV's transactional clients. Split at an encoded key, or \
+                 at a key of up to eight bytes. A cluster of API version 1 without such clients can set \
+                 raftstore.raw-boundaries to allow",
+                (formatter.escape)(&key)
+            )),
+            BoundaryError::Misleading => super::invalid(error.to_string()),
+        })
     }
 
     /// Splits regions at `keys`. A key that is already a boundary counts as done.
@@ -246,10 +260,11 @@ impl Cluster {
         self.settings()?;
         let mut several = BatchOutcome::default();
         let policy = self.view(now).raw_boundaries();
+        let formatter = KeyFormatter::redacted(self.has_keyspaces());
         // A region has only one operator, so all its keys go into one step.
         let mut cuts: BTreeMap<RegionId, Vec<Bytes>> = BTreeMap::new();
         for key in keys {
-            let key = &self.boundary_for(key, policy)?;
+            let key = &self.boundary_for(key, policy, formatter)?;
             let Some(record) = self.regions.by_key(key) else {
                 several.failed.insert(RegionId::new(0), "no region is known for a key".to_string());
                 continue;
