@@ -53,6 +53,7 @@ mod raw;
 mod ready;
 mod recover;
 mod region_keys;
+mod rule;
 mod selection;
 mod settings;
 mod store;
@@ -96,6 +97,9 @@ enum Command {
     /// List, add and cancel operators, the changes in progress on regions
     #[command(subcommand)]
     Operator(operator::Command),
+    /// List, set and delete placement rules
+    #[command(subcommand)]
+    Rule(rule::Command),
     /// List and manage the scheduler's members and balancers
     #[command(subcommand)]
     Scheduler(balancer::Command),
@@ -167,7 +171,7 @@ struct Regions {
 enum RegionCommand {
     /// List all regions; --json shows long keys in full
     List,
-    /// Show the region that holds a key, and the key as placement rules and pd-ctl need it
+    /// Show the region that holds a key, and the key as PD's API and pd-ctl need it
     Key {
         /// The key, as an application writes it
         key: String,
@@ -194,6 +198,7 @@ pub(super) fn run(arguments: Arguments, tls_files: &TlsFiles) -> Result<()> {
                 store::run(command.unwrap_or(store::Command::List), &http, is_json).await
             }
             Command::Operator(command) => operator::run(command, &http, &addresses).await,
+            Command::Rule(command) => rule::run(command, &http, &scheduler.await?).await,
             Command::Scheduler(command) => balancer::run(command, &http).await,
             Command::Config(arguments) => settings::run(arguments, &http).await,
             Command::Gc(command) => gc::run(command, &http).await,
@@ -253,7 +258,7 @@ async fn region(arguments: Regions, scheduler: &SchedulerClient, http: &Http) ->
 
     let mut answer = regions(scheduler, http, Some(region.id)).await?;
     let encoded = hexadecimal(&encode_bytes(&form.wire(&unescape(&key))));
-    answer.text += &format!("Encoded for placement rules and pd-ctl: {encoded}\n");
+    answer.text += &format!("Encoded for PD's API and pd-ctl: {encoded}\n");
     answer.json[0]["encoded_key"] = encoded.into();
     Ok(answer)
 }

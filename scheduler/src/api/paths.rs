@@ -38,6 +38,7 @@ pub const DIAGNOSES: &str = "/schedulers/diagnostic";
 pub const CONFIG: &str = "/config";
 pub const OVERRIDES: &str = "/config/stores";
 pub const RULES: &str = "/config/rules";
+pub const RULES_BATCH: &str = "/config/rules/batch";
 pub const QUOTAS: &str = "/quotas";
 pub const ETCD_TENANTS: &str = "/etcd";
 pub const ETCD_TENANT: &str = "/etcd/{name}";

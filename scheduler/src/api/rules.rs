@@ -25,7 +25,7 @@ use crate::state::region_tree::RegionRecord;
 pub(super) fn router() -> Router<Api> {
     Router::new()
         .route(paths::RULES, get(rules).post(put_rules))
-        .route("/config/rules/batch", post(batch))
+        .route(paths::RULES_BATCH, post(batch))
         .route("/config/rules/group/{group}", get(of_group))
         .route("/config/rules/key/{key}", get(of_key))
         .route("/config/rules/region/{region}", get(of_region))

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde_json::{Value, json};
 use skerry_proto::kvrpcpb::{Context, RawGetRequest};
 use skerry_tests::client;
-use skerry_tests::process::Ground;
+use skerry_tests::process::{Ground, ctl};
 use skerry_tests::wait::{until, until_async};
 
 const DOCUMENT: &str = include_str!("../../../docs/operate/placement_rules.md");
@@ -53,6 +53,38 @@ fn the_examples_split_regions_and_place_leaders_voters_and_learners() {
         (are_placed && ask("GET", "/regions/replicated", "") == "REPLICATED").then_some(())
     });
     learner_serves_reads(process.addresses().scheduler, &listed["stores"][0]["store"]);
+    process.stop().assert_clean();
+}
+
+#[test]
+fn ctl_takes_and_shows_user_keys_in_rules_and_split_errors() {
+    let ground = Ground::new();
+    let process = ground.replicated_playground().with("--api-version", "1").start();
+    let run = |words: &str| ctl(process.addresses().scheduler, words);
+    let run_json = |words: &str| -> Value {
+        serde_json::from_str(&run(&format!("--json {words}")).stdout).expect("JSON")
+    };
+
+    let region = run_json("region key session/5")[0]["id"].clone();
+    let refused = run(&format!("operator add split-region {region} --raw --key session/5")).stderr;
+    assert!(refused.contains("raw key \"session/5\""), "{refused}");
+    let last = run_json("region list")[1]["id"].clone();
+    let refused = run(&format!("operator add split-region {last} --key apple")).stderr;
+    assert!(refused.contains("key apple does not split"), "{refused}");
+
+    run_json("rule set fast --start kiwi --count 3 --label disk!=hdd --override");
+    let rules = run_json("rule list");
+    assert_eq!(
+        rules[1]["start_key"].as_str().map(str::to_lowercase).as_deref(),
+        Some("6b69776900000000fb")
+    );
+    assert_eq!(rules[1]["end_key"], "");
+    let listed = run("rule list").stdout;
+    assert!(listed.contains(" kiwi ") && listed.contains("disk!=hdd"), "{listed}");
+
+    run_json("rule delete fast");
+    assert!(run("rule delete fast").stderr.contains("no rule pd/fast"));
+    assert!(run("rule set long --raw --start session/5 --count 1").stderr.contains("at most 8"));
     process.stop().assert_clean();
 }
 

@@ -58,6 +58,8 @@ pub(super) const LISTED: &[(&str, Care)] = &[
     ("skerry ctl etcd import ...", Understood("tests/tests/processes/etcd/backups.rs runs it")),
     ("skerry ctl quota set ...", Understood(TENANTS)),
     ("skerry ctl quota unset ...", Understood(TENANTS)),
+    ("skerry ctl rule set ...", Understood("tests/tests/processes/placement_rules.rs runs it")),
+    ("skerry ctl rule delete ...", Understood("tests/tests/processes/placement_rules.rs runs it")),
     ("skerry cert create HOST", After("HOST=localhost")),
     ("skerry cert issue shop", After("skerry cert create")),
     ("skerry cert revoke certs/shop.crt", After("skerry cert create; skerry cert issue shop")),

@@ -1,0 +1,241 @@
+//! `skerry ctl rule`: lists, sets and deletes placement rules. People type and read the keys of their applications;
+//! this module converts them to and from the encoded keys of PD's API.
+
+use bytes::Bytes;
+use clap::{Args, Subcommand};
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use skerry_base::hex::hexadecimal;
+use skerry_client::keys::KeyForm;
+use skerry_proto::boundary::SHORT_KEY_BYTES;
+use skerry_proto::codec::encode_bytes;
+use skerry_scheduler::api::paths;
+use skerry_server::scheduler_client::SchedulerClient;
+
+use super::answer::{Answer, passed_through};
+use super::region_keys;
+use crate::error::{Error, Result};
+use crate::http::{Http, WithJson};
+use crate::text::{escape, table, unescape};
+
+/// The group of the rule that every cluster starts with.
+const DEFAULT_GROUP: &str = "pd";
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Command {
+    /// List the placement rules; --json prints PD's format
+    List,
+    /// Add a rule, or replace the one with this name
+    Set(Box<NewRule>),
+    /// Delete a rule
+    Delete(Name),
+}
+
+#[derive(Debug, Args)]
+pub(super) struct Name {
+    /// The name of the rule within its group
+    id: String,
+    /// The group of the rule
+    #[arg(long, default_value = DEFAULT_GROUP)]
+    group: String,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct NewRule {
+    #[command(flatten)]
+    name: Name,
+    /// The first key, as an application writes it; default: open
+    #[arg(long, value_name = "KEY")]
+    start: Option<String>,
+    /// The key at which the range ends, exclusive; default: open
+    #[arg(long, value_name = "KEY")]
+    end: Option<String>,
+    /// They are raw keys; default: keys of transactions
+    #[arg(long)]
+    raw: bool,
+    /// Their keyspace, with API version 2; default: DEFAULT
+    #[arg(long, value_name = "NAME")]
+    keyspace: Option<String>,
+    /// The number of replicas
+    #[arg(long)]
+    count: u32,
+    /// Their role
+    #[arg(long, default_value = "voter", value_parser = ["voter", "leader", "follower", "learner"])]
+    role: String,
+    /// A condition on their stores: LABEL=A,B or LABEL!=A,B or LABEL or !LABEL; may be repeated
+    #[arg(long, value_name = "CONDITION")]
+    label: Vec<String>,
+    /// The labels that keep them apart, from the largest unit to the smallest
+    #[arg(long, value_delimiter = ',', value_name = "LABEL,...")]
+    location_labels: Vec<String>,
+    /// The label whose value no two of them may share
+    #[arg(long, value_name = "LABEL")]
+    isolation_level: Option<String>,
+    /// The position of the rule within its group; default: 0, or 1 with --override
+    #[arg(long)]
+    index: Option<i64>,
+    /// Replace the group's rules with a lower index in this range, instead of adding to them
+    #[arg(long = "override")]
+    overrides: bool,
+}
+
+/// The fields of PD's format that the list shows.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ListedRule {
+    group_id: String,
+    id: String,
+    index: i64,
+    #[serde(rename = "override")]
+    overrides: bool,
+    #[serde(with = "skerry_base::hex")]
+    start_key: Bytes,
+    #[serde(with = "skerry_base::hex")]
+    end_key: Bytes,
+    role: String,
+    count: u32,
+    label_constraints: Vec<Constraint>,
+}
+
+/// A condition on one label of a store, in PD's format.
+#[derive(Serialize, Deserialize)]
+#[serde(tag = "op", rename_all = "camelCase")]
+enum Constraint {
+    In {
+        key: String,
+        #[serde(default)]
+        values: Vec<String>,
+    },
+    NotIn {
+        key: String,
+        #[serde(default)]
+        values: Vec<String>,
+    },
+    Exists {
+        key: String,
+    },
+    NotExists {
+        key: String,
+    },
+}
+
+impl Constraint {
+    /// Parses the value of `--label`.
+    fn parse(text: &str) -> Constraint {
+        let split = |values: &str| values.split(',').map(String::from).collect();
+        if let Some((key, values)) = text.split_once("!=") {
+            Constraint::NotIn { key: key.to_string(), values: split(values) }
+        } else if let Some((key, values)) = text.split_once('=') {
+            Constraint::In { key: key.to_string(), values: split(values) }
+        } else if let Some(key) = text.strip_prefix('!') {
+            Constraint::NotExists { key: key.to_string() }
+        } else {
+            Constraint::Exists { key: text.to_string() }
+        }
+    }
+
+    /// Formats the condition as `--label` takes it.
+    fn text(&self) -> String {
+        match self {
+            Constraint::In { key, values } => format!("{key}={}", values.join(",")),
+            Constraint::NotIn { key, values } => format!("{key}!={}", values.join(",")),
+            Constraint::Exists { key } => key.clone(),
+            Constraint::NotExists { key } => format!("!{key}"),
+        }
+    }
+}
+
+pub(super) async fn run(
+    command: Command,
+    http: &Http,
+    scheduler: &SchedulerClient,
+) -> Result<Answer> {
+    match command {
+        Command::List => list(http, scheduler).await,
+        Command::Set(rule) => set(*rule, http, scheduler).await,
+        Command::Delete(name) => delete(name, http).await,
+    }
+}
+
+async fn list(http: &Http, scheduler: &SchedulerClient) -> Result<Answer> {
+    let WithJson::<Vec<ListedRule>> { shape: rules, json } = http.get(paths::RULES).await?;
+    let formatter = region_keys::formatter(scheduler).await?;
+    let bound = |key: &[u8], open: &str| {
+        if key.is_empty() { open.to_string() } else { formatter.boundary(key) }
+    };
+
+    let heading = ["group", "id", "start", "end", "role", "count", "index", "override", "labels"];
+    let mut rows = vec![heading.map(String::from).to_vec()];
+    for rule in rules {
+        let labels: Vec<String> = rule.label_constraints.iter().map(Constraint::text).collect();
+        rows.push(vec![
+            rule.group_id,
+            rule.id,
+            bound(&rule.start_key, "(first)"),
+            bound(&rule.end_key, "(last)"),
+            rule.role,
+            rule.count.to_string(),
+            rule.index.to_string(),
+            rule.overrides.to_string(),
+            labels.join(" "),
+        ]);
+    }
+    Ok(Answer { text: table(&rows), json })
+}
+
+async fn set(rule: NewRule, http: &Http, scheduler: &SchedulerClient) -> Result<Answer> {
+    let constraints: Vec<Constraint> =
+        rule.label.iter().map(|text| Constraint::parse(text)).collect();
+    let mut body = json!({
+        "group_id": rule.name.group,
+        "id": rule.name.id,
+        "index": rule.index.unwrap_or(i64::from(rule.overrides)),
+        "override": rule.overrides,
+        "role": rule.role,
+        "count": rule.count,
+        "label_constraints": constraints,
+        "location_labels": rule.location_labels,
+        "isolation_level": rule.isolation_level.unwrap_or_default(),
+    });
+
+    // A rule that says nothing about keys covers the whole cluster, not only the default keyspace.
+    if rule.start.is_some() || rule.end.is_some() || rule.keyspace.is_some() || rule.raw {
+        let form =
+            region_keys::form_in_keyspace(scheduler, rule.keyspace.as_deref(), rule.raw).await?;
+        let start = form.wire(&unescape(&rule.start.unwrap_or_default()));
+        let end = form.wire_end(&unescape(&rule.end.unwrap_or_default()));
+        body["start_key"] = encode_bound(form, &start)?.into();
+        body["end_key"] = encode_bound(form, &end)?.into();
+    }
+    Ok(passed_through(http.post(paths::RULES, &[body]).await?))
+}
+
+async fn delete(Name { id, group }: Name, http: &Http) -> Result<Answer> {
+    // PD's API reports success for an unknown rule, which would hide a typing error.
+    let rules: Vec<ListedRule> = http.get(paths::RULES).await?;
+    if !rules.iter().any(|rule| rule.group_id == group && rule.id == id) {
+        return Err(Error(format!(
+            "there is no rule {group}/{id}; `skerry ctl rule list` lists all"
+        )));
+    }
+
+    let batch = json!([{ "action": "del", "group_id": group, "id": id }]);
+    Ok(passed_through(http.post(paths::RULES_BATCH, &batch).await?))
+}
+
+/// Converts one end of a range, with its keyspace prefix, to the form that PD's API takes.
+fn encode_bound(form: KeyForm, key: &[u8]) -> Result<String> {
+    if key.is_empty() {
+        return Ok(String::new());
+    }
+
+    // Raw keys of API version 1 are compared with boundaries as they are, and a long one is far from its encoding.
+    let encoded = encode_bytes(key);
+    if key.len() > SHORT_KEY_BYTES && *form.boundary(key) != *encoded {
+        return Err(Error(format!(
+            "a rule cannot start or end at the raw key \"{}\": with API version 1, use at most {SHORT_KEY_BYTES} bytes",
+            escape(key)
+        )));
+    }
+    Ok(hexadecimal(&encoded))
+}
