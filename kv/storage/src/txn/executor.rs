@@ -96,6 +96,7 @@ pub struct TxnStore {
     latches: Arc<Latches>,
     /// Held by range deletions, from before they get their timestamp until they are applied.
     deletions: Arc<Latches>,
+    prewrite_fences: range_deletions::PrewriteFences,
     deletion_log: Option<Arc<dyn DeletionLog>>,
     concurrency: Arc<Concurrency>,
     horizon: Horizon,
@@ -154,6 +155,7 @@ impl TxnStore {
             lock_wait_ms: AtomicU64::new(limits.lock_wait.as_millis() as u64),
             latches: Latches::new(),
             deletions: Latches::new(),
+            prewrite_fences: Default::default(),
             deletion_log: None,
             concurrency: Concurrency::new(),
             contention: Contention::new(timestamps.clone()),
@@ -543,6 +545,7 @@ impl TxnStore {
             _write: (!batch.is_empty()).then(|| self.contention.begin_write(keys)),
         };
         if !batch.is_empty() {
+            self.prewrite_fences.check(&batch)?;
             // The storage holds the permit until the write ends, even if this future is dropped. So it gets the guards.
             self.write_batch(context, batch, term, permit.holding(guards)).await?;
         }

@@ -429,9 +429,11 @@ impl TxnCalls {
 
             let caller = call.limited.clone();
             let wanted = move |lock: &Lock| outcomes::may_end(caller.as_ref(), lock);
-            call.read(self.store.end_transactions_in(&call.context, &command, wanted)).await?;
+            call.read(self.store.end_transactions_in(&call.context, &command, wanted.clone()))
+                .await?;
 
-            let write = |permit| self.store.delete_range(&call.context, &command, permit);
+            let write =
+                |permit| self.store.delete_range_ending(&call.context, &command, wanted, permit);
             call.write(self.store.permits(), bytes, write).await
         };
         let done = if request.notify_only { Ok(()) } else { Box::pin(delete).await };

@@ -1,11 +1,11 @@
 //! The executor's part in [range deletions](crate::txn::commands::delete_range).
 
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock, Weak};
 
 use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::KeyRange;
 use skerry_raftstore::engine::keys::region_key;
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
 
 use super::TxnStore;
 use crate::error::Refusal;
@@ -15,12 +15,56 @@ use crate::storage::{Permit, RequestContext};
 use crate::txn::commands::delete_range::step::{Planner, Step};
 use crate::txn::commands::delete_range::{DeleteRange, DeletionLog, put_timestamp};
 use crate::txn::commands::resolve_lock::LockSearch;
-use crate::txn::resolver::Wanted;
+use crate::txn::resolver::{Wanted, primary_unreachable};
 use crate::txn::{Error, Result};
 
 /// The size of a step. It shrinks down to the minimum if `storage.entry-size-max` is too small for it.
 const STEP_BYTES_MAX: usize = 1 << 20;
 const STEP_BYTES_MIN: usize = 64;
+
+/// The ranges in which prewrites are refused, because a deletion is resolving their locks. Without that, a steady
+/// stream of transactions could delay the deletion for ever.
+#[derive(Default)]
+pub(super) struct PrewriteFences {
+    ranges: RwLock<Vec<Weak<KeyRange>>>,
+}
+
+impl PrewriteFences {
+    /// Refuses prewrites of these data keys until the result is dropped.
+    fn add(&self, range: KeyRange) -> Arc<KeyRange> {
+        let fence = Arc::new(range);
+        let mut ranges = self.ranges.write().unwrap_or_else(PoisonError::into_inner);
+        ranges.retain(|range| range.strong_count() > 0);
+        ranges.push(Arc::downgrade(&fence));
+        fence
+    }
+
+    /// Refuses a batch that prewrites a fenced key, with an error that clients retry. It must not wait instead,
+    /// because it holds latches and a permit that the deletion needs.
+    pub(super) fn check(&self, batch: &WriteBatch) -> Result<()> {
+        let ranges = self.ranges.read().unwrap_or_else(PoisonError::into_inner);
+        for range in ranges.iter().filter_map(Weak::upgrade) {
+            for operation in batch.operations() {
+                if let Operation::Put(ColumnFamily::Lock, key, value) = operation
+                    && range.contains(key)
+                    && Lock::decode_all(value)?.iter().any(Lock::changes_data)
+                {
+                    let refusal = Refusal::Busy("the range of a key is being deleted");
+                    return Err(crate::Error::from(refusal).into());
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The result of an attempt to write one step.
+enum StepOutcome {
+    /// The next step, if there is one, starts at this key.
+    Written(Option<Key>),
+    /// Nothing was written, because of prewritten locks. No further ones arrive while this fence exists.
+    Locked(Arc<KeyRange>),
+}
 
 impl TxnStore {
     /// Records every range deletion in `log` before it is carried out.
@@ -38,8 +82,14 @@ impl TxnStore {
         command: &DeleteRange,
         wanted: impl Wanted,
     ) -> Result<()> {
-        let Some(resolver) = self.resolver() else { return Ok(()) };
+        let Some(mut resolver) = self.resolver() else { return Ok(()) };
         let search = LockSearch::within(KeyRange::new(command.start.clone(), command.end.clone()));
+
+        // The other locks are resolved as by a reader: only if their transactions have ended or expired.
+        let is_wanted = wanted.clone();
+        let others = move |lock: &Lock| lock.changes_data() && !is_wanted(lock);
+        resolver.resolve_found(context, search.clone(), others).await?;
+
         let wanted = move |lock: &Lock| lock.changes_data() && wanted(lock);
         resolver.expiring_all().resolve_found(context, search, wanted).await
     }
@@ -53,22 +103,45 @@ impl TxnStore {
         Ok(())
     }
 
-    /// Removes a range of the region. After an error, its first keys may be gone.
+    /// Like [`TxnStore::delete_range_ending`], for a caller who may end any transaction.
     pub async fn delete_range(
         &self,
         context: &RequestContext,
         command: &DeleteRange,
+        permit: Permit,
+    ) -> Result<()> {
+        self.delete_range_ending(context, command, |_: &Lock| true, permit).await
+    }
+
+    /// Removes a range of the region, and aborts the live transactions in it that `may_end` selects. Fails as busy if a
+    /// prewritten lock stays. After an error, the first keys may be gone.
+    pub async fn delete_range_ending(
+        &self,
+        context: &RequestContext,
+        command: &DeleteRange,
+        may_end: impl Wanted,
         mut permit: Permit,
     ) -> Result<()> {
         self.check_deletion_bounds(&command.start, &command.end)?;
 
         let mut rest = command.clone();
         let mut bytes_max = STEP_BYTES_MAX;
+        let mut fence = None;
         loop {
             let next_permit = permit.successor();
             match self.delete_step(context, &rest, bytes_max, permit).await {
-                Ok(None) => return Ok(()),
-                Ok(Some(next)) => rest.start = next.user_key()?,
+                Ok(StepOutcome::Written(None)) => return Ok(()),
+                Ok(StepOutcome::Written(Some(next))) => {
+                    rest.start = next.user_key()?;
+                    fence = None;
+                }
+                // No lock is newer than the fence, so this one could not be resolved.
+                Ok(StepOutcome::Locked(_)) if fence.is_some() => return Err(primary_unreachable()),
+                Ok(StepOutcome::Locked(new_fence)) => {
+                    fence = Some(new_fence);
+                    let may_end = may_end.clone();
+                    self.end_transactions_in(context, &rest, may_end).await?;
+                }
                 Err(Error::Other(error))
                     if matches!(*error, crate::Error::Refused(Refusal::EntryTooLarge { .. }))
                         && bytes_max > STEP_BYTES_MIN =>
@@ -81,15 +154,17 @@ impl TxnStore {
         }
     }
 
-    /// Writes the first step of a deletion, under a timestamp of its own. Returns the key at which the next one starts.
+    /// Writes the first step of a deletion, under a timestamp of its own.
     async fn delete_step(
         &self,
         context: &RequestContext,
         command: &DeleteRange,
         bytes_max: usize,
         permit: Permit,
-    ) -> Result<Option<Key>> {
-        let Some(range) = command.range(&self.view(context).await?)? else { return Ok(None) };
+    ) -> Result<StepOutcome> {
+        let Some(range) = command.range(&self.view(context).await?)? else {
+            return Ok(StepOutcome::Written(None));
+        };
         // The step rewrites locks and records, so it needs a view after which no command has changed them.
         let latches = self.latches.acquire_range(range.clone()).await;
         let view = self.view(context).await?;
@@ -98,17 +173,23 @@ impl TxnStore {
 
         let collectable = self.safe_points.collectable();
         let first = Key::of(&command.start);
+        let latched_range = range.clone();
         let plan = move || {
             Planner { view: &*view.view, collectable, bytes_max }.step(&first, range.clone())
         };
-        let Step { mut batch, range, deletes_keys, next } = self.on_read_pool(plan).await?;
+        let Step { mut batch, range, deletes_keys, rewrites_locks, next } =
+            self.on_read_pool(plan).await?;
+        if rewrites_locks && self.resolver().is_some() {
+            // Still under the latches, so no prewrite is in flight.
+            return Ok(StepOutcome::Locked(self.prewrite_fences.add(latched_range)));
+        }
 
         let (ts, guards) = self.begin_deletion(&range).await?;
         if deletes_keys && ts > Ts::ZERO {
             put_timestamp(&mut batch, &range, &Key::of(&command.start), ts);
         }
         self.write_batch(context, batch, term, permit.holding((latches, guards))).await?;
-        Ok(next)
+        Ok(StepOutcome::Written(next))
     }
 
     pub fn deletion_log(&self) -> Option<&dyn DeletionLog> {

@@ -9,7 +9,7 @@
 //! | a long value | nothing |
 //! | a record that garbage collection has passed | nothing: all locks of its transaction are resolved |
 //! | a newer put or delete | a commit that changed nothing ([`RecordKind::Lock`]) |
-//! | the lock of a put or delete | a lock that will change nothing ([`LockKind::Lock`]) |
+//! | the lock of a put or delete | a lock that will change nothing; but see [`Step::rewrites_locks`] |
 //! | any other record or lock | unchanged |
 //!
 //! Reads skip what is left, and garbage collection removes it. These writes may not fit into one log entry, so the
@@ -37,6 +37,9 @@ pub struct Step {
     pub range: KeyRange,
     /// Whether those keys are gone afterwards. Otherwise the step removes only old versions of the last one.
     pub deletes_keys: bool,
+    /// Whether it takes the data from a prewritten lock. Watches and backups would miss that write, so a store that
+    /// can resolve locks does that instead, and computes the step again.
+    pub rewrites_locks: bool,
     /// The key at which the next step starts, unless this is the last.
     pub next: Option<Key>,
 }
@@ -79,17 +82,26 @@ impl Planner<'_> {
                 let successor = Key::of(&[&key.user_key()?[..], &[0]].concat());
                 range.end = range.end.min(successor.to_bytes());
                 let batch = self.remove_oldest_versions(&key, ts)?;
-                return Ok(Step { batch, range, deletes_keys: false, next: Some(first.clone()) });
+                return Ok(Step {
+                    batch,
+                    range,
+                    deletes_keys: false,
+                    rewrites_locks: false,
+                    next: Some(first.clone()),
+                });
             }
         }
 
-        for (key, lock) in locks.into_iter().filter(|(key, _)| range.contains(key)) {
+        locks.retain(|(key, _)| range.contains(key));
+        let rewrites_locks = !locks.is_empty();
+        planted!(DeletionDropsLocks, let rewrites_locks = false);
+        for (key, lock) in locks {
             batch.put(ColumnFamily::Lock, key, lock);
         }
         planted!(DeletionDropsLocks, batch.delete_range(ColumnFamily::Lock, range.clone()));
         // Last, because watches recognize the deletion by this operation and the timestamp that follows it.
         batch.delete_range(ColumnFamily::Default, range.clone());
-        Ok(Step { batch, range, deletes_keys: true, next })
+        Ok(Step { batch, range, deletes_keys: true, rewrites_locks, next })
     }
 
     /// Collects the locks to rewrite, as keys and values. Returns the first key that it has not read.

@@ -3,6 +3,8 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures_util::future::BoxFuture;
+use skerry_client::locks::TxnStatusClient;
+use skerry_proto::kvrpcpb;
 use skerry_proto::region::KeyBounds;
 
 use super::*;
@@ -169,4 +171,74 @@ fn a_range_deletion_raises_max_ts_above_its_own_timestamp() {
         );
     world.scheduler.answer(70);
     assert_eq!(poll(&mut deleting).unwrap().unwrap(), Ts::from(70));
+}
+
+/// Reports that every transaction has committed at 20, if its primary key is reachable.
+struct Primary {
+    is_reachable: bool,
+}
+
+impl TxnStatusClient for Primary {
+    fn check_txn_status(
+        &self,
+        _: kvrpcpb::CheckTxnStatusRequest,
+    ) -> BoxFuture<'_, skerry_client::Result<kvrpcpb::CheckTxnStatusResponse>> {
+        Box::pin(async {
+            if !self.is_reachable {
+                return Err(skerry_client::Error::Busy("no leader".into()));
+            }
+            Ok(kvrpcpb::CheckTxnStatusResponse { commit_version: 20, ..Default::default() })
+        })
+    }
+
+    fn check_secondary_locks(
+        &self,
+        _: Ts,
+        _: Vec<Bytes>,
+    ) -> BoxFuture<'_, skerry_client::Result<(usize, kvrpcpb::CheckSecondaryLocksResponse)>> {
+        unreachable!("there is no async commit")
+    }
+
+    fn commit_primary(
+        &self,
+        _: kvrpcpb::CommitRequest,
+    ) -> BoxFuture<'_, skerry_client::Result<kvrpcpb::CommitResponse>> {
+        unreachable!("there is no async commit")
+    }
+}
+
+/// Starts a deletion that finds a lock on `k` once it has the latches.
+fn delete_locked_key(world: &mut World, primary: Primary) -> Going<Result<()>> {
+    world.write(put("k", 10, CommitMode::TwoPhases)).unwrap();
+    world.store.set_status_client(Arc::new(primary));
+    let store = world.store.clone();
+    let all = DeleteRange { start: "a".into(), end: Bytes::new() };
+    begin(
+        async move { store.delete_range(&context(), &all, store.permits().acquire(1).await).await },
+    )
+}
+
+#[test]
+fn a_range_deletion_commits_a_racing_lock_first_and_refuses_further_prewrites() {
+    let mut world = World::new();
+    let mut deleting = delete_locked_key(&mut world, Primary { is_reachable: true });
+    world.reads.turn();
+    assert!(poll(&mut deleting).is_none());
+
+    let refused = world.write(put("j", 30, CommitMode::TwoPhases)).expect_err("it is fenced");
+    assert!(matches!(refused.to_wire(), Err(crate::Error::Refused(Refusal::Busy(_)))));
+
+    world.finish(deleting).unwrap();
+    assert_eq!(world.get("k", 25).unwrap(), None);
+    world.write(put("k", 30, CommitMode::TwoPhases)).expect("the lock and the fence are gone");
+}
+
+#[test]
+fn a_range_deletion_leaves_the_value_of_a_lock_that_it_cannot_resolve() {
+    let mut world = World::new();
+    let deleting = delete_locked_key(&mut world, Primary { is_reachable: false });
+    world.finish(deleting).expect_err("the outcome of the transaction is unknown");
+
+    world.write(commit("k", 10, 20)).unwrap();
+    assert!(world.get("k", 25).unwrap().is_some());
 }
