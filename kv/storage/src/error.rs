@@ -235,6 +235,10 @@ fn refusal_to_wire(refusal: &Refusal, mut wire: errorpb::Error) -> Option<errorp
             let (region_id, entry_size) = (region_id.get(), bytes as u64);
             wire.raft_entry_too_large = Some(errorpb::RaftEntryTooLarge { region_id, entry_size });
         }
+        Refusal::DiskFull { full, .. } => {
+            wire.disk_full =
+                Some(errorpb::DiskFull { store_id: full, reason: refusal.to_string() });
+        }
         // Only a message. Clients retry that themselves, whereas they pass `ServerIsBusy` on to the application.
         Refusal::Busy(_) => {}
         Refusal::Admin(_) => return None,

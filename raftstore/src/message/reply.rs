@@ -56,6 +56,9 @@ pub enum Refusal {
     /// Retry later.
     #[error("not now: {0}")]
     Busy(&'static str),
+    /// Retry later: every majority includes a store that has no space to catch up, or a silent one. Both are store ids.
+    #[error("too few replicas have the disk space to catch up")]
+    DiskFull { full: Vec<u64>, silent: Vec<u64> },
     /// Send a smaller request.
     #[error(
         "a write of {bytes} bytes is over the limit of {bytes_max} bytes (setting storage.entry-size-max)"

@@ -13,6 +13,7 @@
 //!    clients have since deleted would stay full for ever.
 //! 6. No leader knows what the others send, so the follower drops appends that exceed its store's budget. It tells the
 //!    leader, which pauses it for a while before it tries again.
+//! 7. While no majority is left without a follower that cannot catch up, the leader refuses deletes too.
 //!
 //! Raft has no switch for step 2. Only its progress state `Snapshot` sends nothing and is not ended by a heartbeat
 //! response, so a paused follower is in that state, waiting for a snapshot whose index it can never reach.
@@ -32,6 +33,7 @@ use skerry_proto::types::PeerId;
 
 use super::Peer;
 use crate::message::effects::Effects;
+use crate::message::reply::Refusal;
 use crate::planted::planted;
 use crate::region::has_quorum;
 
@@ -48,11 +50,50 @@ const SAVING_PART: u64 = 8;
 /// A follower that lacks no more bytes than this still counts as caught up.
 const CAUGHT_UP_BYTES_MAX: u64 = 64 << 10;
 
-/// The catch-up limit that reports a dropped append. No real limit is this large.
-const APPEND_DROPPED: u64 = u64::MAX;
-
 /// For how many election timeouts a follower is paused after it has dropped an append.
 const BACKOFF_TIMEOUTS: u64 = 2;
+
+/// What a follower on a full disk tells its leader.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum SpaceReport {
+    /// Catching up frees space if the region is smaller than this many bytes (step 5).
+    CatchUpLimit(u64),
+    /// An append has exceeded the store's budget (step 6).
+    AppendDropped,
+}
+
+impl SpaceReport {
+    /// The wire form of [`SpaceReport::AppendDropped`].
+    const APPEND_DROPPED: u64 = u64::MAX;
+
+    pub(super) fn decode(message: &ExtraMessage) -> SpaceReport {
+        match message.region_bytes_max {
+            Self::APPEND_DROPPED => SpaceReport::AppendDropped,
+            bytes => SpaceReport::CatchUpLimit(bytes),
+        }
+    }
+
+    fn encode(self) -> ExtraMessage {
+        let region_bytes_max = match self {
+            SpaceReport::CatchUpLimit(bytes) => bytes.min(Self::APPEND_DROPPED - 1),
+            SpaceReport::AppendDropped => Self::APPEND_DROPPED,
+        };
+        ExtraMessage {
+            r#type: ExtraMessageType::MsgCatchUpLimitResponse.into(),
+            region_bytes_max,
+            ..ExtraMessage::default()
+        }
+    }
+}
+
+/// The last append that a follower has dropped.
+#[derive(Debug)]
+struct DroppedAppend {
+    /// The follower stays paused until this time.
+    backoff_until: Duration,
+    /// Its matched index when the leader learned of it.
+    matched: u64,
+}
 
 /// A replica's state for followers on full disks.
 #[derive(Debug, Default)]
@@ -63,8 +104,8 @@ pub(super) struct FullDisks {
     has_paused: bool,
     /// Leader: by peer id, the index up to which a follower may catch up because that frees space (step 5).
     shrinking: BTreeMap<u64, u64>,
-    /// Leader: by peer id, until when a follower that has dropped an append stays paused (step 6).
-    backoff_until: BTreeMap<u64, Duration>,
+    /// Leader: by peer id, the followers that have dropped an append (step 6).
+    dropped: BTreeMap<u64, DroppedAppend>,
     /// Follower: the applied index at which it last had its copy measured.
     measured_index: u64,
 }
@@ -268,25 +309,51 @@ impl Peer {
     /// Asks the leader to back off. Otherwise it would repeat the append after every heartbeat.
     pub(super) fn report_dropped_append(&mut self, leader_id: u64, effects: &mut Effects) {
         let Some(leader) = self.find_peer(PeerId::new(leader_id)) else { return };
-        let response = ExtraMessage {
-            r#type: ExtraMessageType::MsgCatchUpLimitResponse.into(),
-            region_bytes_max: APPEND_DROPPED,
-            ..ExtraMessage::default()
-        };
-        self.send_beside_raft(leader, response, effects);
+        self.send_beside_raft(leader, SpaceReport::AppendDropped.encode(), effects);
     }
 
     fn back_off(&mut self, peer_id: u64) {
         let now = self.environment.clock.monotonic();
         let pause = Duration::from_millis(BACKOFF_TIMEOUTS * self.environment.config.election_ms());
-        self.full_disks.backoff_until.retain(|_, until| now < *until);
-        self.full_disks.backoff_until.insert(peer_id, now + pause);
+        let followers = self.raft_group.raft.prs();
+        let Some(progress) = followers.get(peer_id) else { return };
+        let dropped = DroppedAppend { backoff_until: now + pause, matched: progress.matched };
+
+        self.full_disks.dropped.retain(|id, _| followers.get(*id).is_some());
+        self.full_disks.dropped.insert(peer_id, dropped);
         self.update_paused_followers();
     }
 
     fn is_backing_off(&self, peer_id: u64) -> bool {
-        let until = self.full_disks.backoff_until.get(&peer_id);
-        until.is_some_and(|until| self.environment.clock.monotonic() < *until)
+        let dropped = self.full_disks.dropped.get(&peer_id);
+        dropped.is_some_and(|dropped| self.environment.clock.monotonic() < dropped.backoff_until)
+    }
+
+    // ---- Refusing writes that cannot commit (step 7) ------------------------------------------------
+
+    /// Refuses a write that would wait for a follower that has no space to catch up.
+    pub(super) fn check_followers_have_space(&self) -> Result<(), Refusal> {
+        let space = &self.environment.space;
+        if !space.is_any_other_full() {
+            return Ok(());
+        }
+        space.admit_without(self.region(), |peer| peer.id != self.peer.id && self.is_stalled(peer))
+    }
+
+    /// Whether a follower's disk keeps it from appending a new entry, even if the majority needs it.
+    fn is_stalled(&self, follower: &metapb::Peer) -> bool {
+        let raft = &self.raft_group.raft;
+        let Some(progress) = raft.prs().get(follower.id) else { return false };
+        if self.fullness(follower) < DiskUsage::Full {
+            return false;
+        }
+
+        // Only the follower knows whether a snapshot or a repeated append fits, so neither counts before it succeeds.
+        let needs_snapshot = progress.next_idx <= self.raft_group.store().log.truncated().index;
+        let dropped = self.full_disks.dropped.get(&follower.id);
+        let needs_dropped_append = progress.matched < raft.raft_log.last_index()
+            && dropped.is_some_and(|dropped| progress.matched <= dropped.matched);
+        needs_snapshot || needs_dropped_append || !self.may_replicate_to(follower, true)
     }
 
     // ---- Catching up to free space (step 5) ---------------------------------------------------------
@@ -323,21 +390,18 @@ impl Peer {
         // A snapshot lies beside the old copy until it is installed.
         let own_bytes = self.size.region_size.bytes;
         let free_bytes = self.environment.space.snapshot_bytes_max();
-        let response = ExtraMessage {
-            r#type: ExtraMessageType::MsgCatchUpLimitResponse.into(),
-            region_bytes_max: (own_bytes - own_bytes / SAVING_PART).min(free_bytes),
-            ..ExtraMessage::default()
-        };
-        self.send_beside_raft(leader, response, effects);
+        let bytes_max = (own_bytes - own_bytes / SAVING_PART).min(free_bytes);
+        self.send_beside_raft(leader, SpaceReport::CatchUpLimit(bytes_max).encode(), effects);
     }
 
-    /// Handles the response of a follower whose copy of the region is at `version`.
-    pub(super) fn note_catch_up_limit(&mut self, peer_id: u64, version: u64, bytes_max: u64) {
+    /// Handles the report of a follower whose copy of the region is at `version`.
+    pub(super) fn note_space_report(&mut self, peer_id: u64, version: u64, report: SpaceReport) {
         let progress = self.raft_group.raft.prs().get(peer_id).filter(|_| self.is_leader());
         let Some(next_index) = progress.map(|progress| progress.next_idx) else { return };
-        if bytes_max == APPEND_DROPPED {
-            return self.back_off(peer_id);
-        }
+        let bytes_max = match report {
+            SpaceReport::CatchUpLimit(bytes_max) => bytes_max,
+            SpaceReport::AppendDropped => return self.back_off(peer_id),
+        };
         if !self.size.is_bound || self.size.region_size.bytes >= bytes_max {
             self.full_disks.shrinking.remove(&peer_id);
             return;

@@ -115,7 +115,7 @@ impl Peer {
         }
         let outside = batch.operations().iter().find_map(|operation| outside(region, operation));
         match outside {
-            None => Ok(()),
+            None => self.check_followers_have_space(),
             Some(key) => Err(Refusal::KeyNotInRegion { key, region: region.clone() }),
         }
     }

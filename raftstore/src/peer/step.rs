@@ -23,6 +23,7 @@ use skerry_proto::types::PeerId;
 use slog::debug;
 
 use super::Peer;
+use super::full_disk::SpaceReport;
 use crate::corruption::DIVERGED;
 use crate::message::effects::Effects;
 use crate::region::state::corrupted;
@@ -157,7 +158,7 @@ impl Peer {
             }
             ExtraMessageType::MsgCatchUpLimitRequest => self.send_catch_up_limit(from, effects),
             ExtraMessageType::MsgCatchUpLimitResponse => {
-                self.note_catch_up_limit(from.id, epoch.version, extra.region_bytes_max);
+                self.note_space_report(from.id, epoch.version, SpaceReport::decode(extra));
             }
             // The sender asks whether it is still a member. It is, so there is no reply: its leader will reach it.
             ExtraMessageType::MsgCheckStalePeer => {

@@ -30,6 +30,7 @@ use skerry_proto::metapb::{DiskUsage, Peer, Region};
 use skerry_proto::types::{RegionId, StoreId};
 
 use crate::config::RaftConfig;
+use crate::message::reply::Refusal;
 use crate::planted::planted;
 use crate::region::has_quorum;
 
@@ -92,6 +93,12 @@ pub enum NoSpace {
     InMajority { full: Vec<u64>, silent: Vec<u64> },
     /// A majority has space, but the leader has none at all. It is about to transfer its leadership.
     OnLeader(RegionId),
+}
+
+/// The ids of the stores without which a region has no majority.
+struct Shortage {
+    full: Vec<u64>,
+    silent: Vec<u64>,
 }
 
 /// The last message from another store.
@@ -220,22 +227,9 @@ impl DiskSpace {
         }
         let Some(region) = region() else { return Ok(()) };
 
-        let mut full = Vec::new();
-        let mut silent = Vec::new();
-        for voter in region.peers.iter().filter(|peer| !peer.is_learner()) {
-            match self.recent_usage_of(voter.store()) {
-                None => silent.push(voter.store_id),
-                Some(usage) if usage >= refused_from => full.push(voter.store_id),
-                Some(_) => {}
-            }
-        }
-
-        // Without a full disk, a lack of voters is for raft to handle.
-        let can_store =
-            |peer: &Peer| !full.contains(&peer.store_id) && !silent.contains(&peer.store_id);
-        let is_admitted = full.is_empty() || has_quorum(&region, can_store);
-        planted!(OneFullDiskRefuses, let is_admitted = full.is_empty());
-        if !is_admitted {
+        if let Some(Shortage { full, silent }) =
+            self.shortage(&region, |_, usage| usage >= refused_from)
+        {
             self.refused.fetch_add(1, Ordering::Relaxed);
             return Err(NoSpace::InMajority { full, silent });
         }
@@ -245,6 +239,44 @@ impl DiskSpace {
             return Err(NoSpace::OnLeader(region.region_id()));
         }
         Ok(())
+    }
+
+    /// Rejects a write that could not commit without a replica that is stalled for lack of space.
+    pub(crate) fn admit_without(
+        &self,
+        region: &Region,
+        is_stalled: impl Fn(&Peer) -> bool,
+    ) -> Result<(), Refusal> {
+        let Some(Shortage { full, silent }) = self.shortage(region, |voter, _| is_stalled(voter))
+        else {
+            return Ok(());
+        };
+        self.refused.fetch_add(1, Ordering::Relaxed);
+        Err(Refusal::DiskFull { full, silent })
+    }
+
+    /// Returns the voters that are missing, if some lack space and the responsive rest is no majority.
+    fn shortage(
+        &self,
+        region: &Region,
+        lacks_space: impl Fn(&Peer, DiskUsage) -> bool,
+    ) -> Option<Shortage> {
+        let mut full = Vec::new();
+        let mut silent = Vec::new();
+        for voter in region.peers.iter().filter(|peer| !peer.is_learner()) {
+            match self.recent_usage_of(voter.store()) {
+                None => silent.push(voter.store_id),
+                Some(usage) if lacks_space(voter, usage) => full.push(voter.store_id),
+                Some(_) => {}
+            }
+        }
+
+        // Without a full disk, a lack of voters is for raft to handle.
+        let can_store =
+            |peer: &Peer| !full.contains(&peer.store_id) && !silent.contains(&peer.store_id);
+        let is_admitted = full.is_empty() || has_quorum(region, can_store);
+        planted!(OneFullDiskRefuses, let is_admitted = full.is_empty());
+        (!is_admitted).then_some(Shortage { full, silent })
     }
 
     /// Returns the state of a store's disk, or `None` if the store is silent.

@@ -33,7 +33,7 @@ use skerry_raftstore::store::threads::StoreHandle;
 
 use super::permits::{Permit, Permits};
 use super::{Answer, DiskSpace, RegionView, RequestContext, Storage, check_store};
-use crate::error::{Error, Result};
+use crate::error::{Error, Refusal, Result};
 
 /// The storage of a replicated store.
 pub struct ReplicatedStorage {
@@ -183,6 +183,9 @@ fn consistency(context: &RequestContext) -> Consistency {
 pub fn result_of<T>(outcome: Outcome<T>) -> Result<T> {
     match outcome {
         Outcome::Done(value) => Ok(value),
+        Outcome::Refused(Refusal::DiskFull { full, silent }) => {
+            Err(Error::DiskFull { stores: full, silent })
+        }
         Outcome::Refused(refusal) => Err(Error::from(refusal)),
         Outcome::Unknown(reason) => Err(Error::Unknown(reason.to_string())),
     }

@@ -21,13 +21,23 @@ impl Cluster {
         self.run(5);
     }
 
+    /// Deletes a key. Like a client, it tries again if a replica has yet to catch up.
     fn delete_key(&mut self, region_id: u64, key: &str) {
+        let mut outcome = self.try_delete_key(region_id, key);
+        if matches!(outcome, Outcome::Refused(Refusal::DiskFull { .. })) {
+            self.run(200);
+            outcome = self.try_delete_key(region_id, key);
+        }
+        done(outcome);
+    }
+
+    fn try_delete_key(&mut self, region_id: u64, key: &str) -> Outcome<Written> {
         let mut batch = WriteBatch::new();
         batch.delete(RAW, data_key(key.as_bytes()));
         let (reply, answers) = self.reply();
         let leader = self.leader(region_id).0;
         self.send(leader, self.context(region_id), CommandKind::Write { batch, reply });
-        done(self.wait(&answers));
+        self.wait(&answers)
     }
 
     /// Returns the stores that have `key` once replication has had time to finish.
@@ -215,4 +225,49 @@ fn a_paused_learner_is_not_promoted_and_a_paused_voter_can_be_replaced() {
     cluster.change(1, &[]);
     cluster.change(1, &[(ConfChangeType::RemoveNode, peer(13, 3))]);
     assert_eq!(cluster.stores_with("old"), [1, 2, 4]);
+}
+
+/// Returns a cluster whose store 2 is dead, and whose store 3 has no space for the key `large`.
+fn cluster_with_stalled_follower(usage: DiskUsage) -> Cluster {
+    let mut cluster = Cluster::led_by_first(3, 3);
+    let limits = AppendLimits { general: 0, caught_up: 0 };
+    cluster.machine(3).store.handle().disk_space().set_append_limits(Some(limits));
+    cluster.set_disk(3, usage);
+    done(cluster.put(1, "large", &"v".repeat(100_000)));
+    cluster.machine(2).is_cut_off = true;
+    cluster.run(150);
+    cluster
+}
+
+#[test]
+fn a_delete_is_refused_while_it_needs_a_follower_whose_backlog_does_not_fit() {
+    for usage in [Full, Exhausted] {
+        let mut cluster = cluster_with_stalled_follower(usage);
+        // Long enough to include the moments at which the leader tries again.
+        for _ in 0..50 {
+            let outcome = cluster.try_delete_key(1, "large");
+            let Outcome::Refused(refusal) = outcome else { panic!("{outcome:?}") };
+            assert_eq!(refusal, Refusal::DiskFull { full: vec![3], silent: vec![2] });
+            cluster.run(1);
+        }
+
+        cluster.set_disk(3, Enough);
+        done(cluster.try_delete_key(1, "large"));
+    }
+}
+
+#[test]
+fn a_leader_backs_off_after_a_dropped_append() {
+    let mut cluster = Cluster::led_by_first(3, 3);
+    done(cluster.put(1, "a", "v"));
+    let space = cluster.machine(3).store.handle().disk_space().clone();
+    space.set_append_limits(Some(AppendLimits { general: 0, caught_up: 0 }));
+    cluster.set_disk(3, Full);
+    cluster.delete_key(1, "a");
+
+    // The follower would accept the delete now, but the leader does not send it yet.
+    space.set_append_limits(None);
+    cluster.run(config().election_ticks);
+    assert!(cluster.value_on(3, "a").is_some());
+    assert_eq!(cluster.stores_with("a"), Vec::<u64>::new());
 }
