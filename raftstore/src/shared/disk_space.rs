@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | enough, short | allowed | allowed |
 //! | full | rejected | allowed: they need little space and free a lot |
-//! | exhausted | rejected | rejected, until the stores have reclaimed space themselves |
+//! | exhausted | rejected | rejected, except [range deletions](DiskSpace::admit_range_deletion) |
 //!
 //! 1. The store's disk monitor determines the local state ([`DiskSpace::set_own`]).
 //! 2. Stores send their state with every batch of raft messages ([`DiskSpace::on_report`]), several times a second even
@@ -38,6 +38,9 @@ use crate::region::has_quorum;
 const SILENT_AFTER_TIMEOUTS: u64 = 2;
 /// The last report of a silent store is kept this much longer. The store may have left the cluster.
 const FORGET_AFTER: Duration = Duration::from_secs(60);
+
+/// The largest write of a range deletion that exhausted disks accept. Leaders still send them a backlog of this size.
+pub const EXHAUSTED_DELETION_BYTES_MAX: usize = 256 << 10;
 
 /// An entry is written to the raft log, to the data engine's write-ahead log, and to a table.
 const COPIES_OF_ENTRY: u64 = 3;
@@ -239,6 +242,24 @@ impl DiskSpace {
             return Err(NoSpace::OnLeader(region.region_id()));
         }
         Ok(())
+    }
+
+    /// Admits a write of a range deletion. A small one may use a majority of exhausted disks, within their budgets for
+    /// appends, because nothing else lets a client free them.
+    pub fn admit_range_deletion(
+        &self,
+        bytes: usize,
+        region: Option<Arc<Region>>,
+    ) -> Result<(), NoSpace> {
+        let Some(region) = region else { return Ok(()) };
+        let shortage = self.shortage(&region, |_, usage| usage == DiskUsage::Exhausted);
+        if shortage.is_some() && bytes <= EXHAUSTED_DELETION_BYTES_MAX {
+            // Followers charge the entry when they receive it.
+            if self.own() < DiskUsage::Exhausted || self.charge_append(bytes as u64, true) {
+                return Ok(());
+            }
+        }
+        self.admit(DiskUsage::Exhausted, || Some(region))
     }
 
     /// Rejects a write that could not commit without a replica that is stalled for lack of space.

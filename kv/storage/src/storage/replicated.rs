@@ -34,6 +34,7 @@ use skerry_raftstore::store::threads::StoreHandle;
 use super::permits::{Permit, Permits};
 use super::{Answer, DiskSpace, RegionView, RequestContext, Storage, check_store};
 use crate::error::{Error, Refusal, Result};
+use crate::txn::commands::delete_range::step::is_deletion_step;
 
 /// The storage of a replicated store.
 pub struct ReplicatedStorage {
@@ -135,8 +136,14 @@ impl Storage for ReplicatedStorage {
         assert!(permit.is_of(&self.permits), "the permit belongs to another storage");
         permit.mark_submitted();
         let region = || self.reader.region(context.region_id);
-        let admitted = check_store(context, self.store_id)
-            .and_then(|()| Ok(self.space.admit(DiskUsage::Exhausted, region)?));
+        let admit = || {
+            if is_deletion_step(&batch) {
+                self.space.admit_range_deletion(batch.byte_size(), region())
+            } else {
+                self.space.admit(DiskUsage::Exhausted, region)
+            }
+        };
+        let admitted = check_store(context, self.store_id).and_then(|()| Ok(admit()?));
         if let Err(error) = admitted {
             return Answer::ready(Err(error));
         }

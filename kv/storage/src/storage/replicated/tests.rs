@@ -244,3 +244,23 @@ fn each_outcome_of_a_tenants_write_has_its_error() {
     storage.space.set_own(DiskUsage::Exhausted);
     assert_eq!(poll(write()), Some(Err(Error::NO_SPACE)));
 }
+
+#[test]
+fn an_exhausted_disk_accepts_a_range_deletion_within_its_budget() {
+    use skerry_raftstore::shared::disk_space::AppendLimits;
+
+    let (storage, worker) = setting();
+    worker.elect();
+    storage.space.set_own(DiskUsage::Exhausted);
+    let delete_with_budget = |caught_up| {
+        storage.space.set_append_limits(Some(AppendLimits { general: 0, caught_up }));
+        let mut batch = WriteBatch::new();
+        batch.delete_range(ColumnFamily::Default, crate::txn::range_of(b"a", b"b"));
+        storage.async_write(&context(), batch, permit(&*storage))
+    };
+    assert!(matches!(poll(delete_with_budget(0)), Some(Err(Error::DiskFull { .. }))));
+
+    let accepted = delete_with_budget(1 << 10);
+    worker.written().done(WRITTEN);
+    assert!(matches!(poll(accepted), Some(Ok(()))));
+}

@@ -6,6 +6,7 @@ use skerry_proto::region::KeyBounds;
 use skerry_proto::types::Ts;
 use skerry_raftstore::engine::keys::region_key;
 use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, WriteBatch};
+use skerry_raftstore::shared::disk_space::EXHAUSTED_DELETION_BYTES_MAX;
 
 use super::TxnStore;
 use crate::error::Refusal;
@@ -21,6 +22,8 @@ use crate::txn::{Error, Result};
 /// The size of a step. It shrinks down to the minimum if `storage.entry-size-max` is too small for it.
 const STEP_BYTES_MAX: usize = 1 << 20;
 const STEP_BYTES_MIN: usize = 64;
+/// The size of a step on exhausted disks. Its write can be three times as large.
+const STEP_BYTES_EXHAUSTED: usize = EXHAUSTED_DELETION_BYTES_MAX / 4;
 
 /// The ranges in which prewrites are refused, because a deletion is resolving their locks. Without that, a steady
 /// stream of transactions could delay the deletion for ever.
@@ -147,6 +150,12 @@ impl TxnStore {
                         && bytes_max > STEP_BYTES_MIN =>
                 {
                     bytes_max /= 4;
+                }
+                Err(Error::Other(error))
+                    if matches!(*error, crate::Error::DiskFull { .. })
+                        && bytes_max > STEP_BYTES_EXHAUSTED =>
+                {
+                    bytes_max = STEP_BYTES_EXHAUSTED;
                 }
                 Err(error) => return Err(error),
             }

@@ -20,7 +20,7 @@
 
 use bytes::Bytes;
 use skerry_proto::types::Ts;
-use skerry_raftstore::engine::{ColumnFamily, KeyRange, View, WriteBatch};
+use skerry_raftstore::engine::{ColumnFamily, KeyRange, Operation, View, WriteBatch};
 
 use crate::mvcc::key::split_version;
 use crate::mvcc::{Key, Lock, LockKind, RecordKind, RecordRef};
@@ -196,6 +196,24 @@ impl Planner<'_> {
     }
 }
 
+/// Whether `batch` has the form of a [`Step`]: it deletes a range of values, or only removes the data of versions.
+pub(crate) fn is_deletion_step(batch: &WriteBatch) -> bool {
+    let deletes_range = |operation: &Operation| {
+        matches!(operation, Operation::DeleteRange(ColumnFamily::Default, _))
+    };
+    let removes_data = |operation: &Operation| match operation {
+        Operation::Delete(ColumnFamily::Default, _) => true,
+        Operation::Put(ColumnFamily::Write, _, record) => {
+            RecordRef::decode(record).is_ok_and(|record| record.kind == RecordKind::Lock)
+        }
+        _ => false,
+    };
+
+    let operations = batch.operations();
+    operations.iter().any(deletes_range)
+        || (!operations.is_empty() && operations.iter().all(removes_data))
+}
+
 /// Replaces the record of a put or delete by one that only proves the commit.
 fn put_without_data(batch: &mut WriteBatch, version: &[u8], record: RecordRef<'_>) {
     let outcome = RecordRef { kind: RecordKind::Lock, short_value: None, ..record };
@@ -268,6 +286,7 @@ mod tests {
                 let view = engine.view();
                 let planner = Planner { view: &*view, collectable: collectable.into(), bytes_max };
                 let step = planner.step(&first, KeyRange::new(first.to_bytes(), whole.end.clone())).unwrap();
+                prop_assert!(is_deletion_step(&step.batch));
                 prop_assert!(step.batch.byte_size() < 3 * bytes_max + 300);
                 engine.write(step.batch, Durability::Buffered).unwrap();
                 next = step.next;
