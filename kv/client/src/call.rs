@@ -196,7 +196,8 @@ impl Client {
         request: Request,
         time: Duration,
     ) -> Result<Response> {
-        let may_be_late = matches!(request.effect(), Effect::Harmless | Effect::Idempotent);
+        let may_be_late = self.forwards_overwrites
+            || matches!(request.effect(), Effect::Harmless | Effect::Idempotent);
         match self.proxies.as_deref().filter(|_| may_be_late && !time.is_zero()) {
             // Boxed, so that the futures of other clients need no space for it.
             Some(proxies) => Box::pin(self.send_or_forward(proxies, store, request, time)).await,

@@ -23,6 +23,8 @@ pub struct Client {
     /// 0 for the limit of the stores.
     pub(crate) response_bytes_max: u32,
     pub(crate) standby_writer: u64,
+    /// Whether even requests that overwrite data are forwarded. Only for ranges that are being destroyed.
+    pub(crate) forwards_overwrites: bool,
     /// `None` unless requests may be forwarded.
     pub(crate) proxies: Option<Arc<Mutex<Proxies>>>,
     keyspace: Option<KeyspaceId>,
@@ -104,6 +106,7 @@ impl Client {
             has_whole_batches: false,
             response_bytes_max: 0,
             standby_writer: 0,
+            forwards_overwrites: false,
             proxies: None,
             keyspace,
         }

@@ -1,9 +1,10 @@
-//! Deletes a range of transactional keys outside any transaction. Stores use this to serve `UnsafeDestroyRange`.
+//! Deletes a range of keys outside any transaction. Stores use this to serve `UnsafeDestroyRange`.
 
 use bytes::Bytes;
 use skerry_proto::codec::KeyMode;
-use skerry_proto::kvrpcpb::DeleteRangeRequest;
+use skerry_proto::kvrpcpb::{DeleteRangeRequest, RawDeleteRangeRequest, ScanLockRequest};
 
+use crate::call::Target;
 use crate::client::Client;
 use crate::error::Result;
 use crate::keys::KeyForm;
@@ -20,10 +21,54 @@ impl Client {
         while !cursor.is_done {
             let (start_key, end_key) = cursor.request_keys();
             let request = DeleteRangeRequest { start_key, end_key, ..Default::default() };
-            let reply = self.call(cursor.target(), |_| request.clone()).await?;
+            let client = self.client_reaching(cursor.target()).await?;
+            let reply = client.call(cursor.target(), |_| request.clone()).await?;
             check(reply.response.error)?;
             cursor.advance(&reply.region, &[]);
         }
         Ok(())
+    }
+
+    /// Deletes the raw pairs between two wire keys, in all column families.
+    #[doc(hidden)]
+    pub async fn delete_raw_wire_range(&self, start: Bytes, end: Bytes) -> Result<()> {
+        let mut form = KeyForm::new(KeyMode::Raw, None);
+        let mut families = &["default", "lock", "write"][..];
+        if self.keyspace().is_some() {
+            // With API V2, raw keys begin with `r`, have one family, and are routed like transactional keys.
+            if end <= "r" || start >= "s" {
+                return Ok(());
+            }
+            form = KeyForm::new(KeyMode::Transactional, None);
+            families = &["default"];
+        }
+
+        for family in families {
+            let mut cursor = Cursor::new(form, &Scan::range(start.clone(), end.clone()));
+            while !cursor.is_done {
+                let (start_key, end_key) = cursor.request_keys();
+                let request = RawDeleteRangeRequest {
+                    start_key,
+                    end_key,
+                    cf: (*family).into(),
+                    ..Default::default()
+                };
+                let client = self.client_reaching(cursor.target()).await?;
+                let reply = client.call(cursor.target(), |_| request.clone()).await?;
+                check(reply.response.error)?;
+                cursor.advance(&reply.region, &[]);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns a client for a deletion at `target`. A lost deletion is not sent again, so a read first finds a way to
+    /// the leader, through another store if the direct link is broken.
+    async fn client_reaching(&self, target: Target<'_>) -> Result<Client> {
+        self.call(target, |_| ScanLockRequest { limit: 1, ..Default::default() }).await?;
+
+        let mut client = self.clone();
+        client.forwards_overwrites = true;
+        Ok(client)
     }
 }

@@ -6,7 +6,8 @@
 //! 3. That also happens after a minute.
 //!
 //! **Invariant.** A raw write is never forwarded. A proxy that hangs could deliver it after the client's next write.
-//! Checked by `a_raw_write_is_never_forwarded`.
+//! Checked by `a_raw_write_is_never_forwarded`. The exception is `UnsafeDestroyRange`, which fails if a response is
+//! lost, and whose caller has given the range up.
 //!
 //! What it does not do: it sends nothing twice, and probes no link. So the request that meets a broken link is lost.
 

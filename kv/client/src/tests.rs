@@ -462,3 +462,17 @@ fn a_backup_aborts_only_the_transaction_that_it_has_waited_for() {
     responses.extend([locks_page(&[5], "", 2), alive(Action::NoAction), locks_page(&[], "", 3)]);
     assert_eq!(resolve_region(responses, OnBlocking::WaitAndAbort), (3, 100, vec![7]));
 }
+
+#[test]
+fn the_deletion_of_a_destroyed_range_goes_around_a_broken_link() {
+    let (client, script) = scripted([
+        lost(),
+        Ok(Response::ScanLock(ScanLockResponse::default().into())),
+        Ok(Response::DeleteRange(DeleteRangeResponse::default().into())),
+    ]);
+    let client = client.with_forwarding();
+    send(&client, CheckTxnStatusRequest::default());
+
+    block_on(client.delete_transactional_range("a".into(), "b".into())).unwrap();
+    assert_eq!(script.state().proxies, [0, 2, 2]);
+}

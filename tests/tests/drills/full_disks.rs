@@ -219,12 +219,15 @@ fn one_full_disk_of_three_stops_no_write_and_its_store_catches_up() {
     let growth = cluster.store(full).disk_bytes().saturating_sub(before);
     assert!(growth < 4 << 20, "the full store has grown by {growth} bytes");
 
-    // It would apply the writes that it has missed after the destruction.
+    // It applies the writes that it has missed after the destruction, so it has the leader delete them.
+    cluster.ctl("raw put y1 missed");
+    assert!(cluster.ctl("raw get y1").stdout.contains("missed"));
     let mut store = TikvClient::new(Etcd::at(cluster.store(full).addresses().store).channel());
     let destroy =
         UnsafeDestroyRangeRequest { context: None, start_key: "y".into(), end_key: "z".into() };
     let error = block_on(store.unsafe_destroy_range(destroy)).unwrap().into_inner().error;
-    assert!(error.contains("behind its leader"), "{error}");
+    assert_eq!(error, "");
+    assert!(!cluster.ctl("raw get y1").stdout.contains("missed"));
 
     std::fs::remove_file(filler).expect("it is there");
     wait::until("it has caught up", || ledger.read_through(&cluster, full));

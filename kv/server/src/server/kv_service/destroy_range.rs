@@ -4,6 +4,9 @@
 //! 2. Drop the raw pairs from the data engine, without raft.
 //! 3. Have the leader of each region delete its transactional keys, if the local replica has any. Only a leader can
 //!    order that with running transactions, whose keys outside the range must not be lost.
+//!
+//! A replica that cannot catch up, behind a broken link or on a full disk, will still apply older writes to the range.
+//! So the leaders then delete both kinds of keys through raft, which it applies after those writes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,21 +67,18 @@ impl StoreCalls {
             let has_caught_up = self.catch_up(&command).await;
             self.destroy_raw_pairs(&command, raw_ranges, raw_store).await?;
 
+            // Only now, because a store that lags for its full disk needs the space.
+            if !has_caught_up {
+                return self.delete_through_leaders(&command).await.map_err(incomplete);
+            }
+
             let mut regions = self.storage.regions();
             regions.retain(|region| command.overlaps(region));
             let delete = |region| self.delete_transactional_keys(&command, region);
             let deletions = Vec::from_iter(regions.into_iter().map(delete));
             let deleted =
                 stream::iter(deletions).buffer_unordered(DELETIONS_TOGETHER).try_collect::<()>();
-            deleted.await.map_err(incomplete)?;
-
-            // Only now, because a store that lags for its full disk needs the space. It may still apply older writes
-            // to the range, so the caller must not take those keys for destroyed.
-            if !has_caught_up {
-                let reason = format!("a replica on {} is behind its leader", self.store_id);
-                return Err(incomplete(txn::Error::Invalid(reason)));
-            }
-            Ok(())
+            deleted.await.map_err(incomplete)
         };
         finish(
             call.read(destroy).await.map_err(into_text),
@@ -148,6 +148,20 @@ impl StoreCalls {
         });
         let unknown = |_| Error::Unknown("the store stopped meanwhile".to_string());
         Ok(destroyed.await.map_err(unknown)?.map_err(Error::from)?)
+    }
+
+    /// Replaces step 3 if a local replica lags, and so cannot tell which keys exist.
+    async fn delete_through_leaders(&self, command: &UnsafeDestroyRange) -> Result<()> {
+        let lag = format!("a replica on {} is behind its leader", self.store_id);
+        let Some(client) = self.client.get() else { return Err(txn::Error::Invalid(lag)) };
+        let client = client.with_deadline(DELETION_TIMEOUT - CATCH_UP_TIMEOUT);
+
+        let UnsafeDestroyRange { start, end } = command;
+        let delete = async {
+            client.delete_transactional_range(start.clone(), end.clone()).await?;
+            client.delete_raw_wire_range(start.clone(), end.clone()).await
+        };
+        delete.await.map_err(|error| txn::Error::Invalid(format!("{lag}, and {error}")))
     }
 
     /// Step 3, for one region.
