@@ -71,7 +71,8 @@ impl Accepted {
     /// Fails if other watches need the memory of responses that this peer does not read.
     fn check_slow_reader(&self, context: &Context<'_>) -> io::Result<()> {
         if self.peer.client().is_slow_reader(context.waker()) {
-            let sentence = "the peer does not read its watch, and other watches need the memory";
+            let sentence =
+                "the peer does not read its watch or keep-alives, and others need the memory";
             return Err(self.cut(Reason::SlowReader, sentence));
         }
         Ok(())
@@ -205,7 +206,8 @@ impl Connection {
 
     /// Only written bytes are progress: flushing a plain socket succeeds even if the peer reads nothing.
     fn note_progress(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
-        if let (Poll::Ready(Ok(_)), Some(accepted)) = (&written, &mut self.accepted) {
+        if let (Poll::Ready(Ok(bytes)), Some(accepted)) = (&written, &mut self.accepted) {
+            accepted.peer.client().record_written(*bytes);
             accepted.stall = None;
         }
         written

@@ -38,7 +38,7 @@ const STARVATION_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct Budget {
     capacity: usize,
     state: Mutex<State>,
-    /// Only the budget of watch responses has them.
+    /// Only the budgets of watches and keep-alives have them.
     slow_readers: Option<Arc<SlowReaders>>,
 }
 
@@ -64,7 +64,7 @@ impl Budget {
     }
 
     /// Returns a budget whose waiters take memory back from `slow_readers`.
-    pub(super) fn for_watches(capacity: usize, slow_readers: Arc<SlowReaders>) -> Arc<Budget> {
+    pub(super) fn for_streams(capacity: usize, slow_readers: Arc<SlowReaders>) -> Arc<Budget> {
         Arc::new(Budget { capacity, state: Mutex::default(), slow_readers: Some(slow_readers) })
     }
 

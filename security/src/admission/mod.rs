@@ -16,7 +16,8 @@
 //! shared in [`TimeSlices`].
 //!
 //! The responses of watches have a budget of their own, of a quarter of the size. So a client that stops reading its
-//! watches takes no memory from reads, and `slow_readers` keeps it from starving other watches.
+//! watches takes no memory from reads, and `slow_readers` keeps it from starving other watches. The responses to
+//! lease keep-alives have another, of an eighth of the size: a lease could expire while they waited behind watches.
 //!
 //! A scheduler has all of this in one layer ([`crate::Admitting`]). A store drives it itself, and so does the HTTP
 //! API for keys.
@@ -56,7 +57,7 @@ pub(crate) use self::body::{admit, take_body};
 pub use self::budget::{Budget, Reservation};
 pub use self::requests::{HEADER_BYTES, Received, Requests};
 pub use self::slices::TimeSlices;
-use self::slow_readers::SlowReaders;
+use self::slow_readers::{Progress, StreamBudget};
 use crate::locked;
 use crate::table::{self, Access};
 
@@ -99,6 +100,7 @@ struct Link {
     unsent: Mutex<Arc<()>>,
     /// Set when other watches need the memory of its unsent responses.
     is_slow_reader: AtomicBool,
+    progress: Mutex<Progress>,
     /// The task of the connection.
     task: AtomicWaker,
     /// Has a clone for each guard of [`Client::await_admission`].
@@ -128,6 +130,11 @@ impl Client {
     fn on(link: Arc<Link>, name: Option<&str>, connection: u64) -> Arc<Client> {
         let tenant = name.map(hash).map_or(Tenant::Connection(connection), Tenant::Certificate);
         Arc::new(Client { tenant, link, time: OnceLock::new() })
+    }
+
+    /// Records that the connection has accepted `bytes` for sending.
+    pub(crate) fn record_written(&self, bytes: usize) {
+        locked(&self.link.progress).record(bytes);
     }
 
     fn mark_as_slow_reader(&self) {
@@ -171,8 +178,8 @@ pub struct Admission {
     received: Arc<Budget>,
     decoded: Arc<Budget>,
     responses: Arc<Budget>,
-    watch_responses: Arc<Budget>,
-    slow_readers: Arc<SlowReaders>,
+    watches: StreamBudget,
+    keep_alives: StreamBudget,
     backlogs: Arc<Budget>,
     /// Of the tenants that can have several connections.
     times: Mutex<BTreeMap<Tenant, Arc<TimeSlices>>>,
@@ -187,15 +194,14 @@ impl Admission {
         let [received, decoded, responses] = [budget_bytes; 3].map(Budget::new);
         let (backlogs, times) =
             (Budget::new((budget_bytes / 2).max(BACKLOGS_BYTES_MIN)), Mutex::default());
-        let slow_readers = Arc::<SlowReaders>::default();
         Arc::new(Admission {
             request_bytes_max,
             limit,
             received,
             decoded,
             responses,
-            watch_responses: Budget::for_watches(budget_bytes / 4, slow_readers.clone()),
-            slow_readers,
+            watches: StreamBudget::new(budget_bytes / 4),
+            keep_alives: StreamBudget::new(budget_bytes / 8),
             backlogs,
             times,
         })
@@ -248,7 +254,7 @@ impl Admission {
         Ok(Arc::new(Admitted {
             admission: self.clone(),
             client: client.clone(),
-            is_watch: AtomicBool::new(false),
+            stream_budget: OnceLock::new(),
             _memory: memory,
         }))
     }
@@ -283,7 +289,8 @@ impl Admission {
 pub struct Admitted {
     admission: Arc<Admission>,
     client: Arc<Client>,
-    is_watch: AtomicBool,
+    /// Set if the call's responses do not count against the budget of reads.
+    stream_budget: OnceLock<StreamBudget>,
     _memory: Reservation,
 }
 

@@ -2,7 +2,6 @@
 
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
@@ -17,25 +16,27 @@ use crate::locked;
 impl Admitted {
     /// Makes the call's further responses count against the budget of watches.
     pub fn mark_as_watch(&self) {
-        self.is_watch.store(true, Ordering::Relaxed);
+        self.stream_budget.get_or_init(|| self.admission.watches.clone());
     }
 
-    fn is_watch(&self) -> bool {
-        self.is_watch.load(Ordering::Relaxed)
+    /// Makes the call's further responses count against the budget of lease keep-alives.
+    pub fn mark_as_keep_alive(&self) {
+        self.stream_budget.get_or_init(|| self.admission.keep_alives.clone());
     }
 
     /// Closes the connection whose watch response is most overdue, if any is. It spares other certificates and tenants.
     pub fn disconnect_slowest_watch(&self) {
-        self.admission.slow_readers.disconnect(1, |tenant| {
+        self.admission.watches.slow_readers.disconnect(1, |tenant| {
             tenant == self.client.tenant || matches!(tenant, Tenant::Connection(_))
         });
     }
 
     /// Returns an empty reservation for a response.
     pub fn response_memory(&self) -> Reservation {
-        let admission = &self.admission;
-        let budget =
-            if self.is_watch() { &admission.watch_responses } else { &admission.responses };
+        let budget = match self.stream_budget.get() {
+            Some(streams) => &streams.responses,
+            None => &self.admission.responses,
+        };
         budget.nothing(self.client.tenant)
     }
 
@@ -52,8 +53,10 @@ impl Admitted {
         memory: impl Send + 'static,
     ) -> Bytes {
         let bytes = bytes.into();
-        let track = || self.admission.slow_readers.track(self.client.clone(), bytes.len());
-        let tracked = self.is_watch().then(track);
+        let tracked = self
+            .stream_budget
+            .get()
+            .map(|streams| streams.slow_readers.track(self.client.clone(), bytes.len()));
         holding(bytes, (memory, tracked, self.clone(), locked(&self.client.link.unsent).clone()))
     }
 

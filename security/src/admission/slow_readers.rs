@@ -1,8 +1,10 @@
-//! Frees the memory of watch responses that their clients do not read, for the `budget` of watches.
+//! Frees the memory of responses to watches and keep-alives that their clients do not read, for `budget`.
 //!
 //! HTTP cannot take back a response that it has queued. Only closing the connection frees it, which normally happens
 //! after `security.write-timeout-ms`. Other watches cannot wait that long, so one that lacks memory closes such
 //! connections early. Their clients resume, and lose no event.
+//!
+//! A connection that is slow but makes progress gets more time, and is closed only after those that make none.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,17 +13,60 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Client, Tenant};
+use super::{Budget, Client, Tenant};
 use crate::locked;
 
 /// A response is overdue after this time, plus the time that it takes at [`BYTES_PER_MS_MIN`].
 const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 const BYTES_PER_MS_MIN: usize = 2 << 10;
+/// A connection makes progress if it accepts this much within each [`SEND_TIMEOUT`]. Answers to pings are far smaller.
+const PROGRESS_BYTES: usize = 8 << 10;
+/// How long a response may be overdue on such a connection. There must be a limit, because the progress may be that of
+/// other streams.
+const GRACE_PERIOD: Duration = Duration::from_secs(10);
+
+/// The memory for the responses of one kind of long-lived stream.
+#[derive(Clone)]
+pub(super) struct StreamBudget {
+    pub(super) responses: Arc<Budget>,
+    pub(super) slow_readers: Arc<SlowReaders>,
+}
+
+impl StreamBudget {
+    pub(super) fn new(capacity: usize) -> StreamBudget {
+        let slow_readers = Arc::<SlowReaders>::default();
+        StreamBudget {
+            responses: Budget::for_streams(capacity, slow_readers.clone()),
+            slow_readers,
+        }
+    }
+}
+
+/// Tracks whether the peer of a connection is still reading.
+#[derive(Default)]
+pub(super) struct Progress {
+    /// When the connection last completed [`PROGRESS_BYTES`].
+    last: Option<Instant>,
+    bytes_since: usize,
+}
+
+impl Progress {
+    pub(super) fn record(&mut self, bytes: usize) {
+        self.bytes_since += bytes;
+        if self.bytes_since >= PROGRESS_BYTES {
+            *self = Progress { last: Some(now()), bytes_since: 0 };
+        }
+    }
+
+    fn is_stalled(&self, now: Instant) -> bool {
+        self.last.is_none_or(|last| last + SEND_TIMEOUT < now)
+    }
+}
 
 /// When a response becomes overdue, and a number that makes the key unique.
 type Key = (Instant, u64);
 
-/// The unsent watch responses of a port.
+/// The unsent responses of a [`StreamBudget`].
 #[derive(Default)]
 pub(super) struct SlowReaders {
     unsent: Mutex<BTreeMap<Key, Unsent>>,
@@ -49,12 +94,21 @@ impl SlowReaders {
         UnsentGuard { readers: self.clone(), key }
     }
 
-    /// Closes connections with overdue responses, the most overdue first, until that frees `bytes`.
+    /// Closes connections with overdue responses until that frees `bytes`: first the stalled ones, then the slow ones,
+    /// and of each kind the most overdue first.
     pub(super) fn disconnect(&self, bytes: usize, may_disconnect: impl Fn(Tenant) -> bool) {
         let mut unsent = locked(&self.unsent);
+        let now = now();
+        let is_stalled = |response: &Unsent| locked(&response.client.link.progress).is_stalled(now);
+        let overdue = unsent.range(..(now, 0));
+        let stalled = overdue.clone().filter(|(_, response)| is_stalled(response));
+        let slow = overdue
+            .take_while(|((due, _), _)| *due + GRACE_PERIOD < now)
+            .filter(|(_, response)| !is_stalled(response));
+
         let mut freed = 0;
         let mut closed = Vec::new();
-        for (key, response) in unsent.range(..(now(), 0)) {
+        for (key, response) in stalled.chain(slow) {
             if freed >= bytes {
                 break;
             }
@@ -133,5 +187,46 @@ mod tests {
         assert!(is_closed(&unread[0].0) && !is_closed(&unread[1].0) && !is_closed(&modest));
         unread.remove(0);
         assert!(wait(1).await.is_ok());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_watch_that_makes_progress_is_closed_late_and_last() {
+        let admission = Admission::new(MIB, 64 * MIB, "the limit");
+        let (slow, _slow_response) = unread_watch(&admission, "shop").unwrap();
+        sleep(2 * SEND_TIMEOUT).await;
+        slow.client.record_written(PROGRESS_BYTES);
+        slow.disconnect_slowest_watch();
+        assert!(!is_closed(&slow));
+
+        let (stalled, _stalled_response) = unread_watch(&admission, "shop").unwrap();
+        stalled.client.record_written(PROGRESS_BYTES);
+        sleep(GRACE_PERIOD).await;
+        slow.client.record_written(PROGRESS_BYTES);
+        stalled.client.record_written(100);
+        slow.disconnect_slowest_watch();
+        assert!(is_closed(&stalled) && !is_closed(&slow));
+
+        slow.disconnect_slowest_watch();
+        assert!(is_closed(&slow));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unread_keep_alives_take_no_memory_from_reads_or_watches_and_give_way() {
+        let admission = Admission::new(MIB, 64 * MIB, "the limit");
+        let unread = open(&admission, "shop");
+        unread.mark_as_keep_alive();
+        let mut responses = Vec::new();
+        while let Some(memory) = unread.response_memory().resized(4 << 10).now_or_never() {
+            responses.push(unread.outgoing(vec![0; 40], memory));
+        }
+        assert!(open(&admission, "shop").response_memory().try_resize(32 * MIB));
+        assert!(unread_watch(&admission, "shop").is_some());
+
+        let reader = open(&admission, "shop");
+        reader.mark_as_keep_alive();
+        assert!(
+            timeout(2 * SEND_TIMEOUT, reader.response_memory().resized(4 << 10)).await.is_err()
+        );
+        assert!(is_closed(&unread) && !is_closed(&reader));
     }
 }
