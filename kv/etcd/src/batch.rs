@@ -26,7 +26,7 @@ use crate::host::{Host, lock};
 use crate::large::{Outcome, ResponseMemory};
 use crate::lease::Deadlines;
 use crate::reader::Reader;
-use crate::rows::{CONTINUE, Kind, OVERHEAD_BYTES, State, Step};
+use crate::rows::{Kind, OVERHEAD_BYTES, State, Step};
 use crate::txn::Evaluation;
 use crate::writer::Writer;
 
@@ -195,7 +195,7 @@ impl Input {
                 Response::LeaseKeepAlive(LeaseKeepAliveResponse { header: None, id, ttl })
             }
             Request::LeaseTimeToLive(request) => {
-                Response::LeaseTimeToLive(self.time_to_live(&evaluation, request)?)
+                Response::LeaseTimeToLive(self.time_to_live(&mut evaluation, request)?)
             }
             Request::LeaseLeases(_) => Response::LeaseLeases(self.leases(&evaluation)?),
             Request::Load(request) => {
@@ -250,7 +250,7 @@ impl Input {
 
     fn time_to_live(
         &self,
-        evaluation: &Evaluation,
+        evaluation: &mut Evaluation,
         request: &LeaseTimeToLiveRequest,
     ) -> Result<LeaseTimeToLiveResponse> {
         let mut response =
@@ -262,11 +262,7 @@ impl Input {
         response.ttl = left.map_or(row.ttl_s, |left| left.as_secs().min(row.ttl_s)) as i64;
         response.granted_ttl = row.ttl_s as i64;
         if request.keys {
-            evaluation.reader.attached(row.id, &[], |key| {
-                evaluation.reserve(size_of::<Bytes>() + key.len())?;
-                response.keys.push(Bytes::copy_from_slice(key));
-                CONTINUE
-            })?;
+            response.keys = evaluation.lease_keys(row.id)?;
         }
         Ok(response)
     }

@@ -28,7 +28,7 @@ use skerry_proto::etcdserverpb::{DeleteRangeResponse, ResponseHeader, TxnRespons
 
 use crate::error::{Error, Result, require};
 use crate::host::{Allowance, Host};
-use crate::listing::{Cursor, Listing};
+use crate::listing::{Cursor, LeaseKeys, Listing};
 use crate::reader::Reader;
 
 /// The numbers of fields in `etcdserverpb.proto`.
@@ -75,7 +75,7 @@ pub struct LargeResponse {
     pub(crate) tenant: TenantId,
     /// The tenant as it was before the request.
     pub(crate) reader: Reader,
-    /// The response without the pairs and the counts of `listings`.
+    /// The response without the pairs and the counts of `listings`, or without the keys of its lease.
     pub(crate) outline: Response,
     /// Each with the number of its operation: the Ranges, Puts and DeleteRanges that have run before it.
     pub(crate) listings: Vec<(usize, Listing)>,
@@ -139,13 +139,32 @@ impl Counted {
             layout.listings.insert(operation, (listing, bytes));
         }
 
-        layout.add_operation(match outline {
-            Response::Range(range) => OpResponse::ResponseRange(range),
-            Response::Put(put) => OpResponse::ResponsePut(put),
-            Response::DeleteRange(delete) => OpResponse::ResponseDeleteRange(delete),
-            Response::Txn(txn) => OpResponse::ResponseTxn(txn),
+        match outline {
+            Response::Range(range) => layout.add_operation(OpResponse::ResponseRange(range)),
+            Response::Put(put) => layout.add_operation(OpResponse::ResponsePut(put)),
+            Response::DeleteRange(delete) => {
+                layout.add_operation(OpResponse::ResponseDeleteRange(delete))
+            }
+            Response::Txn(txn) => layout.add_txn(txn),
+            Response::LeaseTimeToLive(lease) => {
+                let mut keys = LeaseKeys::new(lease.id);
+                let mut bytes = 0;
+                let measuring = host.read_in_slices(tenant, reader, move |reader| {
+                    reader.rows.begin_slice(config.slice_rows);
+                    let has_ended = keys.measure(reader, |key_bytes| {
+                        bytes += key_bytes;
+                        piece_bytes = piece_bytes.max(key_bytes);
+                    })?;
+                    Ok(has_ended.then_some((bytes, piece_bytes)))
+                });
+                (reader, (bytes, piece_bytes)) = measuring.await?;
+
+                layout.add_fields(&lease);
+                layout.bytes += bytes;
+                layout.parts.push_back(Part::LeaseKeys(LeaseKeys::new(lease.id)));
+            }
             _ => unreachable!("no other response has a listing"),
-        });
+        }
         let Layout { parts, bytes: bytes_left, .. } = layout;
         require(bytes_left <= config.response_bytes_max, Error::MESSAGE_TOO_LARGE)?;
         Ok(Pieces { host, tenant, reader, parts, cursor: None, piece_bytes, bytes_left })
@@ -156,6 +175,7 @@ impl Counted {
 enum Part {
     Encoded(Bytes),
     Pairs { listing: Box<Listing>, tag: u32 },
+    LeaseKeys(LeaseKeys),
 }
 
 /// Converts the outline of a response to parts. It keeps the order of fields that prost has.
@@ -297,6 +317,7 @@ impl Pieces {
                     cursor.encode(listing, &self.reader, *tag, &mut piece)?;
                     cursor.is_done()
                 }
+                Part::LeaseKeys(keys) => keys.encode(&self.reader, &mut piece)?,
             };
             if !is_finished {
                 break;

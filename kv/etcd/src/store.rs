@@ -298,6 +298,12 @@ impl Etcd {
         }))
     }
 
+    /// Whether the response to this RangeStream is that of a Range, in one chunk: etcd accepts a sort target without
+    /// an order, and pages cannot follow it. [`Etcd::execute_streaming`] serves such a request at any size.
+    pub fn is_single_chunk(request: &RangeRequest) -> bool {
+        needs_sorting(request) && request.sort_order() == SortOrder::None && !has_filters(request)
+    }
+
     /// Serves RangeStream as pages of about `batch_bytes`, at the revision of the first. Each is read when it is polled
     /// for, with a new allowance, so a slow client holds neither memory nor a view.
     pub fn range_stream(
@@ -337,8 +343,7 @@ impl Chunks {
         let is_sorted = needs_sorting(&self.page);
         require(!is_sorted || self.page.sort_order() == SortOrder::None, Error::STREAM_SORTED)?;
         require(!has_filters(&self.page), Error::STREAM_FILTERED)?;
-        if is_sorted {
-            // etcd accepts a target without an order. Pages cannot follow it, so there is one chunk.
+        if Etcd::is_single_chunk(&self.page) {
             (self.page.limit, self.left) = (if self.left == i64::MAX { 0 } else { self.left }, 0);
             let range = Request::Range(self.page.clone());
             return match self.etcd.execute(self.tenant, range, allowance).await? {

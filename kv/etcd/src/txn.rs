@@ -10,6 +10,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use skerry_proto::etcdpb::reply::Response;
 use skerry_proto::etcdserverpb::request_op::Request as Op;
 use skerry_proto::etcdserverpb::response_op::Response as OpResponse;
@@ -24,7 +25,7 @@ use crate::host::Host;
 use crate::large::{LargeResponse, Outcome, ResponseMemory};
 use crate::listing::{Listing, PAIR_BYTES, Progress};
 use crate::reader::{Entry, Reader, key_range};
-use crate::rows::{Position, Step, Version};
+use crate::rows::{CONTINUE, Position, STOP, Step, Version};
 use crate::scan::OwnWrites;
 
 /// One request during its evaluation.
@@ -41,6 +42,7 @@ pub(crate) struct Evaluation<'a> {
     /// The deferred listings with the numbers of their operations, and their memory.
     deferred: Vec<(usize, Listing)>,
     deferred_bytes: usize,
+    has_deferred_lease_keys: bool,
     pub(crate) steps: Vec<Step>,
     /// What the steps add to the tenant's size.
     pub(crate) quota_bytes: u64,
@@ -62,6 +64,7 @@ impl<'a> Evaluation<'a> {
             operations: 0,
             deferred: Vec::new(),
             deferred_bytes: 0,
+            has_deferred_lease_keys: false,
             steps: Vec::new(),
             quota_bytes: 0,
         }
@@ -193,6 +196,26 @@ impl<'a> Evaluation<'a> {
         }
     }
 
+    /// Returns the keys of a lease, or none if they are too many and are left to `large`.
+    pub(crate) fn lease_keys(&mut self, lease: i64) -> Result<Vec<Bytes>> {
+        let mut keys = Vec::new();
+        let mut is_large = false;
+        self.reader.attached(lease, &[], |key| {
+            let bytes = size_of::<Bytes>() + key.len();
+            is_large = self.memory.kept.is_some()
+                && self.response_bytes.get() + bytes > self.host.config.built_txn_bytes();
+            if is_large {
+                return STOP;
+            }
+            self.reserve(bytes)?;
+            keys.push(Bytes::copy_from_slice(key));
+            CONTINUE
+        })?;
+
+        self.has_deferred_lease_keys = is_large;
+        Ok(if is_large { Vec::new() } else { keys })
+    }
+
     /// Leaves the listing of the current operation to `large`.
     pub(crate) fn defer(&mut self, mut listing: Listing) -> Result<()> {
         self.deferred_bytes += listing.defer();
@@ -202,7 +225,7 @@ impl<'a> Evaluation<'a> {
 
     /// Joins `response` and the deferred listings. Call it before the steps are written.
     pub(crate) fn outcome(&mut self, response: Response) -> Result<Outcome> {
-        if self.deferred.is_empty() {
+        if self.deferred.is_empty() && !self.has_deferred_lease_keys {
             return Ok(Outcome::Built(response));
         }
 

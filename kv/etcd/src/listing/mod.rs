@@ -9,6 +9,7 @@
 
 mod counts;
 mod cursor;
+mod lease_keys;
 mod query;
 mod window;
 
@@ -21,6 +22,7 @@ use skerry_proto::etcdserverpb::{RangeRequest, RangeResponse};
 pub(crate) use self::counts::Counts;
 use self::counts::Page;
 pub(crate) use self::cursor::Cursor;
+pub(crate) use self::lease_keys::LeaseKeys;
 use self::query::Query;
 pub(crate) use self::query::{PAIR_BYTES, has_filters, needs_sorting};
 use self::window::Window;

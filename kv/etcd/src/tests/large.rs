@@ -310,3 +310,25 @@ fn a_count_at_a_past_revision_reads_no_values() {
     assert_count(created, 100, 5);
     assert_count(1, 0, 4);
 }
+
+#[test]
+fn the_keys_of_a_lease_are_streamed_from_one_view() {
+    for slice_rows in [1, 7, 4_096] {
+        let fixture = Fixture::with(|config| Config { batch_bytes: 400, slice_rows, ..config });
+        fixture.execute(Request::LeaseGrant(LeaseGrantRequest { id: 1, ttl: 50 })).unwrap();
+        // The longest keys are larger than a piece.
+        let keys = Vec::from_iter((1..40).map(|number| "k".repeat(5 * number)));
+        for key in &keys {
+            fixture.execute(Request::Put(PutRequest { lease: 1, ..put(key.clone(), "") })).unwrap();
+        }
+
+        let request = Request::LeaseTimeToLive(LeaseTimeToLiveRequest { id: 1, keys: true });
+        let large = fixture.large(request);
+        fixture.execute(Request::DeleteRange(delete_everything())).unwrap();
+
+        let response = LeaseTimeToLiveResponse::decode(&fixture.join(large).unwrap()[..]).unwrap();
+        assert_eq!(response.keys, keys);
+        assert_eq!(response.granted_ttl, 50);
+        assert!(response.header.is_some());
+    }
+}

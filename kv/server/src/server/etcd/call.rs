@@ -136,10 +136,16 @@ impl Call {
         // These two name the cause in etcd.
         let names_cause =
             matches!(request, Request::LeaseKeepAlive(_) | Request::LeaseTimeToLive(_));
-        self.service.execute(self.tenant, request).await.map_err(|error| {
-            let lacks_leader = error == Error::TIMEOUT && self.service.is_leaderless(self.tenant);
-            if names_cause && lacks_leader { Error::NO_LEADER } else { error }
-        })
+        self.service
+            .execute(self.tenant, request)
+            .await
+            .map_err(|error| if names_cause { self.explain_timeout(error) } else { error })
+    }
+
+    /// Replaces a timeout with [`Error::NO_LEADER`] if the tenant has no leader.
+    pub(super) fn explain_timeout(&self, error: Error) -> Error {
+        let lacks_leader = error == Error::TIMEOUT && self.service.is_leaderless(self.tenant);
+        if lacks_leader { Error::NO_LEADER } else { error }
     }
 
     /// Waits for the memory of a stream's next response, and encodes it.

@@ -11,8 +11,9 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use prost::encoding::{WireType, encode_key, encode_varint};
 use skerry_etcd::host::READ_TIME_MAX;
 use skerry_etcd::large::{LargeResponse, Outcome};
 use skerry_etcd::{Error, Request, Result, TenantId, is_write};
@@ -26,6 +27,8 @@ use super::call::{Call, Messages, single};
 use super::memory::Memory;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(20);
+/// The number of the only field of `RangeStreamResponse`.
+const RANGE_RESPONSE_TAG: u32 = 1;
 
 impl Call {
     /// Serves `command`, which was decoded from `request`. An error before the first byte is returned here.
@@ -171,4 +174,44 @@ impl EtcdService {
 /// Returns the bytes before an uncompressed message of this length.
 pub(super) fn grpc_header(length: usize) -> Vec<u8> {
     [&[0][..], &(length as u32).to_be_bytes()].concat()
+}
+
+/// Converts the response of [`Call::serve_any_size`] to a Range into one message of a RangeStream.
+pub(super) async fn into_stream_chunk(mut pieces: Messages) -> Result<Messages> {
+    // The first piece always has all of gRPC's header: the compression flag, and the length.
+    let mut first = pieces.try_next().await?.ok_or(Error::TIMEOUT)?;
+    first.advance(1);
+    let length = first.get_u32();
+
+    let mut field = Vec::new();
+    encode_key(RANGE_RESPONSE_TAG, WireType::LengthDelimited, &mut field);
+    encode_varint(length.into(), &mut field);
+    let mut prefix = grpc_header(field.len() + length as usize);
+    prefix.extend(field);
+
+    let rest = (!first.is_empty()).then_some(Ok(first));
+    Ok(single(prefix.into()).chain(stream::iter(rest)).chain(pieces).boxed())
+}
+
+#[cfg(test)]
+mod tests {
+    use skerry_proto::etcdserverpb::{KeyValue, RangeResponse, RangeStreamResponse};
+
+    use super::*;
+    use crate::server::encoding::Encoding;
+
+    #[tokio::test]
+    async fn a_range_in_pieces_becomes_one_chunk_of_a_stream() {
+        let pair = KeyValue { key: "key".into(), ..Default::default() };
+        let range = RangeResponse { kvs: vec![pair; 100], count: 100, ..Default::default() };
+        let encoded = Encoding::PLAIN.encode(&range);
+        let expected = Encoding::PLAIN.encode(&RangeStreamResponse { range_response: Some(range) });
+
+        for piece_bytes in [5, 64, encoded.len()] {
+            let pieces = Vec::from_iter(encoded.chunks(piece_bytes).map(Bytes::copy_from_slice));
+            let chunk = into_stream_chunk(stream::iter(pieces).map(Ok).boxed()).await.unwrap();
+            let received: Vec<Bytes> = chunk.try_collect().await.unwrap();
+            assert_eq!(received.concat(), expected);
+        }
+    }
 }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream};
 use skerry_etcd::concurrency::Concurrency;
-use skerry_etcd::{Error, Request, Response, Result};
+use skerry_etcd::{Error, Etcd, Request, Response, Result};
 use skerry_proto::etcdserverpb::{
     AuthDisableResponse, AuthStatusResponse, HashResponse, RangeRequest, RangeStreamResponse,
     ResponseHeader,
@@ -13,6 +13,7 @@ use skerry_security::admission::Reservation;
 use tonic::Code;
 
 use super::call::{Call, Messages, decode, only, single};
+use super::large::into_stream_chunk;
 
 /// The keep-alives of one stream that are in progress at a time.
 const KEEP_ALIVES_MAX: usize = 64;
@@ -70,6 +71,10 @@ impl Call {
         ) {
             return self.serve_any_size(path, &request, command).await;
         }
+        if matches!(&command, Request::LeaseTimeToLive(lease) if lease.keys) {
+            let served = self.serve_any_size(path, &request, command).await;
+            return served.map_err(|error| self.explain_timeout(error));
+        }
         let (response, memory) = self.execute(command).await?;
         Ok(single(self.encode_response(&response, memory)))
     }
@@ -126,7 +131,13 @@ impl Call {
 
     async fn range_stream(self, requests: Messages) -> Result<Messages> {
         let request = only(requests).await?;
-        let mut chunks = self.clone().range_chunks(decode(request.clone())?);
+        let range = decode(request.clone())?;
+        if Etcd::is_single_chunk(&range) {
+            let command = Request::Range(range);
+            let response = self.serve_any_size("/etcdserverpb.KV/Range", &request, command).await?;
+            return into_stream_chunk(response).await;
+        }
+        let mut chunks = self.clone().range_chunks(range);
 
         // The first chunk counts the whole range, which may take longer than a forwarded command can.
         let first = chunks.next().await;
@@ -158,6 +169,7 @@ impl Call {
     }
 
     fn keep_alive(self, requests: Messages) -> Messages {
+        self.admitted.mark_as_keep_alive();
         let admitted = self.admitted.clone();
         let requests = requests.and_then(move |request| {
             let memory = admitted.response_memory();
