@@ -62,7 +62,7 @@ const READS_BYTES_MAX: usize = 64 << 10;
 /// The memory of a span and of its region's read state, with short keys.
 const SPAN_BYTES: usize = 400;
 
-type Reserve = Box<dyn FnMut(usize) -> Result<()> + Send + Sync>;
+type Reserve = Box<dyn FnMut(usize, usize) -> Result<()> + Send + Sync>;
 
 /// An open watch; see [`Client::watch`].
 pub struct Watch {
@@ -106,7 +106,7 @@ impl Client {
             scans: 0,
             failure: None,
             named: None,
-            reserve: Box::new(|_| Ok(())),
+            reserve: Box::new(|_, _| Ok(())),
         };
         // Boxed, so that the caller's future needs no space for it.
         Box::pin(watch.open(self)).await?;
@@ -139,7 +139,7 @@ impl Watch {
     /// Reserves the memory that the watch holds. Gives up waiting commits for as long as that fails.
     fn reserve_memory(&mut self) -> Result<()> {
         loop {
-            let reserved = (self.reserve)(self.order.bytes + SPAN_BYTES * self.spans.iter().len());
+            let reserved = (self.reserve)(self.order.bytes, SPAN_BYTES * self.spans.iter().len());
             if reserved.is_ok() || !self.order.shrink() {
                 return reserved;
             }
@@ -154,12 +154,12 @@ impl Watch {
         }))
     }
 
-    /// Has `reserve` called after each response, with the bytes that the watch holds. After an error the watch
-    /// tries to hold less, and ends if it cannot.
+    /// Has `reserve` called after each response, with the bytes that the watch holds for changes and for regions.
+    /// After an error the watch tries to hold less, and ends if it cannot.
     #[doc(hidden)]
     pub fn reserve_with(
         &mut self,
-        reserve: impl FnMut(usize) -> Result<()> + Send + Sync + 'static,
+        reserve: impl FnMut(usize, usize) -> Result<()> + Send + Sync + 'static,
     ) {
         self.reserve = Box::new(reserve);
     }

@@ -15,7 +15,7 @@ use serde::Serialize;
 use serde_json::json;
 use skerry_client::{Client, Error, Start, WatchOptions};
 use skerry_security::Peer;
-use skerry_security::admission::{Admitted, Budget};
+use skerry_security::admission::{Admitted, Budget, Reservation};
 use skerry_security::table::Access;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -67,27 +67,10 @@ impl Watches {
         if matches!(&options.from, Start::Token(token) if token.len() > TOKEN_BYTES_MAX) {
             return Err(Refusal::malformed("the token is too long"));
         }
-        let call = reader.call.clone();
-        call.mark_as_watch();
-        let decoded = call.decoded_memory();
-        let mut memory = [self.budget.nothing(decoded.tenant()), decoded];
-        let mut reserve = move |held: usize| {
-            if held > HELD_BYTES_MAX {
-                return Err(Error::Invalid(
-                    "the range has too many regions for a watch over HTTP".into(),
-                ));
-            }
-            let bytes = BASE_BYTES + held.saturating_sub(HELD_BYTES_FREE);
-            let fits = memory.iter_mut().all(|reservation| reservation.try_resize(bytes));
-            if fits {
-                Ok(())
-            } else {
-                // Watches that are not read may hold the memory. Then the next attempt gets it.
-                call.disconnect_slowest_watch();
-                Err(Error::Busy("this client's share of the memory for watches is used up".into()))
-            }
-        };
-        reserve(0)
+        reader.call.mark_as_watch();
+        let mut memory = WatchMemory::new(reader.call.clone(), &self.budget);
+        memory
+            .reserve(0, 0)
             .map_err(|error| Refusal::new(StatusCode::TOO_MANY_REQUESTS, error.to_string()))?;
         options.buffer_bytes_max = HELD_BYTES_MAX / 4;
         options.rescans_max = RESCANS_MAX;
@@ -96,7 +79,9 @@ impl Watches {
             .watch(options)
             .await
             .map_err(refusal)?;
-        watch.reserve_with(reserve);
+        watch.reserve_with(move |change_bytes, region_bytes| {
+            memory.reserve(change_bytes, region_bytes)
+        });
 
         let ((sender, frames), mut stopping) = (mpsc::channel(1), self.stopping.clone());
         tokio::spawn(async move {
@@ -113,6 +98,36 @@ impl Watches {
         let reply = Reply::typed(CONTENT_TYPE, Bytes::new())
             .with(header::HeaderName::from_static("x-accel-buffering"), "no");
         Ok(Reply { stream: Some(stream), ..reply })
+    }
+}
+
+/// The memory of one watch. It counts against the budget of watches, and against that of decoded bodies.
+struct WatchMemory {
+    call: Arc<Admitted>,
+    reservations: [Reservation; 2],
+}
+
+impl WatchMemory {
+    fn new(call: Arc<Admitted>, budget: &Arc<Budget>) -> WatchMemory {
+        let decoded = call.decoded_memory();
+        WatchMemory { call, reservations: [budget.nothing(decoded.tenant()), decoded] }
+    }
+
+    /// Only changes have a limit of their own, because a watch can drop them and read them again. It cannot do with
+    /// fewer regions. If those exceed the largest reservation, the budget admits one such watch at a time.
+    fn reserve(&mut self, change_bytes: usize, region_bytes: usize) -> skerry_client::Result<()> {
+        if change_bytes > HELD_BYTES_MAX {
+            return Err(Error::Busy("the watch holds too many changes".into()));
+        }
+
+        let bytes = BASE_BYTES + (change_bytes + region_bytes).saturating_sub(HELD_BYTES_FREE);
+        if self.reservations.iter_mut().all(|reservation| reservation.try_resize(bytes)) {
+            return Ok(());
+        }
+
+        // Watches that are not read may hold the memory. Then the next attempt gets it.
+        self.call.disconnect_slowest_watch();
+        Err(Error::Busy("this client's share of the memory for watches is used up".into()))
     }
 }
 
@@ -181,11 +196,31 @@ pub(super) fn refuse_event_source(refusal: Refusal) -> Reply {
 
 #[cfg(test)]
 mod tests {
+    use skerry_security::admission::{self, Admission};
+
     use super::*;
 
     #[test]
     fn a_token_that_fits_no_header_resumes_with_a_snapshot() {
         assert!(frame(Some("t".repeat(TOKEN_BYTES_MAX)), &1).ends_with(b"tt\ndata: 1\n\n"));
         assert_eq!(frame(Some("t".repeat(TOKEN_BYTES_MAX + 1)), &1), "id: snapshot\ndata: 1\n\n");
+    }
+
+    #[test]
+    fn a_watch_may_cover_any_number_of_regions() {
+        let admission = Admission::new(1 << 20, 32 << 20, "the limit");
+        let budget = Budget::new(16 << 20);
+        let open = || {
+            let client = admission::Client::new(None);
+            let call = admission.open(&client, &Default::default(), &Default::default()).unwrap();
+            WatchMemory::new(call, &budget)
+        };
+        let region_bytes = 5 * HELD_BYTES_MAX;
+
+        let mut wide = open();
+        assert!(wide.reserve(HELD_BYTES_MAX, region_bytes).is_ok());
+        assert!(wide.reserve(HELD_BYTES_MAX + 1, region_bytes).is_err());
+        assert!(open().reserve(0, region_bytes).is_err(), "only one at a time");
+        assert!(open().reserve(0, 0).is_ok());
     }
 }
