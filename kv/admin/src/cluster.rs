@@ -345,12 +345,12 @@ impl Admin for Connected {
         let (method, path, body) = match change {
             KeyspaceChange::Create(config) => (
                 "POST",
-                paths::KEYSPACES.to_string(),
+                format!("{}?{}", paths::KEYSPACES, paths::FROM_BACKUP),
                 json!(NewKeyspace { name: name.into(), config: Some(config) }),
             ),
             KeyspaceChange::Configure(config) => (
                 "PATCH",
-                paths::with(paths::KEYSPACE_CONFIG, name),
+                format!("{}?{}", paths::with(paths::KEYSPACE_CONFIG, name), paths::FROM_BACKUP),
                 json!(KeyspaceConfig { config }),
             ),
             KeyspaceChange::SetState(state) => (

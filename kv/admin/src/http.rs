@@ -125,9 +125,10 @@ impl Http {
     }
 
     async fn change(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value> {
+        let separator = if path.contains('?') { '&' } else { '?' };
         let path = match self.standby_writer {
             0 => path.to_string(),
-            writer => format!("{path}?{}={writer}", paths::STANDBY_WRITER),
+            writer => format!("{path}{separator}{}={writer}", paths::STANDBY_WRITER),
         };
         parsed(&Http::exchange(self.connect().await?, method, &path, body).await?)
     }

@@ -19,8 +19,8 @@ use super::requests::{KeyspaceConfig, NewKeyspace, NewName, NewState, Quota};
 use super::routing::{get, patch, put};
 use super::shapes::{KeyspaceShape, KeyspacesShape};
 use super::text::size;
-use crate::cluster::Cluster;
 use crate::cluster::quotas::TenantUsage;
+use crate::cluster::{Cluster, KeyspaceSource};
 use crate::leader_state::moves;
 
 /// How many times to poll for the splits.
@@ -71,13 +71,23 @@ async fn by_id(State(api): State<Api>, Path(id): Path<String>) -> Answer<Keyspac
     Ok(KeyspaceShape::new(api.leader_state.cluster().keyspace_by_id(id)?))
 }
 
-async fn create(State(api): State<Api>, body: Bytes) -> Answer<KeyspaceShape> {
+fn source_of(uri: &Uri) -> KeyspaceSource {
+    if Parameters::of(uri).is_on(paths::FROM_BACKUP) {
+        KeyspaceSource::Backup
+    } else {
+        KeyspaceSource::User
+    }
+}
+
+async fn create(State(api): State<Api>, uri: Uri, body: Bytes) -> Answer<KeyspaceShape> {
     let NewKeyspace { name, config } = parsed(&body)?;
     let config = config.unwrap_or_default();
+    let source = source_of(&uri);
     api.leader_state.wait_for_stores().await;
-    let planned = api.leader_state.cluster().plan_keyspace(&name, &config)?;
+    let planned = api.leader_state.cluster().plan_keyspace(&name, &config, source)?;
     cut(&api, planned).await?;
-    let event = move |cluster: &mut Cluster, now| cluster.create_keyspace(&name, config, now);
+    let event =
+        move |cluster: &mut Cluster, now| cluster.create_keyspace(&name, config, source, now);
     let keyspace = api.leader_state.decide(event).await?;
     let id = keyspace.id.unwrap_or_default();
     if id != planned {
@@ -106,11 +116,14 @@ async fn cut(api: &Api, id: u32) -> Result<(), Refusal> {
 async fn configure(
     State(api): State<Api>,
     Path(name): Path<String>,
+    uri: Uri,
     body: Bytes,
 ) -> Answer<KeyspaceShape> {
     let KeyspaceConfig { config } = parsed(&body)?;
-    let decided =
-        api.leader_state.decide(move |cluster, _| cluster.configure_keyspace(&name, config));
+    let source = source_of(&uri);
+    let decided = api
+        .leader_state
+        .decide(move |cluster, _| cluster.configure_keyspace(&name, config, source));
     Ok(KeyspaceShape::new(decided.await?))
 }
 

@@ -57,6 +57,8 @@ pub const UPGRADE_FINISH: &str = "/upgrade/finish";
 pub const KEYSPACES: &str = "/keyspaces";
 pub const KEYSPACE: &str = "/keyspaces/{name}";
 pub const KEYSPACE_CONFIG: &str = "/keyspaces/{name}/config";
+/// A query parameter of [`KEYSPACES`] and [`KEYSPACE_CONFIG`]: the change copies what a backup has.
+pub const FROM_BACKUP: &str = "from_backup";
 pub const KEYSPACE_NAME: &str = "/keyspaces/{name}/name";
 pub const KEYSPACE_STATE: &str = "/keyspaces/{name}/state";
 

@@ -10,6 +10,14 @@ use crate::persist::Change;
 use crate::state::keyspace::{DEFAULT_NAME, VERSION_LABEL, check_name, is_living};
 use crate::state::moment::Moment;
 
+/// Where a new keyspace or its config comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyspaceSource {
+    User,
+    /// A restore or a standby copies it. No limit applies, because version 0.1.0 had none.
+    Backup,
+}
+
 impl Cluster {
     pub fn keyspace_by_name(&self, name: &str) -> Result<KeyspaceMeta> {
         self.settings()?;
@@ -36,7 +44,12 @@ impl Cluster {
     }
 
     /// Checks that the keyspace can be created, and returns the id it would get.
-    pub fn plan_keyspace(&self, name: &str, config: &BTreeMap<String, String>) -> Result<u32> {
+    pub fn plan_keyspace(
+        &self,
+        name: &str,
+        config: &BTreeMap<String, String>,
+        source: KeyspaceSource,
+    ) -> Result<u32> {
         self.settings()?;
         check_name(name)?;
         if !self.has_keyspaces() {
@@ -54,11 +67,15 @@ impl Cluster {
             return Err(invalid(format!("there is a keyspace {name:?} already")));
         }
 
-        let in_use =
-            self.keyspaces.iter().filter(|keyspace| keyspace.state() != KeyspaceState::Tombstone);
-        limits::KEYSPACES.check(in_use.count() + 1)?;
-        limits::KEYSPACE_RECORDS.check(self.keyspaces.iter().len() + 1)?;
-        self.check_config_size(0, limits::pairs_bytes(config))?;
+        if source == KeyspaceSource::User {
+            let in_use = self
+                .keyspaces
+                .iter()
+                .filter(|keyspace| keyspace.state() != KeyspaceState::Tombstone);
+            limits::KEYSPACES.check(in_use.count() + 1)?;
+            limits::KEYSPACE_RECORDS.check(self.keyspaces.iter().len() + 1)?;
+            self.check_config_size(0, limits::pairs_bytes(config))?;
+        }
         self.keyspaces.next_id()
     }
 
@@ -74,9 +91,11 @@ impl Cluster {
         &self,
         name: &str,
         config: BTreeMap<String, String>,
+        source: KeyspaceSource,
         now: Moment,
     ) -> Result<Decision<KeyspaceMeta>> {
-        let (id, seconds) = (Some(self.plan_keyspace(name, &config)?), seconds(now));
+        let id = Some(self.plan_keyspace(name, &config, source)?);
+        let seconds = seconds(now);
         let keyspace = KeyspaceMeta {
             id,
             name: name.to_string(),
@@ -110,6 +129,7 @@ impl Cluster {
         &self,
         name: &str,
         config: BTreeMap<String, Option<String>>,
+        source: KeyspaceSource,
     ) -> Result<Decision<KeyspaceMeta>> {
         let mut keyspace = self.keyspace_by_name(name)?;
         let bytes_before = limits::pairs_bytes(&keyspace.config);
@@ -119,7 +139,9 @@ impl Cluster {
                 None => drop(keyspace.config.remove(&word)),
             }
         }
-        self.check_config_size(bytes_before, limits::pairs_bytes(&keyspace.config))?;
+        if source == KeyspaceSource::User {
+            self.check_config_size(bytes_before, limits::pairs_bytes(&keyspace.config))?;
+        }
         Ok(changed(keyspace))
     }
 

@@ -106,6 +106,7 @@ mod validation;
 pub(crate) mod watches;
 
 pub use self::decision::Decision;
+pub use self::keyspaces::KeyspaceSource;
 pub use self::patrol::StuckRepairs;
 pub use self::steps::Instruction;
 

@@ -16,7 +16,7 @@ use crate::cluster::alarms::{ALARMS_MAX, Alarm};
 use crate::cluster::backups::BackupChange;
 use crate::cluster::collection::BARRIERS_MAX;
 use crate::cluster::control::AdminRequest;
-use crate::cluster::limits;
+use crate::cluster::{KeyspaceSource, limits};
 use crate::gc::{Barrier, BarrierName};
 use crate::persist::Change;
 use crate::schedule::rules::{Edit, Rule};
@@ -97,8 +97,9 @@ fn with_keyspaces(count: usize, state: KeyspaceState, config_bytes: usize) -> Fi
 #[test]
 fn keyspaces_and_their_configs_are_limited() {
     use KeyspaceState::{Enabled, Tombstone};
-    let create =
-        |fixture: Fixture, bytes| fixture.cluster.create_keyspace("new", config(bytes), at(0));
+    let create = |fixture: Fixture, bytes| {
+        fixture.cluster.create_keyspace("new", config(bytes), KeyspaceSource::User, at(0))
+    };
     let max = limits::KEYSPACES.max;
     assert!(create(with_keyspaces(max - 1, Enabled, 0), 60_000).is_ok());
     assert!(create(with_keyspaces(max, Tombstone, 0), 0).is_ok());
@@ -109,10 +110,24 @@ fn keyspaces_and_their_configs_are_limited() {
 }
 
 #[test]
+fn a_keyspace_from_a_backup_may_exceed_the_limits() {
+    let cluster = with_keyspaces(limits::KEYSPACES.max, KeyspaceState::Enabled, 2_000).cluster;
+    let source = KeyspaceSource::Backup;
+    assert!(cluster.create_keyspace("new", config(100_000), source, at(0)).is_ok());
+
+    let entries = [("key".into(), Some("v".repeat(100_000)))];
+    assert!(cluster.configure_keyspace("1", entries.into(), source).is_ok());
+}
+
+#[test]
 fn a_record_from_before_the_limits_can_shrink_but_not_grow() {
     let cluster = with_keyspaces(2, KeyspaceState::Enabled, 100_000).cluster;
     let set = |key: &str, bytes| {
-        cluster.configure_keyspace("1", [(key.into(), Some("v".repeat(bytes)))].into())
+        cluster.configure_keyspace(
+            "1",
+            [(key.into(), Some("v".repeat(bytes)))].into(),
+            KeyspaceSource::User,
+        )
     };
     assert!(set("key", 90_000).is_ok());
     assert_refused(set("other", 1), "config of a keyspace");

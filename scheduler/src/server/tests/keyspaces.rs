@@ -22,7 +22,9 @@ async fn three_keyspaces() -> Served {
     store.labels.push(StoreLabel { key: VERSION_LABEL.to_string(), value: "2".to_string() });
     served.leader_state.decide(|it, now| it.put_store(Some(store), now)).await.expect("registered");
     for name in ["one", "two"] {
-        let made = served.leader_state.decide(|it, now| it.create_keyspace(name, [].into(), now));
+        let made = served.leader_state.decide(|it, now| {
+            it.create_keyspace(name, [].into(), crate::cluster::KeyspaceSource::User, now)
+        });
         made.await.expect("a keyspace");
     }
     served

@@ -20,6 +20,7 @@ use skerry_proto::pdpb::StoreStats;
 use skerry_proto::region::KeyBounds;
 use skerry_raftstore::engine::format;
 use skerry_scheduler::api::etcd::EtcdTenantShape;
+use skerry_scheduler::cluster::KeyspaceSource;
 use skerry_scheduler::cluster::backups::BackupChange;
 use skerry_scheduler::cluster::etcd_tenants::{EtcdSettings, NewEtcdTenant};
 use skerry_scheduler::cluster::ownership::{OwnerCheck, OwnerVerdict};
@@ -226,8 +227,12 @@ impl Admin for Connection {
         let name = name.to_string();
         self.call_as_writer(move |site| {
             let changed = lock(&site.scheduler).decide(|cluster| match change.clone() {
-                KeyspaceChange::Create(config) => cluster.create_keyspace(&name, config, reading()),
-                KeyspaceChange::Configure(config) => cluster.configure_keyspace(&name, config),
+                KeyspaceChange::Create(config) => {
+                    cluster.create_keyspace(&name, config, KeyspaceSource::Backup, reading())
+                }
+                KeyspaceChange::Configure(config) => {
+                    cluster.configure_keyspace(&name, config, KeyspaceSource::Backup)
+                }
                 KeyspaceChange::Rename(new_name) => cluster.rename_keyspace(&name, &new_name),
                 KeyspaceChange::SetState(state) => {
                     let state =
